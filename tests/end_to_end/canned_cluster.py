@@ -71,6 +71,10 @@ class _CannedResponses:
         self.jobs = self._make_jobs(rng)
         self.workloads = workloads(self.names, self.now)
         self.role = "admin"
+        self.reason = {"kind": "short", "text": "cpu short on 2 of 4 nodes: asks 50m, 0m free at best"}
+        """The reason why each pending job is waiting."""
+        self.not_found: set[str] = set()
+        """The API paths that respond with status 404."""
         self.requests: list[str] = []
         """The paths of the API requests received so far."""
         self.queries: list[tuple[str, dict[str, str]]] = []
@@ -233,7 +237,7 @@ class _CannedResponses:
                 "cpu_milli": int(1200 + 500 * math.sin(step / 6)), "memory_bytes": min(step + 5, 60) * 3 * GIB // 60,
             } for step in range(100)]  # fmt: skip
         if verb == ["explain"]:
-            waits = [{"kind": "short", "text": "cpu short on 2 of 4 nodes: asks 50m, 0m free at best"}]
+            waits = [self.reason]
             return {"id": number, "state": job["state"], "pending_tasks": 1,
                     "summary": "1 task waiting: cpu is short on 2 of 4 nodes",
                     "reasons": waits if job["state"] == "pending" else [], "position": None, "waiting": 4,
@@ -284,6 +288,9 @@ def _handler(responses: _CannedResponses) -> type[BaseHTTPRequestHandler]:
                 return
             while responses.silent.is_set():
                 time.sleep(0.1)
+            if url.path in responses.not_found:
+                self._send(b'{"detail": "Not found."}', "application/json", status=404)
+                return
             if url.path.endswith("/logs"):
                 self._send(b"collecting 17 tests\n\x1b[32mok\x1b[0m test_names\n\x1b[31mFAILED\x1b[0m test_totals\n",
                            "text/plain", {"x-ended": "1", "x-attempt": "1"})  # fmt: skip
@@ -291,8 +298,8 @@ def _handler(responses: _CannedResponses) -> type[BaseHTTPRequestHandler]:
             query = {name: values[-1] for name, values in parse_qs(url.query).items()}
             self._send(json.dumps(responses.answer(url.path, query)).encode(), "application/json")
 
-        def _send(self, body: bytes, kind: str, more: dict[str, str] | None = None) -> None:
-            self.send_response(200)
+        def _send(self, body: bytes, kind: str, more: dict[str, str] | None = None, status: int = 200) -> None:
+            self.send_response(status)
             for name, value in {**HEADERS, "content-type": kind, **(more or {})}.items():
                 self.send_header(name, value)
             self.send_header("content-length", str(len(body)))

@@ -18,6 +18,12 @@ from tests.end_to_end.command_line import eventually
 
 pytestmark = pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
 MARKUP = "<img src=x onerror=\"document.title='taken over'\"><script>document.title='taken over'</script>"
+HEADER_AFTER_REFUSAL = """import('./freshness.js').then(({ Freshness }) => {
+  const fresh = new Freshness(document.createElement('span'), () => {});
+  fresh.requestedMs = Date.now() - 60000;
+  fresh.onRefusal();
+  return fresh.element.textContent;
+})"""
 SCREENSHOT_DIR = os.environ.get("FOFOCA_TEST_PICTURES", "")
 """An optional directory in which the tests save screenshots for manual review."""
 
@@ -235,6 +241,7 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
             "jobs failed": "3", "job restarting": "1", "job unschedulable": "1",
             "nodes cordoned": "3", "jobs waiting": "4", "nodes full": "35",
         }  # fmt: skip
+        assert "1 for a dependency" in browser.text(".finding[data-key='jobs waiting']")
         colours = "[...document.querySelectorAll('.tile.is-{}')].map(each => getComputedStyle(each).backgroundColor)"
         lost, full = (set(browser.run(colours.format(state))) for state in ("lost", "full"))
         assert len(lost) == 1
@@ -282,6 +289,28 @@ def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
         heads = browser.run("[...document.querySelectorAll('.amounts th[scope=col]')].map(each => each.innerText)")
         assert heads == ["used", "peak", "committed", "permitted", "allocatable", "pressure", "capacity"]
         assert browser.console_errors == []
+
+
+def test_user_sees_not_found_errors_and_no_release_button_for_operator_hold() -> None:
+    with CannedCluster(4) as cluster, Browser() as browser:
+        cluster.responses.role = "user"
+        cluster.responses.not_found.add("/v1/jobs/14001")
+        cluster.responses.reason = {"kind": "hold", "text": "held by its owner"}
+        browser.open(f"{cluster.url}#/jobs/13001")
+        browser.until("!!document.querySelector('[data-act=release]')")
+        cluster.responses.reason = {"kind": "hold", "text": "held by an operator"}
+        browser.run("location.hash = '#/jobs/16001'")
+        browser.until_text("Job 16001", "h1")
+        assert browser.text("[data-key=actions]").split() == ["Cancel"]
+
+        for view in ("job", "workflow"):
+            browser.run(f"location.hash = '#/{view}s/14001'")
+            browser.until_text(f"{view.title()} 14001", "h1")
+            browser.until_text("Not found.", "main [role=alert]")
+        assert browser.run(HEADER_AFTER_REFUSAL) == ""
+
+        browser.run("location.hash = '#/services/web'")
+        browser.until("document.getElementById('filter')?.value === 'web'")
 
 
 def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:

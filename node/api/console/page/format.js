@@ -43,6 +43,13 @@ export function timestamp(unixS) {
 export const shellQuoted = (words) => words.map((word, index) =>
   (/^[\w@%+=:,./-]+$/.test(word) && (index || !word.includes('=')) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(' ');
 
+/** The labels of the codes in a job's `waits_for` field. Each completes the phrase "waiting for". */
+export const WAIT_LABELS = {
+  resources: 'resources', priority: 'higher-priority jobs', limit: 'a limit', hold: 'release', begin: 'the start time',
+  dependency: 'a dependency', partition: 'a partition', reservation: 'a reservation', pause: 'a retry or update',
+  throttle: 'the array throttle', turn: 'earlier tasks',
+};
+
 export const plural = (count, one, many = `${one}s`) => `${count.toLocaleString('en')} ${count === 1 ? one : many}`;
 
 function trimmed(value, digits) {

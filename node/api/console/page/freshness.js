@@ -28,6 +28,12 @@ export class Freshness {
     this.show();
   }
 
+  /** Record that the node rejected the request. The node is responding, but the data is no newer. */
+  onRefusal() {
+    Object.assign(this, { requestedMs: 0, warned: false });
+    this.show();
+  }
+
   show() {
     const silentMs = this.requestedMs ? Date.now() - this.requestedMs : 0;
     const late = silentMs > LATE_MS && !document.hidden;

@@ -2,7 +2,7 @@
 
 import { link } from './url.js';
 import { h } from './dom.js';
-import { plural } from './format.js';
+import { plural, WAIT_LABELS } from './format.js';
 import { condition } from './nodes.js';
 import { isUnhealthy } from './service_actions.js';
 import { scheduleProblem } from './views/schedules.js';
@@ -13,7 +13,7 @@ const JOBS_MAX = 100;
 const NAMED_MAX = 3;
 const REFRESH_MS = 10_000;
 
-const shortList = (names) => names.slice(0, NAMED_MAX).join(', ') + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '');
+const shortList = (names, separator = ', ') => names.slice(0, NAMED_MAX).join(separator) + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '');
 /** Count jobs that were selected from `loaded`. A plus sign shows that the API may have more. */
 const atLeast = (jobs, loaded = jobs) => jobs.length && `${jobs.length}${loaded.length < JOBS_MAX ? '' : '+'}`;
 
@@ -81,13 +81,13 @@ function findings(nodes, { failed = [], waiting = [], restarts = [], restarting 
     shortList(restarting.map((job) => `${job.name}: ${plural(times.get(job.id) ?? 0, 'time')} in 15 min`)), link('queue/all', { ids: restarting.map((job) => job.id).join() }));
   const stuck = waiting.filter((job) => job.unschedulable);
   add('critical', atLeast(stuck, waiting), stuck.length === 1 ? 'job unschedulable' : 'jobs unschedulable',
-    shortList(stuck.map((job) => `${job.name}: ${job.unschedulable}`)), link('queue/waiting', { state: 'pending', group: 'unschedulable' }));
+    shortList(stuck.map((job) => `${job.name}: ${job.unschedulable}`), '; '), link('queue/waiting', { state: 'pending', group: 'unschedulable' }));
   ofNodes('warning', 'cordoned', 'cordoned', named);
   const queued = waiting.filter((job) => !job.unschedulable);
   const reasons = new Map();
   for (const job of queued) reasons.set(job.waits_for || 'startup', (reasons.get(job.waits_for || 'startup') ?? 0) + 1);
   add('warning', atLeast(queued, waiting), queued.length === 1 ? 'job waiting' : 'jobs waiting',
-    [...reasons].sort((a, b) => b[1] - a[1]).map(([reason, count]) => `${count} for ${reason}`).join(', '), link('queue/waiting', { state: 'pending', group: 'queued' }));
+    [...reasons].sort((a, b) => b[1] - a[1]).map(([reason, count]) => `${count} for ${WAIT_LABELS[reason] ?? reason}`).join(', '), link('queue/waiting', { state: 'pending', group: 'queued' }));
   ofNodes('plain', 'full', 'full', () => `of ${nodes.length}, with at least 95\u00a0% committed`);
   return found;
 }

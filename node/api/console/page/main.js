@@ -14,7 +14,7 @@
 // The URL fragment holds the view and its filters (url.js), and no secrets.
 
 import { link, read } from './url.js';
-import { Api, ApiError } from './api.js';
+import { Api, ApiError, explainError } from './api.js';
 import { copyCode } from './actions.js';
 import { h, render } from './dom.js';
 import { duration } from './format.js';
@@ -26,6 +26,7 @@ import { PAGES } from './routes.js';
 import { login } from './views/login.js';
 
 const TOKEN = 'fofoca.token';
+const REFUSED = [400, 403, 404, 422];
 const main = document.getElementById('main');
 
 takeLoginToken();
@@ -36,6 +37,7 @@ let refresh = null;
 let nodeCount = 0;
 let cache = new Map();
 let errorShown = false;
+let hasData = false; // whether the current view has been drawn since its first loading message
 const otherNodes = new OtherNodes(document.getElementById('elsewhere'));
 const fresh = new Freshness(document.getElementById('fresh'), (text) => { errorShown = true; showStatus(text, true); otherNodes.offer(); });
 const tabs = new Tabs(() => api.token, () => api.token && showLogin(''));
@@ -149,6 +151,7 @@ function show(next, name = '') {
   drawFrame(name);
   if (!again) window.scrollTo(0, 0);
   redraw();
+  hasData = false;
   fresh.begin();
   if (next.load) refresh = new Refresh(api, next, { fresh, loaded: onLoaded, failed });
   if (nodeCount) refresh?.setNodeCount(nodeCount);
@@ -166,6 +169,7 @@ function drawFrame(current) {
 }
 
 function redraw() {
+  hasData = true;
   render(main, view.draw());
 }
 
@@ -179,6 +183,12 @@ function onLoaded() {
 function failed(error, retryMs) {
   if (error instanceof ApiError && error.status === 401) {
     showLogin(error.message);
+    return;
+  }
+  const refused = REFUSED.includes(error.status);
+  if (refused) fresh.onRefusal();
+  if (refused && !hasData) {
+    render(main, [h('h1', {}, view.title), h('p', { role: 'alert' }, explainError(error))]);
     return;
   }
   errorShown = true;

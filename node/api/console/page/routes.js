@@ -1,5 +1,6 @@
 // The pages of the console, by the first segment of their URL.
 
+import { link } from './url.js';
 import { cluster } from './views/cluster.js';
 import { images } from './views/images.js';
 import { job } from './views/job.js';
@@ -15,6 +16,13 @@ import { usage } from './views/usage.js';
 import { volumes } from './views/volumes.js';
 import { workflow, workflows } from './views/workflows.js';
 
+/** Show a service. If the URL has a name but no owner, list the services that match the name. */
+function serviceOrSearch(context, owner, name) {
+  if (name) return service(context, owner, name);
+  history.replaceState(null, '', link('services', { filter: owner }));
+  return services(context);
+}
+
 /** Each page has a `list` view, an `item` view for URLs with more segments, and a navigation `label` or a `parent`. */
 export const PAGES = {
   cluster: { label: 'Cluster', list: cluster, item: node },
@@ -23,7 +31,7 @@ export const PAGES = {
   submit: { parent: 'queue', list: submit },
   scheduler: { label: 'Scheduler', list: scheduler },
   workflows: { label: 'Workflows', list: workflows, item: workflow },
-  services: { label: 'Services', list: services, item: service },
+  services: { label: 'Services', list: services, item: serviceOrSearch },
   containers: { label: 'Containers', list: containers },
   sites: { label: 'Sites', list: sites },
   schedules: { label: 'Schedules', list: schedules },

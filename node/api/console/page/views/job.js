@@ -11,6 +11,7 @@ import { loadUsage, taskUsage } from './task_usage.js';
 const TASKS_STEP = 100;
 const FAILED_STATES = 'failed,lost';
 const ONLY = { all: 'all', [FAILED_STATES]: 'failed or lost', running: 'running', pending: 'pending', succeeded: 'succeeded', cancelled: 'cancelled' };
+const OPERATOR_HOLD = 'held by an operator'; // the API uses the same kind of reason for all holds
 const DOWNLOAD_TIMEOUT_MS = 30 * 60_000;
 const amounts = (counts) => Object.entries(counts).map(([name, count]) => `${name}: ${count}`).join(', ');
 const FORMATTERS = {
@@ -71,12 +72,13 @@ export function job(context, id) {
     if (isFinal(data.state)) {
       const batch = (data.asked?.kind ?? 'batch') === 'batch';
       return batch && h('p', { class: 'buttons', 'data-key': 'actions' },
-        data.state !== 'succeeded' && (count('all') > 1 || data.asked?.workflow) && button('rerunFailed', 'Rerun failed tasks'),
+        data.state !== 'succeeded' && (count('all') > 1 || data.asked?.workflow) && button('rerunFailed', data.asked?.workflow ? 'Rerun failed steps' : 'Rerun failed tasks'),
         button('rerun', data.asked?.workflow ? 'Rerun the workflow' : 'Rerun'));
     }
-    const held = why?.reasons.some((reason) => reason.kind === 'hold');
+    const holds = why?.reasons.filter((reason) => reason.kind === 'hold') ?? [];
+    const mayRelease = context.operator || !holds.some((reason) => reason.text.includes(OPERATOR_HOLD));
     return h('p', { class: 'buttons', 'data-key': 'actions' },
-      data.counts.pending > 0 && (held ? button('release', 'Release') : button('hold', 'Hold')),
+      data.counts.pending > 0 && (holds.length ? mayRelease && button('release', 'Release') : button('hold', 'Hold')),
       data.counts.running > 0 && button('requeue', 'Requeue'),
       button('cancel', 'Cancel', { critical: true }));
   }

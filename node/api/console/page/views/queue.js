@@ -2,7 +2,7 @@
 
 import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
-import { duration, plural } from '../format.js';
+import { duration, plural, WAIT_LABELS } from '../format.js';
 import { requested, badge, choice, filterField, missing, named, sorted, table, taskCounts, time, toJob, imageAndCommand, whyLink } from '../components.js';
 import { loadTrends, trends } from '../trends.js';
 
@@ -14,7 +14,6 @@ const REASON_CACHE_MS = 15_000;
 const TABS = { waiting: 'Waiting', running: 'Running', ended: 'Finished', all: 'All' };
 const STATES = { waiting: 'pending,running', running: 'running', ended: 'succeeded,failed,cancelled,lost', all: '' };
 const RESULTS = { '': 'any', 'failed,lost': 'failed or lost', succeeded: 'succeeded', cancelled: 'cancelled' };
-const WAITS = ['resources', 'priority', 'limit', 'hold', 'begin', 'dependency', 'partition', 'reservation'];
 const WAITING_COLUMNS = ['#position', '#job', 'name', 'reason', '#waits|wait time', 'expected start', 'requests', 'owner', '#priority', '#tasks'];
 
 export function queue(context, tab = 'waiting') {
@@ -92,11 +91,11 @@ export function queue(context, tab = 'waiting') {
         h('nav', { class: 'tabs', 'aria-label': 'Jobs' }, Object.entries(TABS).map(([name, text]) =>
           h('a', { href: link(`queue/${name}`, { filter: param('filter'), whose: param('whose') }), 'aria-current': name === current ? 'page' : null }, text))),
         filterField(param('filter'), 'Filter'),
-        current === 'waiting' && choice('Waiting for', 'why', { '': 'anything', ...Object.fromEntries(WAITS.map((word) => [word, word])) }, param('why')),
+        current === 'waiting' && choice('Waiting for', 'why', { '': 'anything', ...WAIT_LABELS }, param('why')),
         current === 'ended' && choice('Result', 'state', RESULTS, param('state')),
         context.operator && choice('Owner', 'whose', { '': 'all users', mine: 'me' }, param('whose')),
         param('ids') && h('a', { href: currentLink({ ids: '' }) }, `Showing ${plural(param('ids').split(',').length, 'selected job')}: show all`),
-        (param('group') || param('within')) && h('a', { href: currentLink({ group: '', within: '', state: '' }) }, 'Showing the jobs of one card: show all')),
+        (param('group') || param('within')) && h('a', { href: currentLink({ group: '', within: '', state: '' }) }, 'Filtered by the health summary: show all')),
       current === 'waiting' && trends(cache.past, ['Queue', 'Longest wait', 'Finished tasks']),
       rows.length === 0 && h('p', { class: 'note' }, 'No matching jobs.'),
       rows.length > 0 && (current === 'waiting'

@@ -9,7 +9,7 @@ import { LogTail } from './log_tail.js';
 
 const INSTANCES_MAX = 500;
 
-export function service(context, owner, name = '') {
+export function service(context, owner, name) {
   const actions = Object.entries(context.mayChange ? serviceActions(context) : {});
   let data = null;
   let failure = null;
