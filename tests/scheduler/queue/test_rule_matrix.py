@@ -100,6 +100,9 @@ def queued(spec: JobSpec, **fields: object) -> JobSpec:
 
 
 def limited(spec: JobSpec, rule: str) -> JobSpec:
+    if rule == "qos memory" and spec.queueing.exclusive:
+        # Without its own amount, an exclusive job counts its node's whole memory, which always exceeds this limit.
+        return replace(spec, env=(("SLURM_MEM_PER_NODE", "64"),))
     if rule == "gpus":
         return replace(spec, request=spec.request + Resources(extra=(("gpu", 1),)))
     return queued(spec, licences={"tool": 1}) if rule == "licence" else spec
