@@ -510,7 +510,8 @@ def _has_powered_off(job: Job) -> bool:
 def conflicting_versions(service: Service, instances: Sequence[RolloutInstance]) -> set[int]:
     """Return the versions that must not share a node with the desired version, because they write to the same files."""
     spec = service.spec_of(service.version)
-    if spec is None or not are_on_distinct_nodes(instances):
+    # Instances that share a node already share their files. That no longer applies once only one instance is wanted.
+    if spec is None or (service.replicas > 1 and not are_on_distinct_nodes(instances)):
         return set()
     others = {each.version for each in instances if each.version != service.version}
     return {each for each in others if share_files(spec, service.spec_of(each))}

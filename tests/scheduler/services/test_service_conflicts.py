@@ -1,4 +1,4 @@
-"""Services that compete for an address or a published port."""
+"""Services and versions that compete for an address, a published port or a volume."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import PinServiceAddress
+from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.networking import Networking, Publish
-from tests.scheduler.services.test_services import KEY, ServiceCluster, version
+from tests.scheduler.services.test_services import KEY, ServiceCluster, running, version
 
 
 def test_service_address_choice_is_replicated_and_survives_updates() -> None:
@@ -34,3 +35,20 @@ def test_port_conflict_names_the_other_service_only_to_its_owner_and_to_operator
     ):
         with pytest.raises(OperationNotAllowed, match=f"Port 8088/tcp is already published by {named}"):
             cluster.handle_directly(replace(first, owner=owner, name="second", operator=operator))
+
+
+def test_update_to_one_instance_starts_after_all_old_writers_on_the_node_have_stopped() -> None:
+    cluster = ServiceCluster(1)
+    files = Files(volumes=(Volume(name="data", target="/data", folder="web"),))
+    cluster.request(cluster.deploy_event(replace(version(1), files=files), 2))
+    cluster.until(lambda: cluster.healthy(1))
+    overlaps = []
+
+    def is_updated() -> bool:
+        is_submitted = any(each.version == 2 for each in cluster.show().instances)
+        overlaps.append(is_submitted and "1" in running(cluster))
+        return cluster.healthy(2)
+
+    cluster.request(cluster.deploy_event(replace(version(2), files=files), 1))
+    cluster.until(is_updated)
+    assert not any(overlaps)
