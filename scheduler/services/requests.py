@@ -252,7 +252,8 @@ class ServiceRequests(Component):
                     if (each.protocol, each.host_port) in wanted:
                         raise OperationNotAllowed(
                             f"Port {each.host_port}/{each.protocol.value} is already published by "
-                            f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT."
+                            f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT, "
+                            "or under `ports` in a Compose file."
                         )
 
     def _warnings(self, old: Service | None, service: Service) -> tuple[str, ...]:

@@ -155,6 +155,11 @@ def move(name: str, node: str) -> None:
     if not (elsewhere := [each for each in names if nodes.get(each, node) != node]):
         print(f"{name}: already on {node}")
         return
+    if listed["started"] and not _accepts_tasks(node):
+        raise CommandError(
+            f"Cannot move the running container {name}: {node} does not accept tasks, so the container could not start "
+            "there. Run `fofoca nodes` to see why. To move it anyway, stop it first."
+        )
     with _stopped(listed):
         for each in elsewhere:
             volume.move_volume(each, node, None)
@@ -245,6 +250,13 @@ def _containers(owner: str | None) -> list[dict[str, Any]]:
             | {"node": root.get("node", ""), "size_bytes": root.get("size_bytes")}
         )
     return containers
+
+
+def _accepts_tasks(node: str) -> bool:
+    return any(
+        each["name"] == node and each["state"] == "alive" and each.get("accepting", True) and not each.get("draining")
+        for each in connect.agents().list_nodes().json()
+    )
 
 
 def _state(status: dict[str, Any]) -> str:
