@@ -28,6 +28,7 @@ ENTRIES_MAX = 1_000_000
 """The maximum number of files, directories and links in one archive."""
 _HEADER_BYTES_MAX = 4 * CHUNK_BYTES
 _BLOCK_BYTES = 512
+_LINKS_MAX = 40
 _END = bytes(2 * _BLOCK_BYTES)
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
@@ -90,9 +91,41 @@ def find_matches(directory: Path, pattern: str) -> list[str]:
     return matches
 
 
-def pack_matches(directory: Path, names: Iterable[str]) -> Iterator[bytes]:
-    """Yield an archive of paths that `find_matches` returned. Sockets, pipes and devices are omitted."""
-    return _pack([(directory / name, name) for name in sorted(names)], skip_special=True)
+def resolve_inside(directory: Path, name: str, seen_as: str) -> Path | None:
+    """Follow the symbolic links in a relative path. Return None if the target is missing or outside `directory`.
+
+    `seen_as` is the path of `directory` in the task, which absolute links start with. Unlike `Path.resolve`, this
+    function never accesses a path outside `directory`.
+    """
+    path, pending, links = directory, list(PurePath(name).parts), 0
+    while pending:
+        part = pending.pop(0)
+        if part == "..":
+            if path == directory:
+                return None
+            path = path.parent
+        elif not os.path.lexists(path / part):
+            return None
+        elif not (path / part).is_symlink():
+            path /= part
+        else:
+            target, links = (path / part).readlink(), links + 1
+            if links > _LINKS_MAX or (target.anchor and not target.is_relative_to(seen_as)):
+                return None
+            if target.anchor:
+                path, target = directory, target.relative_to(seen_as)
+            pending[:0] = target.parts
+    return path
+
+
+def pack_matches(directory: Path, names: Iterable[str], seen_as: str) -> Iterator[bytes]:
+    """Yield an archive of paths that `find_matches` returned. Sockets, pipes and devices are omitted.
+
+    A path that is itself a symbolic link is replaced with its target if `resolve_inside` finds it, because the target
+    is deleted with `directory`. All other links stay links.
+    """
+    roots = [(resolve_inside(directory, name, seen_as) or directory / name, name) for name in sorted(names)]
+    yield from _pack(roots, skip_special=True)
 
 
 def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:
@@ -118,8 +151,10 @@ def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool) -> Iterator[
     import tarfile
 
     pending, seen = list(reversed(roots)), set[str]()
+    sources = {name: path for path, name in roots}
     while pending:
         path, name = pending.pop()
+        path = sources.get(name, path)  # A root can be a resolved link below another root.
         if name in seen:
             continue
         seen.add(name)

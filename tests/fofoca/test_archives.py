@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from fofoca.archives import ArchiveError, extract, find_matches, pack_bytes, pack_matches, pack_path, read_files
+from node.containers.allocations.work_directories import describe_missing
 
 
 def tar_of(*entries: tuple[str, bytes, str]) -> list[bytes]:
@@ -71,7 +72,31 @@ def test_artifacts_do_not_follow_links_out_of_the_work_directory(tmp_path: Path)
     (tmp_path / "work/up").symlink_to(tmp_path)
     (tmp_path / "work/out").symlink_to(tmp_path / "private")
     assert find_matches(tmp_path / "work", "up/private") == find_matches(tmp_path / "work", "*/*") == []
-    assert read_files(pack_matches(tmp_path / "work", find_matches(tmp_path / "work", "*"))) == {}
+    assert read_files(pack_matches(tmp_path / "work", find_matches(tmp_path / "work", "*"), "/run/work")) == {}
+
+
+@pytest.mark.parametrize("target", ["../run/model", "/run/work/run/model", "../latest/model"])
+def test_artifact_that_is_a_link_has_the_content_of_its_target(tmp_path: Path, target: str) -> None:
+    for name in ("run", "out"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "run/model").write_text("weights")
+    (tmp_path / "latest").symlink_to("run")
+    (tmp_path / "out/best").symlink_to(target)
+    stored = read_files(pack_matches(tmp_path, ["latest", "out", "out/best"], "/run/work"))
+    assert stored == {"latest/model": b"weights", "out/best": b"weights"}
+    assert not describe_missing(tmp_path, {"latest": ["latest"], "out/best": ["out/best"]}, "/run/work")
+    assert "below a symbolic link" in describe_missing(tmp_path, {"latest/model": []}, "/run/work")
+
+
+@pytest.mark.parametrize("target", ["../private", "/run/work/../private", "{outside}/private", "link", "missing"])
+def test_required_artifact_that_links_outside_or_to_nothing_is_missing(tmp_path: Path, target: str) -> None:
+    work = tmp_path / "work"
+    work.mkdir()
+    (tmp_path / "private").write_text("private")
+    (work / "link").symlink_to(target.format(outside=tmp_path))
+    assert read_files(pack_matches(work, ["link"], "/run/work")) == {}
+    assert "target is not in the work directory" in describe_missing(work, {"link": ["link"]}, "/run/work")
+    assert not describe_missing(work, {"l*": ["link"]}, "/run/work")
 
 
 def test_truncated_archive_is_rejected_and_leaves_the_existing_file(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pack_matches
+from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pack_matches, resolve_inside
 from node.base import logs
 from node.base.errors import NodeError, PeerRefused, PeerUnreachable
 from node.base.host.mounts.volumes import VolumeRoot
@@ -104,13 +104,13 @@ class WorkDirectories:
         if not runs_script(allocation):
             return result
         digest = problem = ""
+        seen_as = WORK_TARGET if self._mounted else str(directory.absolute())
         try:
             matches = {each: await trio.to_thread.run_sync(find_matches, directory, each) for each in patterns}
             if names := [name for paths in matches.values() for name in paths]:
-                digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names)))
-            missing = [each for each, paths in matches.items() if not paths and not is_pattern(each)]
-            if missing and (allocation.spec.gang is None or allocation.id.index == 0):
-                problem = f"the command did not create the artifact {missing[0]} in its work directory"
+                digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names, seen_as)))
+            if allocation.spec.gang is None or allocation.id.index == 0:
+                problem = await trio.to_thread.run_sync(describe_missing, directory, matches, seen_as)
         except (NodeError, ArchiveError, OSError) as error:
             problem = f"cannot store the artifacts: {error}"
             log.warning("cannot store a task's artifacts", allocation=str(allocation.id), why=str(error))
@@ -130,6 +130,21 @@ class WorkDirectories:
         for path in list(self._root.glob("*")):
             if path.name not in names:
                 await self.remove(path.name)
+
+
+def describe_missing(directory: Path, matches: Mapping[str, list[str]], seen_as: str) -> str:
+    """Describe the first required artifact whose content cannot be stored. Return "" if there is none."""
+    for artifact, paths in matches.items():
+        if is_pattern(artifact):
+            continue
+        has_target = resolve_inside(directory, artifact, seen_as) is not None
+        if not paths and has_target:
+            return f"the artifact {artifact} is below a symbolic link, so declare the link or the real path instead"
+        if not paths:
+            return f"the command did not create the artifact {artifact} in its work directory"
+        if not has_target:
+            return f"the artifact {artifact} is a symbolic link whose target is not in the work directory"
+    return ""
 
 
 def _exists(path: Path) -> bool:
