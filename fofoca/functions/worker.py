@@ -158,7 +158,32 @@ def _run(load: Callable[[], tuple[Any, Any]]) -> tuple[bytes, bool]:
 
 def _load_batch() -> tuple[Any, Any]:
     needs, index = pickle.loads(_read_section(0)), int(os.environ.get("FOFOCA_TASK_INDEX", 0))  # noqa: S301
-    return _Unpickler(_read_section(1), needs).load(), _Unpickler(_read_section(2 + index), needs).load()
+    return _Unpickler(_read_section(1), needs).load(), _isolated(_Unpickler(_read_section(2 + index), needs).load())
+
+
+def _isolated(calls: list[Any]) -> Iterator[Any]:
+    """Yield a copy of each call's arguments, so that a call that modifies them does not affect the later calls.
+
+    The client pickles a batch as a whole, so that an object that is passed to many calls is sent only once.
+    """
+    for call in calls[:-1]:
+        try:
+            duplicate = pickle.loads(pickle.dumps(call, pickle.HIGHEST_PROTOCOL))  # noqa: S301
+        except Exception:  # noqa: BLE001 (deepcopy is slower, but supports the classes that were sent with their code)
+            duplicate = _deep_copy(call)
+        yield duplicate
+    yield from calls[-1:]
+
+
+def _deep_copy(value: object) -> object:
+    import copy
+
+    try:
+        return copy.deepcopy(value)
+    except Exception:  # noqa: BLE001 (only cloudpickle supports some objects, such as modules)
+        import cloudpickle
+
+        return pickle.loads(cloudpickle.dumps(value))  # noqa: S301
 
 
 def _run_calls() -> Iterator[tuple[bytes, bool]]:

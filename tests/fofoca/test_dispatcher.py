@@ -191,3 +191,18 @@ def test_exception_and_crash_keep_other_results(tmp_path: Path) -> None:
         process.communicate()
     (failed, succeeded), is_complete = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
     assert (type(failed.error), succeeded.values, is_complete) == (ZeroDivisionError, [1], False)
+
+
+@pytest.mark.parametrize("extra", [None, lambda: None, os], ids=["plain", "lambda", "module"])
+def test_calls_of_a_batch_do_not_share_modified_arguments(tmp_path: Path, extra: object) -> None:
+    def count(settings: dict[str, Any]) -> Any:
+        settings["calls"] += 1
+        return settings["calls"]
+
+    settings = {"calls": 0, "extra": extra}
+    sections = [payload.dumps(count), payload.dumps([((settings,), {}) for _ in range(3)])]
+    for archive in (payload.runtime_archive(), payload.batches_archive([], sections)):
+        extract(archive.chunks(), tmp_path)
+    subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=tmp_path, check=True)
+    (outcome,), _ = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
+    assert outcome.values == [1, 1, 1]
