@@ -11,7 +11,7 @@ from typing import Any, Self, SupportsInt, Unpack
 import anyio
 import anyio.to_thread
 
-from fofoca.client import connect
+from fofoca.client import connect, job_number
 from fofoca.errors import ClientError
 from fofoca.failover import RETRY_S
 from fofoca.files import Progress
@@ -95,7 +95,7 @@ class AsyncClient:
 
     def job(self, job_id: SupportsInt) -> AsyncJob:
         """Return a handle for an existing job. This sends no request."""
-        return AsyncJob(self, int(job_id))
+        return AsyncJob(self, job_number(job_id))
 
     async def jobs(
         self, *, state: str | None = None, name: str | None = None, owner: str | None = None

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Self, SupportsInt, Unpack
 
 from fofoca.discovery import Selection, select_agents, uses_lab
-from fofoca.errors import ClientError
+from fofoca.errors import ClientError, InvalidArgument
 from fofoca.failover import RETRY_S, Failover
 from fofoca.files import Progress
 from fofoca.job_body import Command
@@ -19,6 +19,15 @@ from fofoca.local_lab import read_lab
 from fofoca.operations import LogPosition, Operations, Stream, event_position
 from fofoca.results import Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.steps import Operation, Result, Send, Sleep, Step
+
+
+def job_number(job_id: SupportsInt) -> int:
+    """Convert a job or its ID to a number. Raises InvalidArgument for any other value."""
+    try:
+        return int(job_id)
+    except (TypeError, ValueError):
+        expected = "Pass a job ID such as 12001. To find jobs by name, use `jobs(name=...)`."
+        raise InvalidArgument("job", job_id, expected) from None
 
 
 def connect(
@@ -119,7 +128,7 @@ class Client:
 
     def job(self, job_id: SupportsInt) -> Job:
         """Return a handle for an existing job. This sends no request."""
-        return Job(self, int(job_id))
+        return Job(self, job_number(job_id))
 
     def jobs(self, *, state: str | None = None, name: str | None = None, owner: str | None = None) -> list[JobStatus]:
         """List the jobs that the user may see. `state` is a comma-separated list, such as "pending,running"."""

@@ -121,7 +121,8 @@ class JobFailed(ClientError):
 
     def __init__(self, job_id: int, state: str, reason: str) -> None:
         subject = f"Job {job_id}" if job_id else "A call without a job"
-        super().__init__(f"{subject} did not succeed (state: {state}). {reason}".rstrip())
+        outcome = "finished" if state == "succeeded" else f"did not succeed (state: {state})"
+        super().__init__(f"{subject} {outcome}. {reason}".rstrip())
         self.job_id = job_id
         self.state = state
 

@@ -153,4 +153,7 @@ def _describe_no_artifacts(job: Mapping[str, Any]) -> str:
         return f"Job {job['id']} has no artifacts yet, because it is {job['state']}. Wait for it to finish."
     if job["state"] != "succeeded":
         return f"Job {job['id']} has no artifacts. Its state is {job['state']}."
-    return f"Job {job['id']} has no artifacts. Only the files that were declared as artifacts at submission are stored."
+    return (
+        f"Job {job['id']} has no artifacts. Only the files that were declared as artifacts at submission are stored. "
+        "Either the job declared none, or its patterns matched no file."
+    )

@@ -185,7 +185,7 @@ def _translate_union(match: re.Match[str]) -> str:
     names = match[1].split(" | ")
     if "float" in names:
         names = [name for name in names if name != "int"]
-    return " or ".join(filter(None, (_TOML_TYPES.get(name, name) for name in names)))
+    return " or ".join(filter(None, (_TOML_TYPES.get(name, name) for name in names))) or "null"
 
 
 def undecodable_word(error: UnicodeDecodeError) -> str:

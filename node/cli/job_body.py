@@ -40,6 +40,8 @@ def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) 
         except ApiProblem as problem:
             _, _, reason = str(problem).partition(" is not valid. ")
             if reason and command and problem.document.get("field") == "image" and not options["image"]:
+                if command[0].endswith(".toml"):
+                    reason = f"To submit it as a workflow, run `fofoca submit --file {command[0]}`."
                 raise CommandError(f"Cannot run {command[0]}. {reason}") from None
             raise
 
