@@ -86,6 +86,8 @@ class JobSummary(JobFacts, frozen=True):
     task_time_limits: dict[int, float | None] = {}
     qos_priority: int = 0
     billing_weights: dict[str, float] = {}
+    dependency_states: tuple[str, ...] = ()
+    """The state of each dependency in the spec: "satisfied", "failed" or "pending"."""
 
 
 class JobView(JobFacts, frozen=True):
@@ -197,7 +199,13 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         _unattempted_by_state(job),
         parse_run_key(record.key)[0],
         task_time_limits=job.task_time_limits,
+        dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
     )
+
+
+def _dependency_states(job: Job) -> tuple[str, ...]:
+    states = dict.fromkeys(job.failed_dependencies, "failed") | dict.fromkeys(job.record.met, "satisfied")
+    return tuple(states.get(position, "pending") for position in range(len(job.spec.queueing.after)))
 
 
 def _listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:

@@ -79,7 +79,7 @@ def job_document(line: JobRow) -> dict[str, Any]:
         "command": " ".join(spec.get("command", ())),
         "standard_output": file_name(line, "stdout"),
         "standard_error": file_name(line, "stderr"),
-        "dependency": ",".join(spec.get("after", ())),
+        "dependency": ("?" if spec.get("after_any") else ",").join(spec.get("after", ())),
         "features": line.features,
         "cluster": "fofoca",
         "qos": line.qos,

@@ -91,11 +91,22 @@ def _nodes_or_reason(line: JobRow) -> str:
 
 
 def dependencies(line: JobRow) -> str:
-    """Format a job's dependencies with their states. With several dependencies, the failed one cannot be identified."""
-    after = line.asked.get("after", ())
-    state = "failed" if line.reason == "DependencyNeverSatisfied" and len(after) == 1 else "unfulfilled"
-    in_minutes = (re.sub(r"\+(\d+)s$", lambda match: f"+{int(match[1]) // 60}", each) for each in after)
-    return ",".join(f"{each}({state})" for each in in_minutes) or "(null)"
+    """Format a job's remaining dependencies with their states. As in Slurm, satisfied dependencies are omitted."""
+    after, is_any = line.asked.get("after", ()), line.asked.get("after_any")
+    states = dict(zip(after, line.job.get("dependency_states", ()), strict=False))
+    if line.reason == "DependencyNeverSatisfied" and len(after) == 1:  # earlier releases report no states
+        states = {after[0]: "failed"}
+    if line.start_unix_s:
+        return "(null)"
+    if is_any and "satisfied" in states.values():
+        states = dict.fromkeys(states, "satisfied")
+    texts = (
+        re.sub(r"\+(\d+)s$", lambda match: f"+{int(match[1]) // 60}", each)
+        + ("(failed)" if states.get(each) == "failed" else "(unfulfilled)")
+        for each in after
+        if states.get(each) != "satisfied"
+    )
+    return ("?" if is_any else ",").join(texts) or "(null)"
 
 
 def _extra(line: JobRow) -> str:

@@ -369,11 +369,14 @@ def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
     worst = next((task for task in listed if task["state"] == job["state"]), listed[0])
     result = worst.get("result") or {}
     nodes = tuple(dict.fromkeys(task["node"] for task in listed if task["node"] and task["state"] != "pending"))
+    start_unix_s = job.get("started_unix_s", 0.0)
+    if any(task.get("previous") for task in listed):  # the job's own start time is that of its first attempt
+        start_unix_s = min(filter(None, (task.get("started_unix_s") for task in listed)), default=0.0)
     return JobRow(
         job,
         state_of(job["state"], result, worst.get("frozen", False), worst.get("reason", "")),
         nodes=nodes,
-        start_unix_s=job.get("started_unix_s", 0.0) if job["state"] != "pending" else 0.0,
+        start_unix_s=start_unix_s if job["state"] != "pending" else 0.0,
         end_unix_s=job.get("ended_unix_s", 0.0),
         result=result,
         attempt=worst.get("attempt", 0),

@@ -245,6 +245,9 @@ class Eligibility(Component):
     def _dependency_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
         queueing = job.spec.queueing
         states = {each: self._evaluate(fx, job, at, each) for at, each in enumerate(queueing.after)}
+        job.failed_dependencies = tuple(
+            at for at, each in enumerate(queueing.after) if states[each] is DependencyState.NEVER
+        )
         outcome = combine(states.values(), queueing.after_any)
         if outcome is DependencyState.MET:
             return

@@ -121,6 +121,8 @@ class Job:
     """The time until which no task is placed, because an update is waiting for the job's starting tasks."""
     pending_reasons: tuple[PendingReason, ...] = ()
     """While this is not empty, none of the job's tasks can be placed."""
+    failed_dependencies: tuple[int, ...] = ()
+    """The positions of the dependencies that can never be satisfied."""
     begun_s: float | None = None
     """The time since which all tasks have started."""
     waits_per_task: bool = False

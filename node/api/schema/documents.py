@@ -211,6 +211,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `array`: the array expression as submitted.
     - `elements_have_ids`: whether the job IDs after this job's ID belong to its array elements.
     - `after`: the dependencies, such as afterok:1001.
+    - `after_any`: whether one satisfied dependency is sufficient.
     - `workflow`: an identifier that the steps of one workflow share.
     - `tasks` to `gid`: the properties of a batch script and its user.
     - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
@@ -232,6 +233,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     qos: str = ""
     begin_unix_s: float = 0
     after: tuple[str, ...] = ()
+    after_any: bool = False
     licences: dict[str, int] = msgspec.field(default_factory=dict)
     constraints: tuple[str, ...] = ()
     nodes: int = 0
@@ -322,6 +324,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `unschedulable` is present if the waiting tasks could not start even on idle nodes, and gives the main reason.
     `task_time_limits_s` has the limits that were set for individual pending tasks, by index.
     `qos_priority` and `billing_weights` are present if the current settings define them for the job.
+    `dependency_states` has `satisfied`, `failed` or `pending` for each entry of `asked.after` except `singleton`.
     """
 
     id: int
@@ -346,6 +349,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     task_time_limits_s: dict[str, float | None] | msgspec.UnsetType = msgspec.UNSET
     qos_priority: int | msgspec.UnsetType = msgspec.UNSET
     billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
+    dependency_states: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

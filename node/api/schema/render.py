@@ -85,6 +85,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         task_time_limits_s={str(index): each for index, each in job.task_time_limits.items()} or msgspec.UNSET,
         qos_priority=job.qos_priority or msgspec.UNSET,
         billing_weights=job.billing_weights or msgspec.UNSET,
+        dependency_states=job.dependency_states or msgspec.UNSET,
     )
 
 
@@ -108,6 +109,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         qos=queueing.qos,
         begin_unix_s=queueing.begin_unix_s or 0,  # a constant, which is left out
         after=(*map(format_dependency, queueing.after), *(("singleton",) if queueing.singleton else ())),
+        after_any=queueing.after_any,
         licences=queueing.licences,
         constraints=tuple(format_constraint(without_volume_names(each)) for each in spec.constraints),
         nodes=gang.nodes if gang else 0,

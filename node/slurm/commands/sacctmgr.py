@@ -75,6 +75,11 @@ def main(arguments: Sequence[str]) -> int:
 def _kind(word: str) -> str:
     name = word.lower()
     kinds = [kind for kind in DEFAULTS if kind.startswith(name.rstrip("s")) or name == f"{kind}s"]
+    if name in ("resource", "resources"):
+        raise OptionError(
+            "error: sacctmgr does not manage licences. Define one with `fofoca settings set licence/NAME count=N`, "
+            "and list them with `scontrol show licenses`."
+        )
     if not name or not kinds:
         raise OptionError(f"error: Unknown entity {word!r}: {', '.join(DEFAULTS)}")
     return kinds[0]

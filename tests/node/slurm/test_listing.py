@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from node.agent.notify.texts import subject
 from node.base.notation.task_ranges import element_number, parse_job
 from node.slurm import show
 from node.slurm.accounting import COLUMNS, fields, in_unit, records
@@ -25,6 +26,7 @@ from node.slurm.jobs import NO_FILE, lines, read_states
 from node.slurm.nodes import features, partitions
 from node.slurm.nodes import state_of as node_state
 from node.slurm.option_parser import OptionError
+from scheduler.model.spec.notify import Occasion
 from scheduler.placement import requirements
 
 RESULT = {"exit_code": 0, "signal": None, "started_unix_s": 1000.0, "ended_unix_s": 1061.5, "cpu_ns": 2_500_000_000}
@@ -349,3 +351,31 @@ def test_job_cancelled_before_start_ends_at_cancellation_time() -> None:
 def test_capability_labels_are_not_features():
     capability_labels = (*requirements.MEASURED_LABELS, *requirements.MISSING_GRANTS, "ranges", "limits", "max.disk")
     assert features({"labels": {**dict.fromkeys(capability_labels, "yes"), "ssd": ""}}) == "ssd"
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_requeued_job_is_timed_from_its_latest_attempt(nodes: int) -> None:
+    previous = [{"attempt": 1, "node": "n1", "reason": "requeued", "result": RESULT}]
+    latest = {"attempt": 2, "started_unix_s": 2000.0, "previous": previous}
+    ended = {"started_unix_s": 2000.0, "ended_unix_s": 2030.0, "timed_out": False, "oom_killed": False}
+    members = [task(rank, "succeeded", f"n{rank}", **ended) | latest for rank in range(nodes)]
+    requeued = job("succeeded", listed=members, ended_unix_s=2030.0, asked={"nodes": nodes})
+    assert texts("%M %L", requeued) == ["0:30 59:30"]
+    assert "Run time 00:00:30," in subject(Occasion.END, requeued)
+
+
+@pytest.mark.parametrize(
+    ("states", "after_any", "shown"),
+    [
+        (["pending", "pending"], True, "afterok:1_2(unfulfilled)?afterok:2(unfulfilled)"),
+        (["failed", "pending"], True, "afterok:1_2(failed)?afterok:2(unfulfilled)"),
+        (["failed", "satisfied"], True, "(null)"),
+        (["satisfied", "pending"], False, "afterok:2(unfulfilled)"),
+        (["pending", "failed"], False, "afterok:1_2(unfulfilled),afterok:2(failed)"),
+        (["satisfied", "satisfied"], False, "(null)"),
+        ([], False, "afterok:1_2(unfulfilled),afterok:2(unfulfilled)"),
+    ],
+)
+def test_only_remaining_dependencies_are_listed(states: list[str], after_any: bool, shown: str) -> None:
+    spec = {"after": ["afterok:1_2", "afterok:2"], "after_any": after_any}
+    assert texts("%E", job("pending", asked=spec, dependency_states=states)) == [shown]

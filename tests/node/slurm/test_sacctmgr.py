@@ -149,3 +149,8 @@ def test_sprio_orders_jobs_like_the_queue(monkeypatch: pytest.MonkeyPatch, capsy
     monkeypatch.setattr(sprio, "lines", lambda job: [Line(job)])
     assert sprio.main(["-h", "-o", "%i %Y %A %F"]) == 0
     assert capsys.readouterr().out.splitlines() == ["2 80026 26 80000", "1 149 49 100"]
+
+
+def test_adding_a_resource_names_the_licence_setting() -> None:
+    with pytest.raises(OptionError, match="fofoca settings set licence/NAME"):
+        run("add resource name=matlab count=2 type=license")

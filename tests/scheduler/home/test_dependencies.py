@@ -337,3 +337,14 @@ def test_requeue_reason_distinguishes_owner_from_operator(by: str, reason: str) 
     cluster.world.hosts["n2"].request(RequeueJob(job, by=by), lambda _: None)
     cluster.run(1)
     assert cluster.agent("n2").job(job).tasks[0].reason == reason
+
+
+def test_job_summary_has_state_of_each_dependency() -> None:
+    cluster = Cluster(run_mean_s=500.0)
+    cancelled, running = cluster.submit("n1"), cluster.submit("n1")
+    kinds = ((After.ANY, cancelled), (After.OK, cancelled), (After.OK, running))
+    after = tuple(Dependency(kind=kind, job=job) for kind, job in kinds)
+    cluster.submit("n2", msgspec.structs.replace(SPEC, queueing=Queueing(after=after)))
+    cluster.world.hosts["n1"].request(CancelJob(cancelled, 0.0), lambda _: None)
+    cluster.run(1)
+    assert [each.dependency_states for each in cluster.agent("n2").jobs()] == [("satisfied", "failed", "pending")]
