@@ -78,6 +78,11 @@ def size(
     large_enough = [fleet for fleet in singles if fleet is not None]
     needs = " and ".join(each.text for each in targets if not each.limits_size)
     needs = f"runs the workload and meets {needs}" if needs else "runs the workload"
+    if not large_enough and search.saturated:
+        raise TargetsNotMet(
+            f"No cluster of these nodes {needs}, because adding nodes no longer shortens any wait. Relax the targets, "
+            "or check whether limits in --settings make jobs wait."
+        )
     if not large_enough:
         raise TargetsNotMet(f"No cluster of up to a million nodes {needs}. Relax the targets or use larger nodes.")
     if len(types) > 1 and not unfit and any(each.price for each in types):
@@ -122,6 +127,9 @@ class _Search:
         self._confidence = confidence
         self._trials: dict[Fleet, Trial] = {}
         self._large_enough: set[Fleet] = set()
+        self._mean_waits_s: dict[Fleet, list[float]] = {}
+        self.saturated: set[Fleet] = set()
+        """The fleets on which every input has the same mean wait as on half the nodes, so more nodes cannot help."""
 
     @property
     def trials(self) -> list[Trial]:
@@ -140,6 +148,11 @@ class _Search:
             share = _share_met(runs or (), self._targets)
             if _share_met(runs or (), [each for each in self._targets if not each.limits_size]) >= self._confidence:
                 self._large_enough.add(fleet)
+            if runs and "mean_wait_s" in runs[0]:
+                waits_s = self._mean_waits_s[fleet] = [each["mean_wait_s"] for each in runs]
+                half = tuple(count // 2 for count in fleet)
+                if not any(count % 2 for count in fleet) and self._mean_waits_s.get(half) == waits_s:
+                    self.saturated.add(fleet)
             known = self._trials[fleet] = Trial(fleet, share, runs[0] if runs else {})
             self._on_trial(known)
         return known
@@ -166,7 +179,7 @@ class _Search:
         low, high = -1, max(1, start)
         while not self.is_large_enough(fleet(high)):
             low, high = high, high * 2
-            if high > NODES_MAX or self.price(fleet(low)) >= price_max:
+            if high > NODES_MAX or fleet(low) in self.saturated or self.price(fleet(low)) >= price_max:
                 return None
         floor = low
         while high - low > 1:
@@ -181,7 +194,8 @@ class _Search:
 
         def score(fleet: Fleet) -> Score:
             # Metrics differ between kinds of trace, so an insufficient fleet is always worth enlarging.
-            met = self.is_large_enough(fleet)
+            hopeless = not self._large_enough and any(all(each) for each in self.saturated)
+            met = not hopeless and self.is_large_enough(fleet)
             return Score(int(not met), 0.0, 0.0, met)
 
         costs = [each.price or 1.0 for each in self._types]

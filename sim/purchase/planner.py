@@ -13,7 +13,7 @@ from sim.planning.resample import resample_jobs
 from sim.planning.scenario import Scenario
 from sim.planning.sweep import parallel_map
 from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate
-from sim.purchase.causes import free_changes, waiting_causes
+from sim.purchase.causes import free_changes, waiting_causes, without_limits
 from sim.purchase.growth import grow
 from sim.purchase.offers import Expansion
 from sim.purchase.request import AUTO, PurchaseRequest, parse_wait_target
@@ -128,6 +128,7 @@ class _Planner:
             warnings=self._warnings,
             assumptions=self._assumptions(),
             basis=self._basis(chosen),
+            limits_prevent_targets=fleet is None and self._is_met_without_limits(model),
         )
 
     # --- Scenarios
@@ -147,15 +148,26 @@ class _Planner:
         alone = Cluster((offer.node.with_count(self._ample_count(offer.node.cpu_milli)),))
         work, shapes = source.workload, Scenario(source, alone).queue().shapes
         partitions = {"", *offer.partitions}
-        jobs = (
+        jobs = [
             job
             for job, _ in enumerate(work.ids)
             if not offer.partitions or work.details_of(job).partition in partitions
-        )
-        if any(shapes.job(work.needs[job], work.estimate_s[job], work.details_of(job)) for job in jobs):
-            return True
+        ]
+        one_node = [int(each is offer) for each in self._expansion.offers]
+        hosts = self._expansion.apply(self._today, one_node).hosts
+        other_models = {model for host in hosts if host.gpus for model in host.gpu_models} - set(hosts[-1].gpu_models)
+        example = ""
+        for job in jobs:
+            details = work.details_of(job)
+            if shapes.job(work.needs[job], work.estimate_s[job], details):
+                if not details.gpus or details.gpu_model not in other_models:
+                    return True
+                example = example or (
+                    f"For example, job {work.ids[job]} used the GPU model {details.gpu_model}. If the new GPUs can run "
+                    "such jobs, omit the key model."
+                )
         where = f" of its partitions ({', '.join(offer.partitions)})" if offer.partitions else ""
-        example = describe_oversized(source, [offer.node])
+        example = example or describe_oversized(source, [offer.node])
         self._warnings.append(f"Node type {offer.node.name} can run no job{where} and was not tried. {example}".strip())
         return False
 
@@ -297,6 +309,13 @@ class _Planner:
         self._progress("attributing the waiting time")
         known = self._forecasts.get((PLAIN, (0,) * len(self._costs)))
         return waiting_causes(self._future, known.score.mean_wait_s if known and self._failures is None else None)
+
+    def _is_met_without_limits(self, model: WaitModel) -> bool:
+        """Return whether the best fleet that was tried would meet the targets if there were no limits."""
+        tried = [(each.score, fleet) for (name, fleet), each in self._forecasts.items() if name == model.name]
+        bought = self._expansion.apply(self._future, max(fleet for score, fleet in tried if score == min(tried)[0]))
+        unlimited = without_limits(bought)
+        return unlimited.settings != list(bought.settings) and self._forecast(model, unlimited).score.met
 
     def _alternatives(self, model: WaitModel) -> dict[str, Forecast]:
         self._progress("trying changes that need no new hardware")

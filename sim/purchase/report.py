@@ -50,7 +50,8 @@ def _count(number: int, noun: str) -> str:
 
 
 def _nodes(purchase: Purchase) -> str:
-    return " and ".join(_count(count, f"{name} node") for name, count in purchase.add.items()) or "nothing"
+    *others, last = [_count(count, f"{name} node") for name, count in purchase.add.items()] or ["nothing"]
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
@@ -96,6 +97,11 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     elif not plan.meets_targets:
         closest = min(plan.tried, key=lambda each: (each.forecast.score, each.cost))
         lines.append(f"Even after adding {_nodes(closest)}, {_waits(plan, closest.forecast)}.")
+        if plan.limits_prevent_targets:
+            lines.append(
+                f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, a purchase would "
+                "meet the targets. Raise the limits, and plan again."
+            )
     return [*lines, *_cautions(plan)]
 
 
@@ -214,10 +220,15 @@ def _causes(plan: PurchasePlan) -> list[str]:
     return [f"{share:.0%}: {label}" for label, share in _ranked_causes(plan) if share >= NOTABLE_SHARE]
 
 
+def _mean_wait(plan: PurchasePlan, forecast: Forecast) -> str:
+    """Return a clause with the mean wait, if the plan has no targets and therefore also minimises that."""
+    return "" if plan.request.targets else f" and the mean wait is {format_wait(forecast.score.mean_wait_s)}"
+
+
 def _alternatives(plan: PurchasePlan) -> list[str]:
     goal = plan.recommendation.forecast.score
     lines = [
-        f"{change}. Then {_waits(plan, each)}, without new hardware."
+        f"{change}. Then {_waits(plan, each)}{_mean_wait(plan, each)}, without new hardware."
         for change, each in plan.alternatives.items()
         if (each.score.met if plan.request.targets else each.score <= goal)
     ]
@@ -240,7 +251,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
         points = [(month, each.waits_s[0]) for month, each in plan.by_month.items()]
         parts.append(_chart(plan, "", "months after the end of the history", "today's cluster", points))
     if any(plan.causes.values()):
-        about = f"Shares of the simulated waiting time on today's cluster, with {_load(plan)}."
+        about = f"Shares of the simulated waiting time of all jobs on today's cluster, with {_load(plan)}."
         parts.append({"kind": "bars", "title": "Causes of waiting", "text": about, "bars": _ranked_causes(plan)})
     if plan.alternatives:
         rows = [[change, *_cells(plan, each)] for change, each in plan.alternatives.items()]
@@ -269,14 +280,23 @@ def _cells(plan: PurchasePlan, forecast: Forecast) -> list[str]:
 
 
 def _order(plan: PurchasePlan) -> list[Part]:
-    rows = [
+    best = plan.recommendation
+    rows: list[list[Any]] = [
         [node.name, count, node.cpu_milli // 1000, f"{node.memory_bytes / 2**30:,.0f} GiB", node.gpus,
          _money(node.price), _money(node.price * count)]
         for node in (each.node for each in plan.request.offers)
         if (count := plan.recommendation.add.get(node.name))
     ]  # fmt: skip
     columns = ["nodes", "cores each", "memory each", "GPUs each", "price each", "price"]
-    return [_table("Nodes to order", "", columns, rows)] if rows else []
+    total = ["total", sum(best.add.values()), "", "", "", "", _money(best.price)]
+    if best.cost > best.price:
+        years = plan.request.years
+        columns += ["running cost per year", f"cost over {years:g} years"]
+        bought = [(each, best.add[each.node.name]) for each in plan.request.offers if each.node.name in best.add]
+        for row, (offer, number) in zip(rows, bought, strict=True):
+            row += [_money(offer.running * number), _money(offer.cost(years) * number)]
+        total += [_money(sum(offer.running * number for offer, number in bought)), _money(best.cost)]
+    return [_table("Nodes to order", "", columns, [*rows, total])] if rows else []
 
 
 def _chart(plan: PurchasePlan, title: str, label: str, name: str, points: Sequence[tuple[float, float]]) -> Part:

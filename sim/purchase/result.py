@@ -83,6 +83,8 @@ class PurchasePlan(NamedTuple):
     warnings: list[str]
     assumptions: list[str]
     basis: Basis
+    limits_prevent_targets: bool = False
+    """Whether no purchase meets the targets, but one would without the limits of users, accounts and licences."""
 
     @property
     def meets_targets(self) -> bool:

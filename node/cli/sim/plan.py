@@ -97,6 +97,7 @@ def plan(
     from sim.purchase.report import purchase_report, summary
     from sim.purchase.request import PurchaseRequest, parse_wait_target
     from sim.replay.outages import parse_rate
+    from sim.text_files import Findings
 
     if not target_texts and budget is None:
         raise CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
@@ -106,7 +107,8 @@ def plan(
     request = PurchaseRequest(offers, targets, budget, growth, months, years, spare, model, replays or 0, exact)
     rate = None if failures is None else parse_rate(failures)
     scenario, name, findings = _scenario(**inputs)
-    warn_about_node_sizes([each.node for each in offers], findings[0])
+    findings.append(Findings("--node-type"))
+    warn_about_node_sizes([each.node for each in offers], findings[-1])
     print_findings(*findings, rows="jobs")
     with progress_line(PROGRESS_S) as show:
         result = plan_purchase(scenario, request, rate, show)
@@ -166,6 +168,8 @@ def _scenario(
         nodes, rules = cluster_of(site), to_settings(site.settings, findings.path)
         for each in site.not_taken:
             findings.assume(f"not imported: {each}")
+        if assoc is None and qos is None and settings is None:
+            findings.assume("users and accounts have no limits (add --assoc and --qos to apply them)")
     source = _live_history(strict) if trace is None else read_batch(trace, ANY_SIZE, False, strict, mapping)
     rules = rules if settings is None else read_settings(settings, [AGENTS])
     rules = applicable_settings(source, rules, source.bad, on_nodes=True)

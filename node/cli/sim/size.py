@@ -113,6 +113,12 @@ def size(
         judge, start, unfit = _batch(source, policy, rules, types, inputs, on_nodes=bool(type_texts))
         findings = source.bad
         extra["validation"] = validate_recorded_cluster(Scenario(source, policy="easy")).document()
+        if source.workload.recorded_waits_s and policy == "fofoca":
+            print(
+                "validation: This check uses one pool of processors, without memory, GPUs or settings. To check the "
+                "replay on your own nodes, use `fofoca sim run` with --cluster and --settings.",
+                file=sys.stderr,
+            )
     else:
         assert pods is not None
         if strong == "strong":

@@ -382,3 +382,39 @@ def test_resampling_equal_days_does_not_change_the_workload() -> None:
 def test_growth_is_spread_evenly_if_the_last_day_is_incomplete() -> None:
     bursts = Counter(grow(daily_bursts(100, 0, 12), {"": 1.0}).submit_s)
     assert max(bursts.values()) < 250
+
+
+def write_limit_of_one_job() -> None:
+    Path("assoc").write_text("Account|User|Share|MaxJobs\nlab||1|\nlab|ana|1|1\n")
+
+
+@pytest.mark.parametrize("types", [("--node-type", GPU), ("--node-type", GPU, "--node-type", CPU)])
+def test_size_stops_when_a_limit_makes_more_nodes_useless(fofoca: Fofoca, types: tuple[str, ...]) -> None:
+    write_dump(*[WHOLE] * 6, *[ON_GPU] * 2, eligible_s=1800)
+    write_limit_of_one_job()
+    fofoca("sim", "site", "slurm.conf", "--assoc", "assoc")
+    done = fofoca("sim", "size", "dump", *TARGET, *types, "--settings", "settings.json", "--resamples", "0", "--json")
+    assert "adding nodes no longer shortens any wait" in done.err
+    assert max(sum(each["nodes"]) for each in json.loads(done.out)["trials"]) <= 16
+
+
+def test_plan_reports_that_limits_prevent_the_targets(fofoca: Fofoca) -> None:
+    write_limit_of_one_job()
+    done = fofoca(*PLAN, *TARGET, "--assoc", "assoc")
+    assert "The remaining waits are caused by limits" in done.out
+    assert "have no limits" not in done.err
+    assert "have no limits (add --assoc" in fofoca(*PLAN, *TARGET).err
+
+
+def test_plan_reports_a_gpu_model_that_no_job_can_use(fofoca: Fofoca) -> None:
+    warnings = planned(fofoca, *TARGET, "--node-type", "h:cpu=16,memory=128G,gpus=2,model=h100,price=1")["warnings"]
+    assert "Node type h can run no job" in warnings[0]
+    assert "GPU model a100" in warnings[0]
+
+
+def test_order_table_includes_running_costs_and_totals(fofoca: Fofoca) -> None:
+    planned(fofoca, *TARGET, "--node-type", "hot:cpu=16,memory=64G,price=2,running=1", "--report", "plan.html")
+    page = json.loads(Path("plan.html").read_text().split('id="data">')[1].split("</script>")[0])
+    rows = next(part["rows"] for part in page["parts"] if part.get("title") == "Nodes to order")
+    costs = {row["name"]: row["values"][-3:] for row in rows}
+    assert costs == {"gpu": ["60", "0", "60"], "hot": ["8", "4", "28"], "total": ["68", "4", "88"]}
