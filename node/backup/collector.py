@@ -72,7 +72,7 @@ class BackupCollector:
 
         Raises Conflict if a ledger cannot be read and `partial` is false, and LedgerUnreachable if etcd fails.
         """
-        config, unix_s = self._config, time.time()
+        config = self._config
         async with self._lock:
             ledgers = await self._read_etcd(homes)
             results = await call_all(set(homes) - ledgers.keys(), lambda home: self._read_node(home, download))
@@ -87,7 +87,7 @@ class BackupCollector:
         keys, files = await trio.to_thread.run_sync(self._read_files)
         return ClusterBackup(
             cluster=config.cluster.name,
-            unix_s=unix_s,
+            unix_s=time.time(),
             keys=keys,
             gossip_port=config.gossip.port,
             api_port=config.api.port,

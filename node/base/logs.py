@@ -50,6 +50,8 @@ class Log:
 
     def _write(self, level: int, message: str, fields: dict[str, Any], traceback: bool = False) -> None:
         if self._logger.isEnabledFor(level):
+            if fields and not self._logger.hasHandlers():  # In a command, Python prints only the message.
+                message += f" ({', '.join(f'{name}: {value}' for name, value in fields.items())})"
             self._logger.log(level, "%s", message, extra={_FIELDS: fields}, exc_info=traceback)
 
 

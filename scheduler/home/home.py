@@ -458,6 +458,9 @@ class Home(Component):
         status = UNAVAILABLE_REASONS.get(self._view.membership(node))
         if job.spec.on_lost is OnLost.SINGLE and (expiry_s := self._lease_expiry_s(job, node)) is not None:
             wait = f" in {max(0.0, expiry_s - now):.0f} s" if now < inf else ""
+            if job.record.held:
+                release = f"run `fofoca release {job.id}` to let it restart"
+                return f"{status or 'has lost the task'}; the job is held, so {release} after its lease expires{wait}"
             return (
                 f"{status or 'has lost the task'}; the next attempt starts when the previous attempt's lease expires"
                 f"{wait} (--on-lost single)"

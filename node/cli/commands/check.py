@@ -111,11 +111,18 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
     trio.run(runtime.stop_all, containers)
     if for_good:
         from node.agent import departure, removal
+        from node.ledger.managed_etcd.local_member import LocalMember
 
+        had_etcd = LocalMember(settings, settings.data_dir).place.etcd is not None
         removal.remove_from_host(settings)
         if not trio.run(departure.announce_departure, settings):
             click.echo(
                 "No other node confirmed the removal. They will wait ten minutes for this node's jobs and tasks."
+            )
+        elif had_etcd:
+            click.echo(
+                "If this node has unfinished jobs, another node takes them over. "
+                f"When they have finished, run `fofoca cluster remove {settings.node_name}`."
             )
 
 

@@ -119,21 +119,23 @@ class RecordLock:
         stays alive for `timeout_s`, and EtcdError if etcd fails.
         """
         deadline = trio.current_time() + timeout_s
-        logged = False
+        logged = requested = False
         while True:
             stored, alive = await self._read_keys()
             live_holder = read_holder(alive)
             if live_holder is None or live_holder.token == previous_token:
                 if await self._replace(stored, alive):
                     return
+                requested = False  # The attempt revoked the lease of the request.
                 continue
             if trio.current_time() >= deadline:
                 raise LedgerLocked(f"This node's ledger in etcd is locked by an agent on {live_holder.node}. {_ADVICE}")
             if not logged:
                 log.info("another agent holds the ledger; waiting for its lease to expire", node=live_holder.node)
                 logged = True
-                if live_holder.stand_in and not self._holder.stand_in:
-                    await self._request_handback(timeout_s)
+            if live_holder.stand_in and not self._holder.stand_in and not requested:
+                await self._request_handback(timeout_s)
+                requested = True
             await trio.sleep(POLL_S)
 
     async def renew_forever(self, set_error: Callable[[str], None], has_error: Callable[[], bool]) -> None:

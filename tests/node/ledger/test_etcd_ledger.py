@@ -356,3 +356,22 @@ def test_every_write_batch_fits_in_etcd_transaction_and_round_trips(seed: int) -
         assert sum(write.size_bytes for write in group) <= BYTES_MAX
         assert len({write.key for write in group}) == len(group)
     assert unpack(pack(latest)) == latest
+
+
+async def test_home_requests_its_ledger_again_after_losing_a_race_with_the_failover_agent(
+    etcd: FakeEtcd, autojump_clock: MockClock, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failover = RecordLock(etcd, PREFIX, LockHolder(token="a", node="n2", stand_in=True), lease_s=4.0)
+    home = RecordLock(etcd, PREFIX, LockHolder(token="b", node="n1"))
+    await failover.acquire()
+    replace_holder = home._replace
+
+    async def lose_the_race(stored: bytes | None, alive: bytes | None) -> bool:
+        """Let the failover agent restore its expired lease just before the home node's first attempt."""
+        monkeypatch.setattr(home, "_replace", replace_holder)
+        await failover._restore_lease()
+        nursery.start_soon(failover.renew_forever, lambda _: None, lambda: False)
+        return await replace_holder(stored, alive)
+
+    monkeypatch.setattr(home, "_replace", lose_the_race)
+    await home.acquire()
