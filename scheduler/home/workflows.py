@@ -116,6 +116,11 @@ def _with_indices(spec: JobSpec, indices: list[int]) -> JobSpec:
 
 def _nothing_failed(job: Job, current: Mapping[str, Job]) -> str:
     if job.spec.workflow:
+        if (newest := current[job.spec.name]).id != job.id:
+            return (
+                f"Nothing to rerun: job {job.id} was already rerun as job {newest.id}, and no step of the workflow "
+                "has failed since then."
+            )
         suffix = "" if all(each.finished for each in current.values()) else " so far"
         return f"Nothing to rerun: no step in the workflow of job {job.id} has failed{suffix}."
     if not job.finished:
