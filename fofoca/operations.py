@@ -75,7 +75,7 @@ class Operations:
     def _list(self, request: Request) -> Operation[ApiResponse]:
         response = yield from self._get(request)
         if response.missing:
-            _warn(f"The list may be incomplete, because these nodes did not respond: {response.missing}.")
+            warn_caller(f"The list may be incomplete, because these nodes did not respond: {response.missing}.")
         return response
 
     def request(self, method: str, path: str, body: Any = None) -> Operation[Any]:
@@ -114,7 +114,7 @@ class Operations:
     def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:
         submitted = (yield from naming_keywords(self.cluster.submit(API.submit_job(body)))).json()
         for text in submitted.get("warnings", ()):
-            _warn(f"Job {submitted['id']}: {with_keywords(text)}")
+            warn_caller(f"Job {submitted['id']}: {with_keywords(text)}")
         return int(submitted["id"])
 
     def submit_workflow(self, workflow: LocalPath | Mapping[str, Any]) -> Operation[dict[str, int]]:
@@ -134,7 +134,7 @@ class Operations:
             bodies[name] = yield from self.upload(body, base)
         submitted = (yield from self.cluster.submit(API.submit_workflow(workflow_body(steps, bodies)))).json()
         for text in submitted.get("warnings", ()):
-            _warn(text)
+            warn_caller(text)
         return dict(submitted["jobs"])
 
     def rerun(self, job_id: int, failed: bool) -> Operation[dict[str, int]]:
@@ -208,7 +208,7 @@ class Operations:
         fetch = partial(files.download, job_id=job_id, directory=directory, progress=self.progress)
         paths = yield from self.cluster.transfer(fetch)
         if others := files.unsuccessful_tasks(counts):
-            _warn(f"The artifacts of job {job_id} may be incomplete, because of these tasks: {others}.")
+            warn_caller(f"The artifacts of job {job_id} may be incomplete, because of these tasks: {others}.")
         return paths
 
     # --- Logs and events
@@ -229,7 +229,7 @@ class Operations:
         position.offset, position.attempt = response.headers["x-next-offset"], int(response.headers["x-attempt"])
         position.is_complete = response.headers["x-ended"] == "1" or not (follow or response.body)
         if gaps := response.headers.get("x-gaps"):
-            _warn(f"Part of the output of job {job_id} is missing: {gaps}")
+            warn_caller(f"Part of the output of job {job_id} is missing: {gaps}")
         return response.body
 
     def logs(self, job_id: int, task: int | None, stream: Stream) -> Operation[str]:
@@ -290,7 +290,7 @@ def event_position(job: int | None, kinds: Iterable[str], since: float | None) -
     return EventPosition({"job": job, "kind": kind or None, "since": since})
 
 
-def _warn(text: str) -> None:
+def warn_caller(text: str) -> None:
     """Issue a warning at the first caller outside this package, so that filters and the location apply to it."""
     frame, level = sys._getframe(), 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("fofoca."):

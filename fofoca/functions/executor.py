@@ -19,10 +19,11 @@ from fofoca.functions import payload, worker
 from fofoca.functions.dispatcher import Call, Dispatcher
 from fofoca.functions.future import Future, can_resolve, has_own_job, resolve
 from fofoca.functions.payload import Outcome
+from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.watcher import Receiver, Watcher
 from fofoca.job_body import job_body, job_name, merged
 from fofoca.job_options import JobOptions
-from fofoca.operations import LogPosition
+from fofoca.operations import LogPosition, warn_caller
 
 Value = TypeVar("Value")
 Arguments = ParamSpec("Arguments")
@@ -88,6 +89,19 @@ class _Jobs:
         return list(self._run(self._operations.upload(self._body)).get("files", {}).get("uploads", ()))
 
     @cached_property
+    def _upload_changes(self) -> UploadChanges:
+        return UploadChanges(self._body.get("files", {}).get("uploads", ()))
+
+    def prepare_uploads(self, *, throttle: bool) -> None:
+        """Upload the user's files at the first call. At a later call, warn once if they have changed."""
+        _ = self.user_uploads
+        if path := self._upload_changes.first_change(throttle=throttle):
+            warn_caller(
+                f"{path} has changed since this Executor uploaded its files, and its calls still receive the earlier "
+                "files. Create a new Executor to upload them again."
+            )
+
+    @cached_property
     def _runtime(self) -> str:
         return self._upload(payload.runtime_archive())
 
@@ -143,7 +157,8 @@ class Executor(concurrent.futures.Executor):
     version. `parallelism` is the number of tasks that `map`, Dask and joblib run at once. By default it is the number
     of tasks that fit in the cluster.
 
-    Without an `image`, functions run on the nodes' own file system.
+    Without an `image`, functions run on the nodes' own file system. The files in `upload` are read once, at the
+    first call. A later call issues a ClusterWarning if it detects that they have changed.
     """
 
     def __init__(
@@ -191,7 +206,9 @@ class Executor(concurrent.futures.Executor):
         self._require_open()
         needs: dict[Future[Any], int] = {}
         data = payload.dumps((fn, args, kwargs), needs, Future)
-        _ = self._jobs.user_uploads  # The caller may change these files afterwards.
+        with self._lock:
+            is_busy = not all(each.done() for each in reversed(self._unfinished))
+        self._jobs.prepare_uploads(throttle=is_busy)
         future = self._track(Future[Value]())
         self._dispatcher.add(Call(future, _name_of(fn), _key_of(fn), data, list(needs)))
         return future
@@ -221,6 +238,7 @@ class Executor(concurrent.futures.Executor):
         limit = "" if self._parallelism is None else f"%{self._parallelism}"
         needs: dict[Future[Any], int] = {}
         sections = [payload.dumps(each, needs, Future) for each in (fn, *batches)]
+        self._jobs.prepare_uploads(throttle=False)
         resolved = _resolve_blocking(list(needs))
         archive, fields = payload.batches_archive(resolved, sections), {"array": f"0-{len(batches) - 1}{limit}"}
         job = self._jobs.submit(_name_of(fn), archive, resolved, fields)

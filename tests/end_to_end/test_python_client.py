@@ -124,6 +124,18 @@ def test_call_without_required_artifact_fails(client: library.Client) -> None:
             list(results)
 
 
+@pytest.mark.parametrize("method", ["submit", "map"])
+def test_executor_warns_about_changed_upload(client: library.Client, method: str) -> None:
+    file = Path("parameters")
+    file.write_text("old")
+    with library.Executor(client, cpu=0.1, upload=[file]) as pool:
+        assert pool.submit(Path.read_text, file).result(TIMEOUT_S) == "old"
+        file.write_text("edited")
+        with pytest.warns(library.ClusterWarning, match="parameters has changed") as caught:
+            pool.submit(abs, 1) if method == "submit" else list(pool.map(abs, [1], timeout=TIMEOUT_S))
+    assert caught[0].filename == __file__
+
+
 def test_map_yields_values_before_exception(pool: library.Executor) -> None:
     results = pool.map(divmod, [1, 1, 1, 1], [2, 3, 0, 5], chunksize=4, timeout=TIMEOUT_S)
     assert [next(results), next(results)] == [(0, 1), (0, 1)]

@@ -1,0 +1,53 @@
+"""Detect that local files have changed since an executor uploaded them."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+CHECK_INTERVAL_S = 1.0
+CHECK_TIME_FRACTION_MAX = 0.1
+"""Limits the time that a loop of `submit` calls spends on scanning a large directory."""
+
+
+class UploadChanges:
+    """Compares the sizes and modification times of files with those at the time of its creation.
+
+    Removed files are ignored, because a caller may upload a temporary directory. Python's bytecode caches are
+    ignored, because an import in the client creates them.
+    """
+
+    def __init__(self, paths: Iterable[str | os.PathLike[str]]) -> None:
+        self._roots = [os.path.realpath(each) for each in paths]
+        self._versions = dict(_file_versions(self._roots))
+        self._next_check = time.monotonic() + CHECK_INTERVAL_S
+
+    def first_change(self, *, throttle: bool) -> str | None:
+        """Return the path of a modified or new file. After it has returned a path, it always returns None.
+
+        With `throttle`, the files are not checked if the previous check was recent.
+        """
+        started = time.monotonic()
+        if throttle and started < self._next_check:
+            return None
+        for path, version in _file_versions(self._roots):
+            if self._versions.get(path) != version:
+                self._roots = []
+                return path
+        self._next_check = started + max(CHECK_INTERVAL_S, (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX)
+        return None
+
+
+def _file_versions(roots: Iterable[str]) -> Iterator[tuple[str, tuple[int, int]]]:
+    pending = list(roots)
+    while pending:
+        path = pending.pop()
+        with suppress(OSError):  # The upload reports unreadable files, and later calls do not need them.
+            status = os.lstat(path)
+            if stat.S_ISDIR(status.st_mode):
+                pending += [os.path.join(path, name) for name in os.listdir(path) if name != "__pycache__"]
+            else:
+                yield path, (status.st_size, status.st_mtime_ns)
