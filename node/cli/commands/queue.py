@@ -23,6 +23,9 @@ QUEUE_REDUCTIONS = (
     ("RUNS", OMIT), ("ACCOUNT", OMIT), ("PRIORITY", OMIT), ("MEMORY", OMIT), ("CPU", OMIT), ("OWNER", 8), ("NAME", 14),
     ("TASKS", OMIT), ("REASON", 22), ("STARTS", OMIT), ("OWNER", OMIT), ("NAME", 8),
 )  # fmt: skip
+UNQUEUED_REASONS = {"hold": "held", "dependency": "dependency", "begin": "start time"}
+UNQUEUED_SEARCHED = 1000
+UNQUEUED_SHOWN = 4
 KEYS = {"day": "day", "user": "user", "account": "account", "job": "job"}
 COUNTERS = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charged_ms", "cpu_ms")
 
@@ -36,12 +39,28 @@ def queue(wide: bool, as_json: bool) -> None:
 
     STARTS is the time at which the job's reservation begins. It is estimated from the time limits of running tasks,
     with `scheduler.estimate_s` for tasks that have no limit. Only the first jobs in the queue have a reservation.
+
+    Jobs that are held, or that wait for a dependency or a start time, are not in the queue. On a terminal, a note
+    below the table names them.
     """
-    response = connect.agents().get("/v1/queue", asked=1).json()
+    agents = connect.agents()
+    response = agents.get("/v1/queue", asked=1).json()
     if as_json:
         output.print_json(response)
-    else:
-        print_queue(response, len(response["jobs"]), table_width(wide))
+        return
+    width = table_width(wide)
+    print_queue(response, len(response["jobs"]), width)
+    if width is not None:
+        _print_unqueued(agents, {row["job"] for row in response["jobs"]})
+
+
+def _print_unqueued(agents: Agents, queued: set[int]) -> None:
+    """Name the newest waiting jobs that are not in the queue, so that an empty table does not hide them."""
+    jobs = agents.list_jobs(state="pending,running", order="newest", limit=UNQUEUED_SEARCHED).json()
+    for code, reason in UNQUEUED_REASONS.items():
+        if ids := [str(job["id"]) for job in jobs if job.get("waits_for") == code and job["id"] not in queued]:
+            more = " and others" if len(ids) > UNQUEUED_SHOWN else ""
+            print(f"Not in the queue ({reason}): {', '.join(ids[:UNQUEUED_SHOWN])}{more}", file=sys.stderr)
 
 
 def print_queue(response: dict[str, Any], count: int, width: int | None) -> None:

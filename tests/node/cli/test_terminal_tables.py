@@ -79,6 +79,15 @@ def test_queue_shows_names_and_reasons(fofoca, terminal):
     assert "unschedulable: needs 64 cores" in second
 
 
+def test_queue_names_waiting_jobs_that_are_not_queued(fofoca, agent, terminal):
+    reasons = {2: "hold", 5: "dependency", 6: "resources", **dict.fromkeys(range(7, 12), "hold")}
+    agent.prepare("GET", "/v1/jobs", [{**job(n, "pending"), "waits_for": code} for n, code in reasons.items()])
+    assert fofoca("queue").err.splitlines() == [
+        "Not in the queue (held): 7, 8, 9, 10 and others",
+        "Not in the queue (dependency): 5",
+    ]
+
+
 def test_amounts_of_failed_node_are_not_shown_as_current(fofoca, terminal):
     assert ["128" in line for line in fofoca("nodes").out.splitlines()[1:]] == [True, False]
 
