@@ -183,7 +183,9 @@ class _CannedResponses:
         } for position, (job, name) in enumerate(((13001, "crash-loop"), (14001, "train-gpu")), 1)]  # fmt: skip
 
     def _events(self, query: dict[str, str]) -> list[dict[str, Any]]:
-        kinds = ["task.restarted"] * 7 if "kind" in query else ["node.joined", "node.lost", "node.back", "task.started"]
+        kinds = ["node.joined", "node.lost", "node.back", "task.started"]
+        if "kind" in query:
+            kinds = ["task.restarted"] * 6 + ["task.lost"] * ("task.lost" in query["kind"])
         return [{
             "id": f"{number}.n1", "unix_s": self.now - 800 + 100 * number, "kind": kind, "source": self.names[0],
             "text": {"task.restarted": "restarted: exit code 1"}.get(kind, kind.split(".")[1]),

@@ -96,6 +96,20 @@ def test_job_that_blocks_the_queue_is_found_and_cancelled(n1, browser):
     n1.cancel(huge)
 
 
+def test_leaving_a_held_job_declines_its_open_dialog(n1, browser):
+    job = n1.submit(name="later", argv=["true"], queueing={"begin_unix_s": 4e9})
+    n1.post(f"/v1/jobs/{job}/hold", {})
+    visit(browser, f"jobs/{job}")
+    browser.until_text("held by", "[aria-label=Explanation]")
+    assert "occupy the nodes" not in browser.text("[aria-label=Explanation]")
+    browser.click("[data-act=cancel]")
+    browser.until("document.getElementById('dialog').open")
+    visit(browser, "cluster")
+    browser.until("!document.getElementById('dialog').open")
+    assert n1.get(f"/v1/jobs/{job}")["state"] == "pending"
+    n1.cancel(job)
+
+
 def test_submitted_array_is_rerun_with_only_its_failed_tasks(n1, browser, tmp_path):
     script = f"echo 'a  b' >/dev/null; [ -e {tmp_path}/fixed ] || [ $FOFOCA_TASK_INDEX != 1 ] # {'long ' * 30}"
     visit(browser, "submit")

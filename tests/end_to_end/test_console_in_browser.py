@@ -242,6 +242,7 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
             "nodes cordoned": "3", "jobs waiting": "4", "nodes full": "35",
         }  # fmt: skip
         assert "1 for a dependency" in browser.text(".finding[data-key='jobs waiting']")
+        assert "7 times" in browser.text(".finding[data-key='job restarting']")  # one of them is a node failure
         colours = "[...document.querySelectorAll('.tile.is-{}')].map(each => getComputedStyle(each).backgroundColor)"
         lost, full = (set(browser.run(colours.format(state))) for state in ("lost", "full"))
         assert len(lost) == 1

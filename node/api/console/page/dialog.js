@@ -28,3 +28,11 @@ export function confirm({ question, detail, yes, name, fields }) {
     decline.onclick = () => { dialog.close(); resolve(null); };
   });
 }
+
+/** Decline the open dialog, if there is one. */
+export function dismissDialog() {
+  const dialog = document.getElementById('dialog');
+  if (!dialog.open) return;
+  dialog.close();
+  dialog.oncancel();
+}

@@ -24,7 +24,7 @@ export async function loadHealth(api, health, signal) {
   const requests = {
     failed: `/v1/jobs?state=failed,lost&active_since=${nowS - RECENT_S}&order=newest&limit=${JOBS_MAX}`,
     waiting: `/v1/jobs?state=pending&order=newest&limit=${JOBS_MAX}`,
-    restarts: `/v1/events?kind=task.restarted&since=${nowS - RESTARTS_S}&limit=1000`,
+    restarts: `/v1/events?kind=task.restarted,task.lost&since=${nowS - RESTARTS_S}&limit=1000`,
     services: '/v1/services',
     schedules: '/v1/schedules',
     cluster: '/v1/cluster',

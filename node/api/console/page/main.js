@@ -16,6 +16,7 @@
 import { link, read } from './url.js';
 import { Api, ApiError, explainError } from './api.js';
 import { copyCode } from './actions.js';
+import { dismissDialog } from './dialog.js';
 import { h, render } from './dom.js';
 import { duration } from './format.js';
 import { Freshness } from './freshness.js';
@@ -197,6 +198,7 @@ function failed(error, retryMs) {
 }
 
 function showLogin(reason) {
+  dismissDialog();
   clearSession();
   show(login(context, reason));
 }
@@ -233,6 +235,7 @@ document.addEventListener('keydown', (event) => {
   }
 });
 window.addEventListener('hashchange', () => {
+  dismissDialog(); // its action belongs to the previous view
   if (!takeLoginToken()) return route();
   api = new Api(sessionStorage.getItem(TOKEN));
   return start();

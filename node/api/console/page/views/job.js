@@ -63,7 +63,8 @@ export function job(context, id) {
       why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
       h('p', {}, why.summary.replace(/^./, (first) => first.toUpperCase()) + (why.summary.endsWith('.') ? '' : '.') + place + start),
       why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
-      why.pending_tasks > 0 && !why.unschedulable && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
+      why.pending_tasks > 0 && !why.unschedulable && !why.reasons.some((reason) => reason.kind === 'hold')
+        && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
       placed.length > 0 && h('details', { open: Boolean(param('why')) }, h('summary', {}, 'Why this node?'),
         h('ul', {}, placed.map((task) => h('li', {}, `task ${task.index} on ${task.node || 'no node yet'}: ${task.reason}`)))));
   }
