@@ -173,6 +173,14 @@ def tres_name(resource: str) -> str:
     return builtin.get(resource) or f"gres/{resource.replace('/', ':')}"
 
 
+def limited_gres(kind: str, name: str, text: str) -> list[str]:
+    """Return the custom resources that a valid `NAME=TEXT` limits. Resources that it clears with -1 are omitted."""
+    if find_word("association" if kind == "user" else kind, name).syntax != "tres":
+        return []
+    entries = (each.strip().partition("=") for each in text.split(","))
+    return [resource_name(tres) for tres, _, value in entries if tres.lower().startswith("gres/") and value != "-1"]
+
+
 def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) -> None:
     """Change the listed resources of a limit. As in Slurm, the other resources keep their values."""
     amounts = dict(fields.get(field, {}))

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from node.base.errors import ApiProblem, InvalidValue
 from node.slurm.associations import AccountTree
 from node.slurm.commands.agent_client import AgentClient
-from node.slurm.limit_words import Fields, find_word, set_word
+from node.slurm.limit_words import Fields, find_word, limited_gres, set_word, tres_name
 from node.slurm.option_parser import OptionError
 
 CLUSTER = "fofoca"
@@ -107,7 +107,33 @@ def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
             # A deletion also modifies the settings that refer to the deleted entry.
             action = "modify" if verb == "delete" and each.fields is not None else verb
             print(f" {action.capitalize()} {each.kind} {each.name}")
+    _warn_about_unknown_gres(agent, command)
     return 0
+
+
+def _warn_about_unknown_gres(agent: AgentClient, command: Command) -> None:
+    """Warn about each GRES that the command limits and no node has.
+
+    The limit is stored anyway, because an operator may set it before the nodes join. --quiet does not suppress the
+    warning, because a misspelled name leaves the intended resource unlimited.
+    """
+    names = [name for word, _, text in command.assignments for name in limited_gres(command.kind, word, text)]
+    if not names:
+        return
+    try:
+        offered = {tres_name(name) for node in agent.list_nodes() for name in node["allocatable"].get("extra", {})}
+    except ApiProblem as problem:
+        print(f"sacctmgr: warning: The limit is stored, but its GRES could not be checked: {problem}", file=sys.stderr)
+        return
+    known = sorted(offered)
+    for tres in dict.fromkeys(map(tres_name, names)):
+        if tres not in known:
+            advice = f"The nodes have {', '.join(known)}." if known else "The nodes have no GRES."
+            print(
+                f"sacctmgr: warning: No node has {tres}, so its limit has no effect until a node offers it. {advice} "
+                f"To remove the limit, set {tres}=-1.",
+                file=sys.stderr,
+            )
 
 
 def _send(agent: AgentClient, each: Change) -> bool:

@@ -154,3 +154,26 @@ def test_sprio_orders_jobs_like_the_queue(monkeypatch: pytest.MonkeyPatch, capsy
 def test_adding_a_resource_names_the_licence_setting() -> None:
     with pytest.raises(OptionError, match="fofoca settings set licence/NAME"):
         run("add resource name=matlab count=2 type=license")
+
+
+@pytest.mark.parametrize(
+    ("command", "unknown"),
+    [
+        ("modify account lab set GrpTRES=cpu=4,gres/gpus=2", ["gres/gpus"]),
+        ("modify user ana set GrpTRESMins=gres/gpu:h100=60 MaxTRES=gres/gpu:h100=1", ["gres/gpu:h100"]),
+        ("add qos long,wide MaxTRESPerUser=gres/fpga=0,gres/tpu=1", ["gres/fpga", "gres/tpu"]),
+        ("modify account lab set GrpTRES=gres/gpu=2,gres/gpu:a100=1,billing=5", []),
+        ("modify account lab set GrpTRES=gres/gpus=-1 Description=gres/none=1", []),
+    ],
+)
+def test_limit_on_a_gres_that_no_node_has_prints_a_warning(
+    command: str, unknown: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes = [{"allocatable": {}}, {"allocatable": {"extra": {"gpu": 2, "gpu/a100": 2}}}]
+    monkeypatch.setattr(AgentClient, "list_nodes", lambda _: nodes)
+    assert run(command) == 0
+    assert capsys.readouterr().err.splitlines() == [
+        f"sacctmgr: warning: No node has {each}, so its limit has no effect until a node offers it. "
+        f"The nodes have gres/gpu, gres/gpu:a100. To remove the limit, set {each}=-1."
+        for each in unknown
+    ]
