@@ -253,9 +253,9 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
 
 
 def reason(node: Mapping[str, Any]) -> str:
-    """Return why a node is closed or degraded, as given by an operator or by the node itself."""
+    """Return why a node is closed, degraded or failed. A reason from an operator or the node takes precedence."""
     text: str = node.get("closed_for") or node.get("trouble") or ""
-    return text
+    return text or ("Not responding" if node.get("state") == "failed" else "")
 
 
 def _free(node: Mapping[str, Any]) -> str:

@@ -24,6 +24,7 @@ from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS, format_timesta
 from node.slurm.job_selection import resolve_element_ids
 from node.slurm.jobs import NO_FILE, lines, read_states
 from node.slurm.nodes import features, partitions
+from node.slurm.nodes import reason as node_reason
 from node.slurm.nodes import state_of as node_state
 from node.slurm.option_parser import OptionError
 from scheduler.model.spec.notify import Occasion
@@ -379,3 +380,8 @@ def test_requeued_job_is_timed_from_its_latest_attempt(nodes: int) -> None:
 def test_only_remaining_dependencies_are_listed(states: list[str], after_any: bool, shown: str) -> None:
     spec = {"after": ["afterok:1_2", "afterok:2"], "after_any": after_any}
     assert texts("%E", job("pending", asked=spec, dependency_states=states)) == [shown]
+
+
+def test_failed_node_is_not_responding_unless_it_has_another_reason() -> None:
+    nodes = [node("n1", 0), node("n2", 0, state="failed"), node("n3", 0, state="failed", closed_for="bad disk")]
+    assert [node_reason(each) for each in nodes] == ["", "Not responding", "bad disk"]
