@@ -38,7 +38,7 @@ from scheduler.services.projects import project_of
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
 from scheduler.settings.job_policy import RESERVED_AS
-from scheduler.settings.quotas import describe_exceeded_quotas, quota_demands
+from scheduler.settings.quotas import describe_exceeded_quotas, describe_whole_budget, quota_demands
 from scheduler.shares_view import SharesView, shares_view
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
 from scheduler.views import (
@@ -402,6 +402,10 @@ class Queries:
         total = self.parts.job_policy.exclusive_demand(owner, queued).total
         limits = describe_exceeded_quotas(self.parts.settings.settings, owner, queued, total)
         warnings += [JobWarning(each, WarningCode.BEYOND_LIMIT) for each in limits]
+        if spec.time_limit_s is None and (
+            text := describe_whole_budget(self.parts.settings.settings, owner, queued, total)
+        ):
+            warnings.append(JobWarning(text, WarningCode.WHOLE_BUDGET))
         if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self.parts.settings.settings):
             text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"
             warnings.append(JobWarning(text, WarningCode.QOS_IGNORED))

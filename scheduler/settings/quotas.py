@@ -323,6 +323,23 @@ def default_time_limit_s(
     return min(*maxima, 1e9) if maxima else None
 
 
+def describe_whole_budget(settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None) -> str:
+    """Return a warning if a job's default time limit is the longest that an unused budget allows, or else "".
+
+    Only the queue leader has the usage of a budget, so the default cannot take the remainder into account.
+    """
+    if spec.time_limit_s is None or not has_budgets(settings):
+        return ""
+    for name, amount in _demands(settings, job_shape(owner, spec, total)._replace(time_limit_s=1.0)):
+        limits = quota_limits(settings, name)
+        if any(limits[each] // need == spec.time_limit_s for each, need in amount.extra if each.endswith(MINUTES)):
+            return (
+                f"the job has no time limit, so it needs the whole budget of {name} and stays pending if any of "
+                "that budget is used. Set a time limit with --time."
+            )
+    return ""
+
+
 def exceeded_quotas(
     settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
 ) -> Iterator[Violation]:

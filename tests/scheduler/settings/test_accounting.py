@@ -181,3 +181,17 @@ def test_cluster_without_qos_ignores_the_option_with_a_warning() -> None:
     cluster, spec = RuleCluster({}), queued(TASK, qos="long")
     assert check(cluster, spec).queueing.qos == ""
     assert [each.code for each in cluster.agent("n1").warnings("user", spec, 0.0)] == ["qos-ignored"]
+
+
+@pytest.mark.parametrize(
+    ("time_limit_s", "time_max_s", "warns"), [(None, None, True), (600.0, None, False), (None, 60.0, False)]
+)
+def test_default_time_limit_that_needs_the_whole_budget_causes_a_warning(
+    time_limit_s: float | None, time_max_s: float | None, warns: bool
+) -> None:
+    account = Account(minutes_max={"gpu": 10})
+    if time_max_s:
+        account = replace(account, job_time_max_s=time_max_s)
+    cluster = RuleCluster({**LAB, "account/lab": account})
+    warnings = cluster.agent("n1").warnings("user", replace(GPU_TASK, time_limit_s=time_limit_s), 0.0)
+    assert any("needs the whole budget of account/lab" in each for each in warnings) == warns
