@@ -12,12 +12,13 @@ EVERY_ACCOUNT = ""
 GOLDEN_RATIO = 0.6180339887498949
 
 
-def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0) -> Workload:
+def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: int = 0) -> Workload:
     """Return the workload after growth, such as 0.3 for 30% more jobs, by account. The key "" applies to all others.
 
     `share` is the part of the growth period that has passed, and growth compounds. An added job is a copy of a real
     job on another day at the same time of day. Jobs are chosen evenly from small to large, so that the demand grows by
-    the same factor as the number of jobs. A higher growth includes all jobs that a lower growth adds.
+    the same factor as the number of jobs. A higher growth includes all jobs that a lower growth adds. `seed`
+    selects the days of the added jobs.
     """
     if not share or not any(growth.values()):
         return work
@@ -35,7 +36,7 @@ def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0) -> Wor
         offset_s = work.submit_s[job] - first_s
         jobs += [(work.submit_s[job], job)] * min(1, copies)
         for copy in range(1, copies):
-            rng = Random(copy * len(work) + job)
+            rng = Random((seed << 64) + copy * len(work) + job)
             moved_s = offset_s % DAY_S + rng.randrange(days) * DAY_S
             if moved_s > span_s:  # The last day is incomplete. Draw again, so that no day receives a double share.
                 moved_s = offset_s % DAY_S + rng.randrange(days - 1) * DAY_S

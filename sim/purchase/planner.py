@@ -327,8 +327,12 @@ class _Planner:
             return 0, 0
         self._progress("testing the recommendation on resampled days")
         bought = self._expansion.apply(self._future, fleet)
+        # The search chose the purchase for one draw of the added jobs, so a test on that draw would be optimistic.
         inputs = [
-            bought.with_workload(resample_jobs(bought.source.workload, seed)) for seed in range(1, VARIATIONS + 1)
+            bought.with_workload(
+                resample_jobs(grow(self._today.source.workload, self._request.growth, seed=seed), seed)
+            )
+            for seed in range(1, VARIATIONS + 1)
         ]
         return sum(each.score.met for each in self._forecast_all(model, inputs)), VARIATIONS
 

@@ -11,7 +11,7 @@ from sim.purchase.causes import CPU, FRAGMENTATION, GPUS, LIMITS, MEMORY, RESERV
 from sim.purchase.result import Forecast, Purchase, PurchasePlan
 from sim.results.measures import format_wait
 from sim.results.report import Part, page
-from sim.results.validation import UNRELIABLE
+from sim.results.validation import GOOD_FACTOR, UNRELIABLE
 
 MONTH_S = 365.25 * 86_400 / 12
 SHORT_HISTORY_S = 14 * 86_400.0
@@ -143,6 +143,9 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     fitted = plan.calibration if plan.model != PLAIN else None
     if (plan.validation if fitted is None else fitted.held_out[plan.model]).verdict == UNRELIABLE:
         lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
+    met, tried = plan.variations
+    if plan.meets_targets and 2 * met < tried:
+        lines.append(f"Caution: the targets are met in only {met} of {tried} random variations of the future workload.")
     return lines
 
 
@@ -180,8 +183,9 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
             "a model that was fitted to the first half of the history."
         )
         lines.append(
-            f"For the second half, this model predicts {format_wait(check.replayed_mean_wait_s)}, against a recorded "
-            f"{format_wait(check.recorded_mean_wait_s)}. Its accuracy is {check.verdict}."
+            f"For the second half, this model predicts a mean wait of {format_wait(check.replayed_mean_wait_s)}, "
+            f"against a recorded {format_wait(check.recorded_mean_wait_s)}. The two differ by a factor of "
+            f"{check.error:.2f}. Its accuracy is {check.verdict} (good means at most {GOOD_FACTOR})."
         )
     else:
         lines.append(f"The accuracy on past jobs is {plan.validation.verdict}. {plan.validation.describe()}")

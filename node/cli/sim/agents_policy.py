@@ -137,6 +137,21 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
         source.bad.assume(NO_MEMORY_DATA)
 
 
+def note_unused_nodes(scenario: Scenario, findings: Findings) -> None:
+    """Record the nodes that belong to no partition, such as a node type that was added only to the cluster file."""
+    from sim.purchase.offers import partition_members
+
+    if scenario.cluster is None or not (members := partition_members(scenario)):
+        return
+    used = {name for names in members.values() for name in names}
+    if unused := [host.name for host in scenario.hosts if host.name not in used]:
+        findings.assume(
+            f"no partition contains {len(unused)} of the nodes, so the partitions' jobs cannot run on them; to use "
+            "these nodes, add their names to a partition's constraints in the settings",
+            ", ".join(unused[:3]),
+        )
+
+
 def note_split_jobs(source: BatchTrace, types: Sequence[NodeType]) -> None:
     """Record how many jobs without a node count fit on no single node."""
     from sim.planning.node_fit import oversized_jobs

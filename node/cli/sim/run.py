@@ -18,6 +18,7 @@ from node.cli.sim.agents_policy import (
     applicable_settings,
     cluster_options,
     note_ignored_requests,
+    note_unused_nodes,
     print_validation,
     read_settings,
     record_rejected_jobs,
@@ -199,6 +200,7 @@ def _batch(
             settings=applicable_settings(source, rules, queue_findings, on_nodes=shape is not None)
         )
         record_rejected_jobs(scenario.queue(), source, queue_findings)
+    note_unused_nodes(scenario, queue_findings)
     play: Callable[..., Schedule] = lambda policy, watch: scenario._replace(policy=policy).replay(watch)  # noqa: E731
     if homes is not None:
         agent_options: dict[str, Any] = {"real_gossip": True} if gossip == "real" else {"gossip_s": _gossip_s(gossip)}

@@ -160,6 +160,7 @@ def test_cost_range_mentions_models_in_which_no_purchase_suffices() -> None:
     plan = sim.plan_purchase(today, sim.PurchaseRequest([sim.parse_offer(GPU)], [sim.parse_wait_target("max_wait<2h")]))
     plan.models["calibrated"] = plan.models["plain"]._replace(cheapest=None, searched=True)
     assert "In 1 of the 2 models of waiting, no purchase meets" in summary(plan)[0][1]
+    assert "Caution: the targets are met in only 4 of 10" in summary(plan._replace(variations=(4, 10)))[0][1]
 
 
 def test_plan_matches_exhaustive_search_on_a_mixed_site() -> None:
@@ -418,3 +419,21 @@ def test_order_table_includes_running_costs_and_totals(fofoca: Fofoca) -> None:
     rows = next(part["rows"] for part in page["parts"] if part.get("title") == "Nodes to order")
     costs = {row["name"]: row["values"][-3:] for row in rows}
     assert costs == {"gpu": ["60", "0", "60"], "hot": ["8", "4", "28"], "total": ["68", "4", "88"]}
+
+
+def test_run_reports_added_nodes_that_belong_to_no_partition(fofoca: Fofoca) -> None:
+    fofoca("sim", "site", "slurm.conf")
+    run = ("sim", "run", "dump", "--cluster", "cluster.toml", "--settings", "settings.json")
+    cluster = Path("cluster.toml")
+    cluster.write_text(cluster.read_text().replace("count = 2", "count = 3"))
+    assert "no partition contains" not in fofoca(*run).err
+    cluster.write_text(cluster.read_text() + '\n[[node]]\nname = "big"\ncount = 2\ncpu = 64\nmemory = "256G"\n')
+    assert re.search("no partition contains 2 of the nodes.*big-1, big-2", fofoca(*run).err)
+
+
+def test_recommendation_is_tested_on_other_draws_of_the_added_jobs(fofoca: Fofoca) -> None:
+    # With one job per day, a mix of the days cannot raise the peak load. Only another draw of the added jobs can.
+    write_dump(*[WHOLE] * 20, eligible_s=86_400)
+    recommendation = planned(fofoca, *TARGET, "--growth", "30%")["recommendation"]
+    assert recommendation["meets_targets"]
+    assert recommendation["variations"]["met"] < recommendation["variations"]["tried"]
