@@ -88,6 +88,7 @@ class JobSummary(JobFacts, frozen=True):
     billing_weights: dict[str, float] = {}
     dependency_states: tuple[str, ...] = ()
     """The state of each dependency in the spec: "satisfied", "failed" or "pending"."""
+    cancelled_by: str = ""
 
 
 class JobView(JobFacts, frozen=True):
@@ -200,6 +201,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         parse_run_key(record.key)[0],
         task_time_limits=job.task_time_limits,
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
+        cancelled_by=record.cancelled_by,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pwd
 import re
 import signal
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -126,8 +127,17 @@ def _step(line: JobRow, step_report: Mapping[str, Any]) -> AccountingRecord:
 def _state(record: AccountingRecord) -> str:
     line = record.line
     if line.state == "CANCELLED" and not record.step:
-        return f"CANCELLED by {line.asked.get('uid') or 0}"
+        return f"CANCELLED by {_canceller_uid(line)}"
     return line.state
+
+
+def _canceller_uid(line: JobRow) -> int:
+    if not (name := line.job.get("cancelled_by")):
+        return int(line.asked.get("uid") or 0)
+    try:
+        return pwd.getpwnam(name).pw_uid
+    except KeyError:
+        return 0  # an operator who has only a token is shown as root
 
 
 def _cpu(seconds: float) -> str:

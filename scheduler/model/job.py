@@ -245,6 +245,10 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         return self.array.indices() if self.array else range(1)
 
 
+CANCELLED_BY = "cancelled by "
+"""The start of `JobRecord.why_cancelled` if someone other than the owner cancelled the job. The user's name follows."""
+
+
 class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """The home's durable record of a job. Each task has a separate record.
 
@@ -279,6 +283,11 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
 
     Attempt 0 stands for all later attempts of a task that was updated while it was pending.
     """
+
+    @property
+    def cancelled_by(self) -> str:
+        """The user who last cancelled the job or some of its tasks, or "" if that was the owner or the scheduler."""
+        return self.why_cancelled.removeprefix(CANCELLED_BY) if self.why_cancelled.startswith(CANCELLED_BY) else ""
 
     def time_limit_of(self, index: int, attempt: int) -> float | None:
         if not self.own_time_limits:

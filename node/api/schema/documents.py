@@ -325,6 +325,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `task_time_limits_s` has the limits that were set for individual pending tasks, by index.
     `qos_priority` and `billing_weights` are present if the current settings define them for the job.
     `dependency_states` has `satisfied`, `failed` or `pending` for each entry of `asked.after` except `singleton`.
+    `cancelled_by` names the user who cancelled the job, unless that was its owner.
     """
 
     id: int
@@ -350,6 +351,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     qos_priority: int | msgspec.UnsetType = msgspec.UNSET
     billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
     dependency_states: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    cancelled_by: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -86,6 +86,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         qos_priority=job.qos_priority or msgspec.UNSET,
         billing_weights=job.billing_weights or msgspec.UNSET,
         dependency_states=job.dependency_states or msgspec.UNSET,
+        cancelled_by=job.cancelled_by or msgspec.UNSET,
     )
 
 

@@ -12,7 +12,7 @@ import pytest
 from node.agent.notify.texts import subject
 from node.base.notation.task_ranges import element_number, parse_job
 from node.slurm import show
-from node.slurm.accounting import COLUMNS, fields, in_unit, records
+from node.slurm.accounting import COLUMNS, AccountingRecord, fields, in_unit, records
 from node.slurm.columns import by_letters, by_names, sort_items, table
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.scontrol import main as scontrol_main
@@ -385,3 +385,9 @@ def test_only_remaining_dependencies_are_listed(states: list[str], after_any: bo
 def test_failed_node_is_not_responding_unless_it_has_another_reason() -> None:
     nodes = [node("n1", 0), node("n2", 0, state="failed"), node("n3", 0, state="failed", closed_for="bad disk")]
     assert [node_reason(each) for each in nodes] == ["", "Not responding", "bad disk"]
+
+
+@pytest.mark.parametrize(("by", "uid"), [("", 1000), ("daemon", 1), ("token-only-operator", 0)])
+def test_sacct_shows_uid_of_canceller(by: str, uid: int) -> None:
+    (line,) = lines(job("cancelled", listed=[task(0, "cancelled")], cancelled_by=by))
+    assert "".join(table(fields("state%30"), [AccountingRecord(line)], header=False)).strip() == f"CANCELLED by {uid}"

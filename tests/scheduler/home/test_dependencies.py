@@ -348,3 +348,12 @@ def test_job_summary_has_state_of_each_dependency() -> None:
     cluster.world.hosts["n1"].request(CancelJob(cancelled, 0.0), lambda _: None)
     cluster.run(1)
     assert [each.dependency_states for each in cluster.agent("n2").jobs()] == [("satisfied", "failed", "pending")]
+
+
+@pytest.mark.parametrize(("by", "shown"), [("user", ""), ("olga", "olga")])
+def test_job_summary_names_canceller_other_than_owner(by: str, shown: str) -> None:
+    cluster = Cluster(run_mean_s=500.0)
+    job = cluster.submit("n1")
+    cluster.world.hosts["n1"].request(CancelJob(job, 0.0, by=by), lambda _: None)
+    cluster.run(1)
+    assert [(each.owner, each.cancelled_by) for each in cluster.agent("n1").jobs()] == [("user", shown)]
