@@ -123,7 +123,7 @@ def endure(lab: MixedLab, user: User, options: argparse.Namespace) -> list[str]:
     try:
         faults.prepare()
         services.warm_up()
-        audit = Audit(lab, load)
+        audit = Audit(lab, load, protected=options.protected)
         schedule.create()
         started_s = reported_s = time.monotonic()
         while (now := time.monotonic()) < started_s + duration_s:

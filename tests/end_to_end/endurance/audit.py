@@ -29,12 +29,15 @@ IGNORED_PREFIXES = ("file ", "folder mounts/", "mount ", "descriptor user:")
 """Prefixes of resources that nodes retain on purpose, in amounts that depend on the workload, such as images, output
 and ID maps.
 """
+HA_DEPENDENT = ("process etcd", "/stand_ins/", "elements = {")
+"""Texts of the resources that depend on which hosts are etcd members, failover nodes or permanently lost."""
 
 
 class Audit:
     """The audit of one lab. Create it before the first fault, because it records a baseline."""
 
-    def __init__(self, lab: MixedLab, load: Load) -> None:
+    def __init__(self, lab: MixedLab, load: Load, *, protected: bool) -> None:
+        self._ignored = HA_DEPENDENT if protected else ()
         self._lab = lab
         self._load = load
         self._warm_up()
@@ -55,6 +58,7 @@ class Audit:
         held = Node(self._lab.fofoca, name).resources_in_use()
         # The ledger's write-ahead log is opened at the first synced commit, which may be long after the start.
         relevant = {line: count for line, count in held.items() if not line.endswith("ledger.db-wal")}
+        relevant = {line: count for line, count in relevant.items() if not any(each in line for each in self._ignored)}
         return Counter({line: count for line, count in relevant.items() if not line.startswith(IGNORED_PREFIXES)})
 
     def _memory_bytes(self, name: str) -> int:
