@@ -12,6 +12,7 @@ from node.cli import output
 from node.cli.sim.agents_policy import (
     applicable_settings,
     note_ignored_requests,
+    note_unused_nodes,
     read_settings,
     record_rejected_jobs,
     settings_option,
@@ -206,6 +207,8 @@ def _batch(
     if AGENTS in policies:
         settings = applicable_settings(source, settings, source.bad, on_nodes=bool(clusters))
     note_ignored_requests(source, policies, "--cluster", on_nodes=bool(clusters))
+    if clusters:
+        note_unused_nodes(Scenario(source, clusters[max(sizes)], settings), cluster_findings)
     trials = BatchInputs(source, settings)
     if AGENTS in policies and min(sizes) >= trials.largest:
         queue = trials.queue(0, clusters.get(max(sizes), max(sizes)))

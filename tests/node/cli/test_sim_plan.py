@@ -431,6 +431,18 @@ def test_run_reports_added_nodes_that_belong_to_no_partition(fofoca: Fofoca) -> 
     assert re.search("no partition contains 2 of the nodes.*big-1, big-2", fofoca(*run).err)
 
 
+def test_sweep_reports_nodes_that_belong_to_no_partition(fofoca: Fofoca) -> None:
+    fofoca("sim", "site", "slurm.conf")
+    files = ("--cluster", "cluster.toml", "--settings", "settings.json", "--out", "out.jsonl")
+    sweep = ("sim", "sweep", "dump", *files, "--nodes", "100%,200%", "--processes", "1", "--json")
+    assert "no partition contains" not in fofoca(*sweep).err
+    cluster = Path("cluster.toml")
+    cluster.write_text(cluster.read_text() + '\n[[node]]\nname = "big"\ncount = 2\ncpu = 64\nmemory = "256G"\n')
+    done = fofoca(*sweep)
+    assert len(re.findall("no partition contains 4 of the nodes.*big-1, big-2", done.err)) == 1
+    assert "no partition contains 4 of the nodes" in done.out
+
+
 def test_recommendation_is_tested_on_other_draws_of_the_added_jobs(fofoca: Fofoca) -> None:
     # With one job per day, a mix of the days cannot raise the peak load. Only another draw of the added jobs can.
     write_dump(*[WHOLE] * 20, eligible_s=86_400)
