@@ -9,7 +9,8 @@ from node.cli.output import print_table
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import applicable_settings, note_split_jobs, print_validation, record_rejected_jobs
 from node.cli.sim.inputs import print_findings
-from node.cli.sim.plan import ANY_SIZE, PROGRESS_S
+from node.cli.sim.plan import PROGRESS_S
+from node.cli.sim.scenario_files import ANY_SIZE
 
 if TYPE_CHECKING:
     from sim.planning.live_snapshot import Live

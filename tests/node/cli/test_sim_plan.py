@@ -15,6 +15,7 @@ import pytest
 
 import sim
 from node.base.errors import InvalidValue
+from node.cli.sim.scenario_files import read_scenario
 from node.slurm.slurm_conf import read_slurm_conf
 from sim.purchase.growth import grow
 from sim.purchase.report import summary
@@ -87,6 +88,13 @@ def test_plan_adds_each_type_to_its_partition_and_writes_a_report(fofoca: Fofoca
 )
 def test_plan_options_change_the_recommendation(fofoca: Fofoca, words: tuple[str, ...], add: dict[str, int]) -> None:
     assert planned(fofoca, *words)["recommendation"]["add"] == add
+
+
+def test_python_gives_the_same_plan_as_the_command(fofoca: Fofoca) -> None:
+    request = sim.PurchaseRequest(list(map(sim.parse_offer, (CPU, GPU))), [sim.parse_wait_target("max_wait<1m")])
+    document = sim.plan_purchase(read_scenario("dump", slurm_conf="slurm.conf"), request).document()
+    printed = planned(fofoca, *TARGET)
+    assert json.loads(json.dumps(document)) == {key: printed[key] for key in document}
 
 
 def test_plan_finds_the_month_of_the_first_miss(fofoca: Fofoca) -> None:
