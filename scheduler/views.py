@@ -89,6 +89,8 @@ class JobSummary(JobFacts, frozen=True):
     dependency_states: tuple[str, ...] = ()
     """The state of each dependency in the spec: "satisfied", "failed" or "pending"."""
     cancelled_by: str = ""
+    operator_holds: str = ""
+    """The array tasks that an operator has held individually, as a list such as `0-24,30`."""
 
 
 class JobView(JobFacts, frozen=True):
@@ -202,6 +204,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         task_time_limits=job.task_time_limits,
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
         cancelled_by=record.cancelled_by,
+        operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
 
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 from typing import Any
 
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
 from node.slurm.limit_reasons import limit_reason
 from scheduler.model.formatting import PREEMPTED_ON
-from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
+from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, subtract_ranges, union_ranges
 
 DEFAULT_PARTITION = "all"
 """The partition name that is shown when no partition is configured."""
@@ -230,10 +231,11 @@ class JobRow:
         if self.state != "PENDING":
             return _FAILURE_REASONS.get(self.state, "None")
         kind, detail = self.job.get("waits_for", ""), self.job.get("why", "")
-        if self.held:
-            return _REASONS["hold"]
         if kind == "hold" and "operator" in detail:
             return "JobHeldAdmin"
+        if self.held:
+            holds = _parse_indices(self.job.get("operator_holds", ""))
+            return "JobHeldAdmin" if holds and intersect_ranges(holds, self.elements) else _REASONS["hold"]
         if kind == "dependency" and "never" in detail:
             return "DependencyNeverSatisfied"
         if kind == "limit":
@@ -318,11 +320,27 @@ def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
     if "waiting" in untried:
         yield from _untried_rows(job, untried["waiting"], percent + at_once, held=False)
     if "held" in untried:
-        yield from _untried_rows(job, untried["held"], percent + at_once, held=True)
+        for indices in _split_by_holder(untried["held"], job.get("operator_holds", "")):
+            yield from _untried_rows(job, indices, percent + at_once, held=True)
     if "cancelled" in untried:
         yield JobRow(job, "CANCELLED", waiting=untried["cancelled"], end_unix_s=job.get("ended_unix_s", 0.0))
     for task in listed:
         yield _element_row(job, task)
+
+
+@lru_cache(maxsize=8)  # every held row of an array needs the same list
+def _parse_indices(text: str) -> Ranges:
+    """Parse a list of indices from a job summary. The list may be empty or truncated."""
+    return parse_ranges(text.removesuffix(",...")) if text else ()
+
+
+def _split_by_holder(held: str, operator_holds: str) -> list[str]:
+    """Split a list of held elements into the owner's and the operators' holds, which have different reasons."""
+    if not operator_holds:
+        return [held]
+    ranges, holds = _parse_indices(held), _parse_indices(operator_holds)
+    parts = subtract_ranges(ranges, holds), intersect_ranges(ranges, holds)
+    return [format_ranges(part) + ",..." * held.endswith(",...") for part in parts if part]
 
 
 def _untried_rows(job: Mapping[str, Any], indices: str, throttle: str, *, held: bool) -> Iterator[JobRow]:

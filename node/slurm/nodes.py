@@ -140,9 +140,13 @@ def cores(node: Mapping[str, Any]) -> int:
 def _cpus(group: NodeGroup) -> str:
     """Format the CPU counts as allocated/idle/other/total."""
     total = sum(map(cores, group.nodes))
-    used = sum(min(cores(node), -(-node["committed"]["cpu_milli"] // 1000)) for node in group.nodes)
-    other = sum(cores(node) for node in group.nodes if state_of(node) in ("down", "drained"))
-    return f"{used}/{max(0, total - used - other)}/{other}/{total}"
+    used = idle = 0
+    for node in group.nodes:
+        committed = min(cores(node), -(-node["committed"]["cpu_milli"] // 1000))
+        used += committed
+        if state_of(node) not in ("down", "drained", "draining"):
+            idle += cores(node) - committed
+    return f"{used}/{idle}/{total - used - idle}/{total}"
 
 
 def _counts(group: NodeGroup) -> str:

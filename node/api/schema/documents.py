@@ -326,6 +326,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `qos_priority` and `billing_weights` are present if the current settings define them for the job.
     `dependency_states` has `satisfied`, `failed` or `pending` for each entry of `asked.after` except `singleton`.
     `cancelled_by` names the user who cancelled the job, unless that was its owner.
+    `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
     """
 
     id: int
@@ -352,6 +353,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
     dependency_states: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     cancelled_by: str | msgspec.UnsetType = msgspec.UNSET
+    operator_holds: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

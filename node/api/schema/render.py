@@ -87,6 +87,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         billing_weights=job.billing_weights or msgspec.UNSET,
         dependency_states=job.dependency_states or msgspec.UNSET,
         cancelled_by=job.cancelled_by or msgspec.UNSET,
+        operator_holds=job.operator_holds or msgspec.UNSET,
     )
 
 

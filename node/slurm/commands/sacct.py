@@ -126,9 +126,13 @@ def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: 
         raise OptionError(f"fatal: unrecognized job state value: {error}") from None
     ran = bool(line.start_unix_s) and line.start_unix_s <= until_s and (line.end_unix_s or until_s) >= since_s
     waited = (line.start_unix_s or line.end_unix_s or until_s) >= since_s
+    ended = line.end_unix_s > 0 and since_s <= line.end_unix_s <= until_s
+    if line.state == "CANCELLED" and not line.end_unix_s:
+        # No time is stored for array elements that were cancelled while pending. It lies between submission and now.
+        ended = ("starttime" in parsed or "jobs" in parsed) and since_s < min(until_s, time.time())
     return (
         not states
-        or (line.state in states and line.end_unix_s > 0 and since_s <= line.end_unix_s <= until_s)
+        or (line.state in states and ended)
         or ("RUNNING" in states and ran)
         or ("PENDING" in states and waited and not line.reason.startswith(NOT_ELIGIBLE))
     )

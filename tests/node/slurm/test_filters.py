@@ -125,3 +125,13 @@ def test_suspending_array_freezes_all_running_elements(monkeypatch: pytest.Monke
         paths.clear()
         assert scontrol.main(["suspend", words]) == 0
         assert paths == [f"/v1/jobs/1001/freeze?task={index}" for index in tasks]
+
+
+def test_sacct_state_filter_finds_cancelled_elements_of_unfinished_array(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    array = {"id": 7, "name": "fit", "owner": "ana", "state": "pending", "asked": {**JOB_SPEC, "array": "0-9"}}
+    summary = array | {"submitted_unix_s": 1.0, "listed": [], "untried": {"waiting": "0-8", "cancelled": "9"}}
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [summary])
+    assert sacct.main(["-aXnP", "-o", "jobid", "-s", "CA", "-S", "2020-01-01", "-E", "now"]) == 0
+    assert capsys.readouterr().out == "7_[9]\n"

@@ -391,3 +391,18 @@ def test_failed_node_is_not_responding_unless_it_has_another_reason() -> None:
 def test_sacct_shows_uid_of_canceller(by: str, uid: int) -> None:
     (line,) = lines(job("cancelled", listed=[task(0, "cancelled")], cancelled_by=by))
     assert "".join(table(fields("state%30"), [AccountingRecord(line)], header=False)).strip() == f"CANCELLED by {uid}"
+
+
+def test_array_elements_held_by_operator_have_their_own_reason() -> None:
+    requeued = task(0, "pending") | {"reason": "held"}
+    array = job(listed=[requeued], untried={"held": "3-6"}, operator_holds="0,5-6", asked={"array": "0-9"})
+    assert texts("%i %r", array) == ["1001_[3-4] JobHeldUser", "1001_[5-6] JobHeldAdmin", "1001_0 JobHeldAdmin"]
+
+
+def test_free_cores_of_draining_node_are_not_idle(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes = [node("n1", 1000, accepting=False), node("n2", 0)]
+    monkeypatch.setattr(AgentClient, "get", lambda self, path: nodes if path == "/v1/nodes" else [])
+    assert sinfo_main(["-h", "-o", "%C"]) == 0
+    assert capsys.readouterr().out == "1/4/3/8\n"

@@ -226,6 +226,7 @@ def test_only_operator_can_release_operator_hold_on_task():
     home.handle(ReleaseJob(job, False, ((5, 9),)))
     home.handle(ReleaseJob(job, True, ((3, 3),)))
     assert home.machine.jobs()[0].untried == {"waiting": "0-3,5-9", "held": "4"}
+    assert home.machine.jobs()[0].operator_holds == "4"
     home.handle(ReleaseJob(job, True))
     assert home.machine.jobs()[0].untried == {"waiting": "0-9"}
 
