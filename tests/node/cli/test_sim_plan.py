@@ -93,6 +93,7 @@ def test_plan_options_change_the_recommendation(fofoca: Fofoca, words: tuple[str
 def test_python_gives_the_same_plan_as_the_command(fofoca: Fofoca) -> None:
     request = sim.PurchaseRequest(list(map(sim.parse_offer, (CPU, GPU))), [sim.parse_wait_target("max_wait<1m")])
     document = sim.plan_purchase(read_scenario("dump", slurm_conf="slurm.conf"), request).document()
+    del document["assumed"]  # The command appends the assumptions about its input files.
     printed = planned(fofoca, *TARGET)
     assert json.loads(json.dumps(document)) == {key: printed[key] for key in document}
 
