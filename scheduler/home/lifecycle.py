@@ -88,15 +88,18 @@ def advance(
     boot_epoch: int = 0,
     reason: str = "",
     result: Result | None = None,
+    follows_first_rank: bool = False,
 ) -> TaskRecord:
     """Return a task's record after a step. Raises IllegalTransition if the step is not allowed.
 
     `node` and `boot_epoch` apply to REQUEST, and `result` applies to the steps that finish an attempt.
+    `follows_first_rank` is true for the members of a gang other than rank 0.
     """
     phase = TRANSITIONS[phase_of(record)].get(step)
     if phase is None:
         raise IllegalTransition(f"The step '{step}' is not allowed for a task that is {phase_of(record)}.")
     finished = phase not in LIVE
+    is_retry = step is Transition.RETRY
     return msgspec.structs.replace(
         record,
         state=State.PENDING if phase in _PENDING else State(phase.value),
@@ -109,16 +112,23 @@ def advance(
         tries=record.tries + (finished and step in _TRIES and not record.leaving),
         leaving="" if finished else record.leaving,
         again=record.again and not finished,
-        previous=_extend_history(record, reason, result) if step is Transition.RETRY else record.previous,
+        previous=_extend_history(record, reason, result, follows_first_rank) if is_retry else record.previous,
     )
 
 
-def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> tuple[PreviousAttempt, ...]:
+def _extend_history(
+    record: TaskRecord, reason: str, result: Result | None, follows_first_rank: bool
+) -> tuple[PreviousAttempt, ...]:
     """Return the attempt history including the current attempt.
 
-    Attempts that never ran are omitted, to leave room for others.
+    Attempts that never ran are omitted, to leave room for others. The exception is a gang member whose node had a
+    fault while rank 0 records the attempt. Without that member, the attempt would list only the healthy nodes.
     """
-    if phase_of(record) is Phase.REQUESTED if result is None else result.unfit and not result.started_unix_s:
+    if result is None:
+        is_omitted = phase_of(record) is Phase.REQUESTED
+    else:
+        is_omitted = result.unfit and not result.started_unix_s and not follows_first_rank
+    if is_omitted:
         return record.previous
     attempt = PreviousAttempt(record.attempt, record.node, reason, result)
     return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]

@@ -142,7 +142,10 @@ class TaskActions(Component):
         """Apply a lifecycle step to a task, and write the record if the step must be durable."""
         old = job.task(index)
         boot_epoch = self._view.boot_epoch(node)
-        new = advance(old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result)
+        follows = job.spec.gang is not None and index > 0
+        new = advance(
+            old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result, follows_first_rank=follows
+        )
         if step in COUNTED:
             fx.count(COUNTED[step])
         job.put(index, new)

@@ -31,3 +31,13 @@ def test_failures_of_all_ranks_count_against_one_limit() -> None:
 
 def test_gang_is_not_retried_after_task_has_succeeded() -> None:
     assert attempts_after([(0, 0), (1, 1)]) == [(1, State.SUCCEEDED), (1, State.FAILED)]
+
+
+def test_attempt_history_includes_node_whose_prolog_failed() -> None:
+    cluster = Cluster(nodes=2, run_mean_s=1e6)
+    job = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), stop_grace_s=1.0))
+    cluster.run(3)
+    nodes = [task.node for task in cluster.agent("n1").job(job).tasks]
+    cluster.world.hosts[nodes[1]]._end_container(AllocationId(job, 1, 1), Result(error="prolog failed", unfit=True))
+    cluster.run(3)
+    assert [each.node for task in cluster.agent("n1").job(job).tasks for each in task.previous] == nodes
