@@ -104,15 +104,15 @@ static void run_tasks(void) {
 
 static int run_workers(const char *directory, const char *file, int first, int count) {
     if (chdir(directory) < 0) return 2;
-    read_config(file), read_command();
-    if (config.placeholder[0]) load_template(file), join();
+    read_config(file);
+    if (config.placeholder[0]) read_command(), load_template(file), join();
     for (range.worker = first; count > 1 && fork() != 0;)      /* workers are siblings, because each kills all its descendants */
         if (++range.worker == first + count) {
             close(STATUS_FD), close(LOCK_FD);
             while (wait(NULL) > 0) {}
             return 0;
         }
-    prepare();
+    prepare(), read_command();      /* prepare closes all files, and each worker needs its own offset in the session file */
     range.lock = fcntl(LOCK_FD, F_DUPFD_CLOEXEC, LOCK_FD), range.tasks = fcntl(0, F_DUPFD_CLOEXEC, LOCK_FD);
     range.top = open(".", O_RDONLY | O_CLOEXEC), range.journal = open("journal", O_WRONLY | O_APPEND | O_CLOEXEC);
     close(0), range.active = open("/dev/null", O_RDONLY) == 0;
