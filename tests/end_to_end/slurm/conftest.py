@@ -21,7 +21,8 @@ def users(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[User, User
     commands = Path(f"/tmp/{fofoca.lab}-slurm")
     try:
         for name in names:
-            subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", name], check=True)
+            # Tests replace the uid in a command's output, so it must differ from job IDs and amounts such as 1000.
+            subprocess.run(["useradd", "--key=UID_MIN=4100", "--create-home", "--shell=/bin/sh", name], check=True)
             Path(pwd.getpwnam(name).pw_dir).chmod(0o700)
         fofoca.ok("lab", "up", "--nodes", 3)
         fofoca.ok("slurm", "install", commands)
