@@ -18,7 +18,7 @@ FOFOCA = str(Path(sys.executable).with_name("fofoca"))
 COMMAND_TIMEOUT_S = 90
 TIMEOUT_FACTOR = float(os.environ.get("FOFOCA_TEST_PATIENCE", "1"))
 """A factor for all timeouts, for use on emulated or busy machines."""
-POLL_S = 0.1
+POLL_S, POLL_MAX_S = 0.1, 1.0
 
 
 @dataclass(frozen=True)
@@ -86,14 +86,19 @@ class CommandLine:
 
 
 def eventually(description: str, condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
-    """Poll `condition` until it returns a true value, and return that value. Fail after the timeout."""
-    deadline = time.monotonic() + timeout_s * TIMEOUT_FACTOR
+    """Poll `condition` until it returns a true value, and return that value. Fail after the timeout.
+
+    Most conditions run a command. During a long wait they are polled less often, so that waiting does not use a core.
+    """
+    began = time.monotonic()
+    deadline = began + timeout_s * TIMEOUT_FACTOR
     while True:
+        polled = time.monotonic()
         value = condition()
         if value:
             return value
         assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {description}"
-        time.sleep(POLL_S)
+        time.sleep(max(POLL_S, min(POLL_MAX_S, (polled - began) / 4, 4 * (time.monotonic() - polled))))
 
 
 def stop(process: subprocess.Popen[str]) -> None:

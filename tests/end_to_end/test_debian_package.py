@@ -14,6 +14,7 @@ import pytest
 
 from node.base.version import version
 from tests.end_to_end.booted_copy import SYSTEMD, BootedCopy
+from tests.end_to_end.debian_package import built_package
 from tests.upgrade import released
 
 ROOT = released.REPOSITORY
@@ -88,9 +89,7 @@ def with_released_scripts(tree: Path) -> None:
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the package and return its unpacked contents."""
     directory = tmp_path_factory.mktemp("package")
-    done = subprocess.run([ROOT / "tools" / "make-deb", directory], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    (package,) = directory.glob("fofoca_*.deb")
+    package = built_package(tmp_path_factory)
     subprocess.run(["dpkg-deb", "--raw-extract", package, directory / "tree"], check=True)
     return directory / "tree"
 

@@ -19,8 +19,8 @@ import pytest
 
 from tests.end_to_end.booted_copy import DATA, SYSTEMD, BootedCopy
 from tests.end_to_end.command_line import eventually
+from tests.end_to_end.debian_package import built_package
 from tests.end_to_end.transcript import run_transcript
-from tests.upgrade import released
 
 NEEDED = ("dpkg-deb", "lxc-start", "busybox", "etcd")
 JOBS = 40
@@ -38,11 +38,11 @@ pytestmark = [
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[BootedCopy]]:
+def machines(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[BootedCopy]]:
     """Yield three machines that can reach only each other, because their bridge has no address on this machine."""
     bridge, shared = f"ft{os.getpid()}", tmp_path / "shared"
     shared.mkdir()
-    subprocess.run([released.REPOSITORY / "tools" / "make-deb", shared], capture_output=True, check=True)
+    shutil.copy(built_package(tmp_path_factory), shared)
     subprocess.run(["ip", "link", "add", bridge, "type", "bridge"], check=True)
     copies: list[BootedCopy] = []
     try:
