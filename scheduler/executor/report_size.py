@@ -14,6 +14,7 @@ import msgspec
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.gossip import REPORT_BYTES_MAX, Labels, encode_gossip
 from scheduler.model.report import Report
+from scheduler.model.resources import Resources
 from scheduler.model.spec.user import HOST
 from scheduler.model.task_range import RANGES
 from scheduler.placement.requirements import (
@@ -29,7 +30,8 @@ from scheduler.placement.requirements import (
 
 SPARE_BYTES = 200
 """Bytes reserved for fields that grow later: larger numbers, the clock and the node's current fault."""
-OVERFLOW_BYTES_MAX = 400
+OVERFLOW_BYTES_MAX = 510
+"""This must grow with the built-in labels, so that the operators' labels still fit after an upgrade."""
 _NEWER_LABELS = frozenset({HOST, IMAGES, PROCESSES, PULLS, RANGES, SERVICES, VERSION, f"{MAXIMUM}{DISK}"})
 """Labels that the first release does not use."""
 
@@ -44,7 +46,9 @@ class LabelSplit(NamedTuple):
 
 def split_labels(report: Report) -> LabelSplit:
     """Split a report's labels so that the report fits in a packet. Raises InvalidSpec if they are too large."""
-    bare = msgspec.structs.replace(report, ends=(), runs="", tiers=(), trouble="")
+    # The load is part of SPARE_BYTES. Counting it twice would stop an agent from restarting while tasks are running.
+    idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0)
+    bare = msgspec.structs.replace(idle, ends=(), runs="", tiers=(), trouble="")
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
     overflow: set[tuple[str, str]] = set()
     remaining_bytes = OVERFLOW_BYTES_MAX

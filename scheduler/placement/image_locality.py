@@ -13,7 +13,7 @@ from collections.abc import Iterable
 GOSSIP_KEY = "images"
 """The gossip key under which a node publishes its images."""
 PREFIX_BYTES = 8
-HELD_MAX = 50
+HELD_MAX = 40
 WEIGHT = 0.1
 """The score bonus for a node that has all of a task's images, on the policy's scale of 0 to 1."""
 

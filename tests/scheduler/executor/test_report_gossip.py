@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from cluster.config import STATE_BYTES_MAX
-from scheduler.executor.report_size import OVERFLOW_BYTES_MAX
+from scheduler.executor.report_size import OVERFLOW_BYTES_MAX, split_labels
 from scheduler.model.actions import Publish
 from scheduler.model.events import GossipReceived, MemberUp, ResourcesMeasured, SetAccepting, Timer
 from scheduler.model.gossip import (
@@ -141,6 +141,14 @@ def test_labels_that_overflow_report_are_gossiped_separately(order):
     alone = dict(decode_gossip(updates[1].value, Report).labels)
     assert alone.keys().isdisjoint({"images", "services"}), "the first release asks for neither"
     assert alone.items() >= dict(OPERATOR_LABELS).items(), "what operators place by is told to all"
+
+
+def test_space_for_labels_does_not_depend_on_running_tasks():
+    labels = tuple((f"l{number}", "x") for number in range(150))
+    idle = Report("n1", 1, 5, 20, CAPACITY, CAPACITY, labels=labels)
+    busy = Report("n1", 1, 5, 20, CAPACITY, CAPACITY, CAPACITY, CAPACITY, containers=30, labels=labels)
+    assert split_labels(idle).overflow
+    assert split_labels(busy) == split_labels(idle)
 
 
 def test_labels_from_earlier_boot_are_ignored():
