@@ -35,18 +35,21 @@ NONEXISTENT = {
     "service": "nothing",
     "schedule": "nothing",
     "volume": "nothing",
+    "secret": "nothing",
     "key": "b:u:{}:99",
     "token": "0" * 12,
     "session": UNKNOWN_SESSION,
     "transfer": "0" * 32,
 }
 JOB = {"argv": ["sleep", "600"], "image": "busybox", "cpu_milli": 10, "memory_bytes": 8 << 20}
+SECRET = {"content": "c2VjcmV0"}
 OTHER = "eve"
-NAMED_RESOURCE = re.compile("/v1/(service|schedule|volume)s/")
+NAMED_RESOURCE = re.compile("/v1/(service|schedule|volume|secret)s/")
 LISTINGS = {
     "GET /v1/jobs": '"owner":"{}"',
     "GET /v1/schedules": '"owner":"{}"',
     "GET /v1/services": '"owner":"{}"',
+    "GET /v1/secrets": '"owner":"{}"',
     "GET /v1/sites": '"owner":"{}"',
     "GET /v1/volumes": '"owner":"{}"',
     "GET /v1/tokens": '"name":"{}"',
@@ -64,6 +67,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/jobs/{id}/rerun": {},
     "POST /v1/jobs/{id}/exec": {"argv": ["true"]},
     "PUT /v1/schedules/{name}": {**JOB, "every": "day"},
+    "PUT /v1/secrets/{name}": SECRET,
     "PUT /v1/services/{name}": JOB,
     "PATCH /v1/services/{name}": JOB,
     "POST /v1/services/{name}/scale": {"replicas": 0},
@@ -136,6 +140,7 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
         eventually("it runs", lambda: mine.get(f"/v1/jobs/{job}").json()["state"] == "running")
         mine.put(f"/v1/services/{title}", {**JOB, "replicas": 0})
         mine.put(f"/v1/schedules/{title}", {**JOB, "every": "day"})
+        mine.put(f"/v1/secrets/{title}", SECRET)
         key = f"b:u:{name}:{number}"
         mine.post("/v1/sites", site(key, name))
         session = mine.post(f"/v1/jobs/{job}/exec", {"argv": ["sleep", "600"]}).json()["session"]
@@ -144,6 +149,7 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
             "service": title,
             "schedule": title,
             "volume": title,
+            "secret": title,
             "key": key,
             "session": session,
             "token": agents(name, role)[1],
