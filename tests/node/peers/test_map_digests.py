@@ -20,7 +20,7 @@ async def test_equal_replicas_exchange_only_their_digests(tmp_path: Path) -> Non
     MapExchange(second, "map", wire.join("n2"), lambda: ["n1"])
     first.merge(UserVolume("ana", f"v{number}", "n1", 1) for number in range(DIGEST_ENTRIES_MIN))
     assert await exchange.sync_with("n2")
-    assert (wire.posts, second.entries()) == (2, first.entries())
+    assert (wire.posts, second.sorted_entries()) == (2, first.sorted_entries())
     assert await exchange.sync_with("n2")
     assert wire.posts == 3
     second.merge([UserVolume("ana", "v0", "n1", 1, created=True)])
