@@ -10,12 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import resource
-import subprocess
-import sys
 import tempfile
-import time
 from pathlib import Path
 from random import Random
 
@@ -51,16 +46,10 @@ def write_site(directory: Path, jobs: int, days: int) -> None:
 
 def measure(directory: Path, options: list[str]) -> str:
     """Run the command in a separate process, and return its recommendation and its resource usage."""
-    began = time.perf_counter()
-    command = [sys.executable, "-m", "node.cli", "sim", "plan", *PLAN, *options]
-    done = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, check=True)
-    wall_s, used = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
-    (directory / "plan.json").write_bytes(done.stdout)
-    best = json.loads(done.stdout)["recommendation"]
-    return (
-        f"add {best['add']}  cost {best['cost']:.0f}  wall_s {wall_s:.0f}  cpu_s {used.ru_utime + used.ru_stime:.0f}  "
-        f"cores {len(os.sched_getaffinity(0))}  load {os.getloadavg()[0]:.1f}"
-    )
+    output, usage = site_week.run_sim(directory, ["plan", *PLAN, *options])
+    (directory / "plan.json").write_bytes(output)
+    best = json.loads(output)["recommendation"]
+    return f"add {best['add']}  cost {best['cost']:.0f}  {usage}"
 
 
 def main() -> None:

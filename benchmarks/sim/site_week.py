@@ -116,20 +116,25 @@ def write_site(directory: Path, count: int, load: float, span_s: int = WEEK_S, c
     (directory / "dump").write_text("\n".join(lines) + "\n")
 
 
+def run_sim(directory: Path, words: list[str]) -> tuple[bytes, str]:
+    """Run `fofoca sim` in a separate process, and return its output and a summary of its resource usage."""
+    began = time.perf_counter()
+    command = [sys.executable, "-m", "node.cli", "sim", *words]
+    done = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, check=True)
+    wall_s, used = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+    return done.stdout, (
+        f"wall_s {wall_s:.0f}  cpu_s {used.ru_utime + used.ru_stime:.0f}  "
+        f"cores {len(os.sched_getaffinity(0))}  load {os.getloadavg()[0]:.1f}"
+    )
+
+
 def measure(directory: Path) -> str:
     """Run the command in a separate process, and return a summary of its resource usage."""
-    words = ["slurm.conf", "--assoc", "assoc", "--sacct", "dump", "--report", "week.html", "--json"]
-    began = time.perf_counter()
-    done = subprocess.run(
-        [sys.executable, "-m", "node.cli", "sim", "site", *words], cwd=directory, stdout=subprocess.PIPE, check=True
-    )
-    wall_s, used = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
-    waits = json.loads(done.stdout)["waits"]
+    words = ["site", "slurm.conf", "--assoc", "assoc", "--sacct", "dump", "--report", "week.html", "--json"]
+    output, usage = run_sim(directory, words)
+    waits = json.loads(output)["waits"]
     digest = hashlib.sha256(json.dumps(waits, sort_keys=True).encode()).hexdigest()[:12]
-    return (
-        f"replays {len(waits) - 1}  wall_s {wall_s:.0f}  cpu_s {used.ru_utime + used.ru_stime:.0f}  "
-        f"cores {len(os.sched_getaffinity(0))}  load {os.getloadavg()[0]:.1f}  waits {digest}"
-    )
+    return f"replays {len(waits) - 1}  {usage}  waits {digest}"
 
 
 def main() -> None:
