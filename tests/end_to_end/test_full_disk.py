@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tarfile
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -72,11 +73,13 @@ def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallN
     writes = "while sleep 0.2; do date >>/log || exit 1; done"
     quiet = lab.submit(*SMALL, "--", "sh", "-c", writes)
     node.running(quiet)
-    hog = lab.submit(
-        *SMALL, *reuse, "--", "sh", "-c", "while head -c 1048576 /dev/zero >>/fill; do sleep 0.03; done; sleep 99"
-    )
+    # The task fills the last megabytes slowly, so that a busy host has several seconds to stop it.
+    head = f"head -c {min_free - RESERVE_BYTES - (2 << 20)} /dev/zero >/fill"
+    fills = f"{head}; while head -c 262144 /dev/zero >>/fill; do sleep 0.15; done; sleep 99"
+    hog = lab.submit(*SMALL, *reuse, "--", "sh", "-c", fills)
     while lab.task(hog)["state"] in ("pending", "running"):
         min_free = min(min_free, node.free_bytes())
+        time.sleep(0.1)
     ended = lab.task(hog)
     assert ended["state"] == "failed", ended
     assert "more than it requested to the disk of n1" in ended["reason"]

@@ -25,6 +25,8 @@ FASTEST_BYTES, FASTEST_FILES = 4 << 30, 200_000
 """The assumed maximum number of bytes and files that a task can write per second."""
 PAUSE_FACTOR = 10
 """The pause after a measurement, as a multiple of the measurement's duration."""
+REMEASURE_SHARE = 0.75
+"""The pause ends early if less than this share of the free space at the start of the measurement remains."""
 LOW_FILES = 1 << 16
 """The number of inodes that should remain free."""
 THRESHOLD_DIVISOR = 4
@@ -57,21 +59,32 @@ class DiskWatch:
         while True:
             started_s = trio.current_time()
             try:
-                pause_s = await self._poll(post)
+                disk = self._statvfs(self._directory)
+                pause_s = await self._poll(disk, post)
+                if pause_s >= IDLE_S:
+                    await aligned_sleep(pause_s)
+                elif pause_s:
+                    await trio.sleep(max(POLL_INTERVAL_S, pause_s))
+                else:
+                    await self._pause(disk, started_s)
             except (OSError, ValueError) as error:
                 log.warning("cannot measure disk usage", why=str(error))
-                pause_s = IDLE_S
-            if pause_s >= IDLE_S:
-                await aligned_sleep(pause_s)
-            else:
-                await trio.sleep(max(POLL_INTERVAL_S, pause_s, PAUSE_FACTOR * (trio.current_time() - started_s)))
+                await aligned_sleep(IDLE_S)
 
-    async def _poll(self, post: Callable[[Event], None]) -> float:
+    async def _pause(self, before: os.statvfs_result, started_s: float) -> None:
+        """Wait after a measurement. On a busy host the full pause is long enough for a task to fill the disk."""
+        with trio.move_on_after(max(POLL_INTERVAL_S, PAUSE_FACTOR * (trio.current_time() - started_s))):
+            while True:
+                await trio.sleep(POLL_INTERVAL_S)
+                now = self._statvfs(self._directory)
+                if now.f_bavail < REMEASURE_SHARE * before.f_bavail or now.f_favail < REMEASURE_SHARE * before.f_favail:
+                    return
+
+    async def _poll(self, disk: os.statvfs_result, post: Callable[[Event], None]) -> float:
         """Measure the containers if free space is low.
 
         Return the earliest time, in seconds, at which it could become low.
         """
-        disk = self._statvfs(self._directory)
         free, low = (
             disk.f_bavail * disk.f_frsize,
             min(self._low_bytes, disk.f_blocks * disk.f_frsize // THRESHOLD_DIVISOR),

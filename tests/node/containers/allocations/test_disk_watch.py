@@ -71,3 +71,24 @@ async def test_work_directory_counts_toward_its_task(tmp_path: Path, nursery: tr
     send, receive = trio.open_memory_channel[DiskMeasured](1000)
     nursery.start_soon(DiskWatch(runtime, tmp_path, 1 << 30, disk, work=tmp_path / "work").run, send.send_nowait)
     assert dict((await receive.receive()).tasks)[AllocationId(1001, 0, 1)] >= MIB
+
+
+async def test_slow_measurement_is_repeated_early_only_if_disk_keeps_filling(
+    tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
+) -> None:
+    async def slow_usage(*, files: bool) -> dict[str, int]:
+        await trio.sleep(1)
+        return {}
+
+    disk, measurements = Disk(), []
+    disk.free_bytes = 800 * MIB
+    nursery.start_soon(
+        DiskWatch(SimpleNamespace(disk_usage=slow_usage), tmp_path, 1 << 30, disk).run, measurements.append
+    )
+    await trio.sleep(2)
+    disk.free_bytes = 700 * MIB
+    await trio.sleep(2)
+    assert [each.free for each in measurements] == [800 * MIB]
+    disk.free_bytes = 500 * MIB
+    await trio.sleep(2)
+    assert [each.free for each in measurements] == [800 * MIB, 500 * MIB]
