@@ -118,6 +118,8 @@ class Scheduler(Queries):
         parts.settings.flush(fx)
         parts.executor.flush(fx)
         parts.leader.flush(fx)
+        if parts.leader.leading:  # A node does not receive its own gossip.
+            parts.home.ranges.on_leader_status(parts.leader.status)
         parts.home.flush(fx)
         for event, times in fx.counts.items():
             self.counts[event] += times
@@ -288,6 +290,7 @@ class Scheduler(Queries):
             leader_status = decode_gossip(event.value, LeaderStatus)
             self._on_epoch(fx, leader_status.epoch)
             self.parts.home.queue_client.on_leader_status(event.node, leader_status)
+            self.parts.home.ranges.on_leader_status(leader_status)
 
     def _on_node_gossip(self, fx: Effects, event: events.GossipReceived) -> None:
         """Handle one of the three parts of a node's gossiped state: its report, its overflow labels or its load."""

@@ -128,7 +128,7 @@ class NodeRanges(NodePart):
         """Forward a task range's outcomes to the home node, and release the capacity of its unused slots.
 
         A slow home node receives results in fewer and larger messages. They need no timer, because the range's final
-        progress is urgent and follows within about a second.
+        progress is urgent and follows within seconds.
         """
         progress = event.progress
         local_range = self._ranges.setdefault(progress.id, _LocalRange(event.home))
@@ -173,7 +173,7 @@ class NodeRanges(NodePart):
 
     def _admit(self, fx: Effects, home: str, bind: BindRange) -> None:
         request, slots = bind.request, 0
-        work = TaskRange(bind.id, home, request.owner, request.spec, bind.positions, 0, request.timeline)
+        work = TaskRange(bind.id, home, request.owner, request.spec, bind.positions, 0, request.timeline, bind.extended)
         claim, end_s = (
             claim_of(request.owner, request.spec),
             fx.now + occupancy_s(request.spec, self._config),

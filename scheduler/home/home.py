@@ -112,7 +112,7 @@ class Home(Component):
         self.gangs = Gangs(actions)
         self._unfit_nodes = UnfitNodes(shared.config, shared.timers)
         self._restarts = RestartPolicy(actions, self.gangs, self.leases, self._unfit_nodes)
-        self.ranges = HomeRanges(actions, self._restarts)
+        self.ranges = HomeRanges(actions, self._restarts, self.quotas)
         self._fast_path = FastPath(actions, self.queue_client, self.quotas, self.gangs, self.ranges)
         self.handovers: Handovers = Handovers(actions, self._fast_path)
         self.requeues = Requeues(actions, self.handovers, replace_job)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import count
+from math import inf
 
 import msgspec
 
@@ -18,9 +19,11 @@ from scheduler.core.response_times import LONGEST_FACTOR, ResponseTimes
 from scheduler.home.attempts import AdmitOptions
 from scheduler.home.bound_range import PER_SLOT_MIN, BoundRange
 from scheduler.home.jobs import Job
+from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.config import QUICK_RETRY_S
+from scheduler.model.gossip import LeaderStatus
 from scheduler.model.messages import (
     MAY_HAVE_RUN,
     NODE_RESTARTED,
@@ -67,10 +70,13 @@ class RangeRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HomeRanges(HomeComponent):
-    def __init__(self, actions: TaskActions, restarts: RestartPolicy) -> None:
+    def __init__(self, actions: TaskActions, restarts: RestartPolicy, quotas: QuotaReporter) -> None:
         super().__init__(actions)
+        self._quotas = quotas
         self._restarts = restarts
         self._bound: dict[RangeId, BoundRange] = {}
+        self._extended: dict[RangeId, BoundRange] = {}
+        self._queue_status = LeaderStatus(0, 0)
         self._numbers = count(1)
         self._requests = self._retransmitter("range_requests", self._send_requests, QUICK_RETRY_S, follows_load=True)
         self._bind_times = ResponseTimes()
@@ -119,9 +125,10 @@ class HomeRanges(HomeComponent):
         bound = BoundRange(
             id_, node, self._view.boot_epoch(node), slots, unreported, fx.now, length, reason, job.record
         )
-        bound.request = BindRange(
-            id_, self._attempts.make_admit_request(job, (), bound.boot_epoch, options), positions, slots
-        )
+        if self._may_extend(job, fx.now):
+            self._extended[id_] = bound
+        request = self._attempts.make_admit_request(job, (), bound.boot_epoch, options)
+        bound.request = BindRange(id_, request, positions, slots, id_ in self._extended)
         end_s = fx.now + occupancy_s(job.spec, self._config)
         self._view.claim(("range", id_), node, job.spec.request * slots, end_s)
         self._track(fx, job, bound)
@@ -135,6 +142,15 @@ class HomeRanges(HomeComponent):
         supported = offered == RANGES_FOR_ALL or (offered == RANGES_FOR_REUSE and job.spec.shares_containers)
         short = job.range_sizer.favours_ranges and name not in job.range_sizer.no_range_nodes
         return supported and short and not job.has_retries and can_use_ranges(job.spec)
+
+    def _may_extend(self, job: Job, now: float) -> bool:
+        """Return whether a job's next range may hold its slots for longer than `occupancy_s` assumes.
+
+        That saves most of the cost of binding ranges. It is allowed only if nothing relies on that duration: no
+        waiting job, no quota and no reservation.
+        """
+        has_reservation = self._job_policy.reservations(now)[1] < inf
+        return not (self._queue_status.has_rival_for(job.id) or self._quotas.demands(job) or has_reservation)
 
     def _track(self, fx: Effects, job: Job, bound: BoundRange) -> None:
         self._bound[bound.id] = job.ranges[bound.id] = bound
@@ -263,6 +279,14 @@ class HomeRanges(HomeComponent):
             if bound.record is not job.record or job.pending_reasons:
                 self._shorten(bound, 0)
 
+    def on_leader_status(self, status: LeaderStatus) -> None:
+        """Stop the extended ranges that could delay a waiting job."""
+        if status == self._queue_status or status.epoch < self._queue_status.epoch:
+            return
+        self._queue_status = status
+        for id_ in [each for each in self._extended if status.has_rival_for(each.job)]:
+            self._shorten(self._extended.pop(id_), 0)
+
     def forget(self, fx: Effects, job: Job) -> None:
         for bound in list(job.ranges.values()):
             self._drop(fx, job, bound)
@@ -314,6 +338,7 @@ class HomeRanges(HomeComponent):
 
     def _drop(self, fx: Effects, job: Job, bound: BoundRange) -> None:
         del self._bound[bound.id], job.ranges[bound.id]
+        self._extended.pop(bound.id, None)
         fx.delete(META, f"{RANGE}{bound.id}")
         self._view.release(("range", bound.id))
         self._requests.acknowledge(bound.node, bound.id)

@@ -25,6 +25,12 @@ class LeaderStatus(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     epoch: int
     waiting: int
+    sole_job: int = 0
+    """The id of the job in the queue if there is exactly one. Otherwise 0, as from all earlier releases."""
+
+    def has_rival_for(self, job: int) -> bool:
+        """Return whether a job other than `job` may be waiting."""
+        return self.waiting > 0 and self.sole_job != job
 
 
 class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):

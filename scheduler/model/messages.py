@@ -532,6 +532,8 @@ class BindRange(Item, frozen=True, tag="range"):
     request: Admit
     positions: Tasks
     slots: int
+    extended: bool = False
+    """Whether the range may start tasks for `EXTENDED_RANGE_S`. Nodes of earlier releases ignore this."""
 
 
 class CheckRange(Item, frozen=True, tag="range?"):

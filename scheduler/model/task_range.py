@@ -24,6 +24,8 @@ from scheduler.model.task import Allocation, AllocationId, Result
 
 RANGE_S = 1.0
 """How long a range starts new tasks. This is the maximum extra delay that a range can cause for a better-ranked job."""
+EXTENDED_RANGE_S = 5.0
+"""RANGE_S while no other job waits. The home stops such a range as soon as another job has to wait."""
 LONG_RUNNING_S = 0.5
 """The run time after which a task leaves its range, takes its slot along and becomes a regular allocation."""
 RANGE_TASKS_MAX = 1000
@@ -64,6 +66,12 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
     """The positions of the range's tasks within the job. The tasks start in this order."""
     slots: int
     timeline: str = ""
+    extended: bool = False
+
+    @property
+    def duration_s(self) -> float:
+        """How long the range starts new tasks."""
+        return EXTENDED_RANGE_S if self.extended else RANGE_S
 
     def indices(self) -> list[int]:
         return list(map(self.spec.indices().__getitem__, RangeSequence(self.places)))

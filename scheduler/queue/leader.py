@@ -79,7 +79,7 @@ class QueueLeader(Component):
         self._pass_scheduled = False
         self._ending_gangs = EndingGangs(shared.config.gather_s)
         self._seen_version = -1
-        self._published: tuple[int, int] | None = None
+        self._published: LeaderStatus | None = None
         self._positions_due: list[int] = []
         self.leading = False
         self.epoch = 0
@@ -372,6 +372,11 @@ class QueueLeader(Component):
 
     # --- Publishing
 
+    @property
+    def status(self) -> LeaderStatus:
+        entries, waiting = self.waitlist.entries, self.waitlist.waiting
+        return LeaderStatus(self.epoch, waiting, next(iter(entries)) if waiting == len(entries) == 1 else 0)
+
     @staticmethod
     def _send_sync_requests(fx: Effects, home: str, epochs: list[int]) -> None:
         fx.send(home, SyncRequest(max(epochs)))
@@ -388,7 +393,7 @@ class QueueLeader(Component):
     def on_publish_timer(self, fx: Effects) -> None:
         """Gossip the queue length, and send the homes their jobs' positions."""
         self._send_positions(fx)
-        if self._published != (self.epoch, self.waitlist.waiting):
+        if self._published != self.status:
             self._send_waiting(fx)
 
     def _publish(self, fx: Effects) -> None:
@@ -407,15 +412,18 @@ class QueueLeader(Component):
     def _has_urgent_update(self) -> bool:
         """Return whether the leader's status must be gossiped immediately.
 
-        That is the case if a new leadership epoch has begun, or if the queue has become empty or non-empty.
+        That is the case if a new leadership epoch has begun, or if the queue has become empty or non-empty. It is also
+        the case if a job no longer waits alone, because its home must then stop its extended ranges.
         """
         old = self._published
-        return old is None or old[0] != self.epoch or bool(old[1]) != bool(self.waitlist.waiting)
+        if old is None or old.epoch != self.epoch or bool(old.waiting) != bool(self.waitlist.waiting):
+            return True
+        return bool(old.sole_job) and self.status.has_rival_for(old.sole_job)
 
     def _send_waiting(self, fx: Effects) -> None:
         load = not self._has_urgent_update()
-        self._published = (self.epoch, self.waitlist.waiting)
-        fx.act(Publish("leader", encode_gossip(LeaderStatus(self.epoch, self.waitlist.waiting)), load))
+        self._published = self.status
+        fx.act(Publish("leader", encode_gossip(self._published), load))
 
     def _send_positions(self, fx: Effects) -> None:
         """Send home nodes the queue positions of their jobs, where these have changed.

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from scheduler import Scheduler
 from scheduler.model.events import Event, RangeProgressed
 from scheduler.model.task import Allocation, Result
-from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, RangeProgress, TaskRange
+from scheduler.model.task_range import LONG_RUNNING_S, RangeId, RangeProgress, TaskRange
 from sim.faults.interfaces import WorldView
 from sim.kernel import Handle
 
@@ -60,7 +60,9 @@ class Workers:
         self.ranges: dict[RangeId, _Range] = {}
 
     def start(self, work: TaskRange) -> None:
-        range_ = self.ranges[work.id] = _Range(work, deque(work.indices()), self._kernel.now + RANGE_S, work.slots)
+        range_ = self.ranges[work.id] = _Range(
+            work, deque(work.indices()), self._kernel.now + work.duration_s, work.slots
+        )
         if self._host.images_unavailable:
             range_.cause, range_.until_s = "no reachable node has the image", 0.0
         for _ in range(work.slots):

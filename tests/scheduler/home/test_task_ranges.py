@@ -18,10 +18,17 @@ from scheduler.home.task_records import PackedRecords
 from scheduler.model.events import CancelJob, Drain, HoldJob, ReleaseJob, SetSetting
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Licence
+from scheduler.model.settings import Licence, Reservation
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import PreviousAttempt, Result, TaskRecord
-from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE
+from scheduler.model.task_range import (
+    EXTENDED_RANGE_S,
+    LONG_RUNNING_S,
+    RANGE_S,
+    RANGES,
+    RANGES_FOR_ALL,
+    RANGES_FOR_REUSE,
+)
 from scheduler.placement.image_locality import image_prefixes
 from sim.faults.plan import SHORT, FaultKinds, draw_plan
 from sim.faults.world import World, format_world, run_world
@@ -55,6 +62,15 @@ class RangeCluster(Cluster):
 
     def counts(self, job: int) -> dict[State, int]:
         return {state: count for state, count in self.agent("n1").job(job).counts.items() if count}
+
+    def extended(self) -> set[bool]:
+        """Return the kinds of the ranges that have slots."""
+        hosts = self.world.hosts.values()
+        return {each.work.extended for host in hosts for each in host.workers.ranges.values() if each.slots}
+
+    def set_run_time(self, run_s: float, *names: str) -> None:
+        for host in map(self.world.hosts.__getitem__, names or self.world.hosts):
+            host.draw_run = lambda allocation, draw=host.draw_run: (run_s, draw(allocation)[1])
 
     def running(self) -> int:
         hosts = self.world.hosts.values()
@@ -120,13 +136,40 @@ def test_long_tasks_leave_their_ranges_and_rest_returns_to_queue():
     assert (cluster.running(), cluster.checks.in_ranges) == (8, 8), "the next one came alone"
 
 
-def test_better_ranked_job_gets_slot_when_ranges_expire():
+@pytest.mark.parametrize(("array_home", "other_home"), [("n1", "n1"), ("n1", "n2"), ("n2", "n1"), ("n2", "n2")])
+@pytest.mark.parametrize("count", [240, 100_000])
+def test_better_ranked_job_stops_extended_ranges(array_home, other_home, count):
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
-    cluster.submit("n1", array(100_000))
-    cluster.run(3)
-    urgent = cluster.submit("n2", msgspec.structs.replace(SPEC, priority=5))
+    cluster.set_run_time(0.2)
+    cluster.submit(array_home, array(count))
+    cluster.run(0.3)
+    assert cluster.extended() == {True}
+    urgent = cluster.submit(other_home, msgspec.structs.replace(SPEC, priority=5))
     cluster.run(RANGE_S + LONG_RUNNING_S)
     assert any(id_.job == urgent for id_ in cluster.checks.started)
+
+
+def test_ranges_are_extended_only_while_array_waits_alone():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
+    cluster.submit("n2", array(100_000))
+    cluster.run(3 * EXTENDED_RANGE_S)
+    assert cluster.extended() == {True}
+    rival = cluster.submit("n1", array(100_000))
+    cluster.run(RANGE_S + LONG_RUNNING_S)
+    assert cluster.extended() == {False}
+    cluster.request(CancelJob(rival, 0.0))
+    cluster.run(4 * RANGE_S)
+    assert cluster.extended() == {True}
+
+
+def test_ranges_are_not_extended_before_reservation():
+    cluster = RangeCluster(RANGES_FOR_ALL)
+    now = cluster.world.hosts["n1"].unix()
+    window = Reservation(("n1",), now + 3600, now + 7200, ("root",))
+    cluster.request(SetSetting("reservation/repair", window, now))
+    cluster.submit("n1", array(100_000, time_limit_s=60.0))
+    cluster.run(0.5)
+    assert cluster.extended() == {False}
 
 
 @pytest.mark.parametrize("facts", [{"throttle": 3}, {"queueing": Queueing(licences={"tool": 1})}])
@@ -137,6 +180,7 @@ def test_task_ranges_count_toward_throttles_and_quotas(facts):
     for _ in range(1000):
         cluster.run(0.01)
         peak = max(peak, cluster.running())
+        assert "throttle" in facts or True not in cluster.extended()
     assert (peak, cluster.counts(job)) == (3, {State.SUCCEEDED: 400})
     assert cluster.checks.in_ranges > 300
 
@@ -171,9 +215,8 @@ def test_held_tasks_return_from_range_without_using_attempt(tasks):
 
 def test_idle_node_steals_unstarted_tail_of_slow_range():
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
-    for name, run_s in (("n1", 0.005), ("n2", 0.2)):
-        host = cluster.world.hosts[name]
-        host.draw_run = lambda allocation, draw=host.draw_run, run_s=run_s: (run_s, draw(allocation)[1])
+    cluster.set_run_time(0.005, "n1")
+    cluster.set_run_time(0.2, "n2")
     cluster.submit("n1", array(200))
     cluster.run(RANGE_S / 2)
     assert Counter(cluster.checks.started.values())["n1"] > 140

@@ -331,19 +331,20 @@ def test_jobs_of_unreachable_home_do_not_block_queue():
     assert [go.job for go in placements_in(lead.report("n3", 0))] == [1003]
 
 
-def test_queue_emptiness_is_gossiped_immediately_and_length_as_load():
+def test_empty_queue_and_second_job_are_gossiped_immediately_and_length_as_load():
     lead = leader_of_full_cluster()
     assert lead.published[-1].waiting == 0
     lead.report_pending("n2", 1002)
-    assert lead.published[-1].waiting == 1
+    assert (lead.published[-1].waiting, lead.published[-1].sole_job) == (1, 1002)
     lead.report_pending("n2", 2002)
-    assert lead.published[-1].waiting == 1
+    lead.report_pending("n2", 3002)
+    assert (lead.published[-1].waiting, lead.published[-1].sole_job) == (2, 0)
     lead.wait(1.1)
-    assert lead.published[-1].waiting == 2
-    lead.report_pending("n2", 1002, wanted=0)
-    lead.report_pending("n2", 2002, wanted=0)
+    assert lead.published[-1].waiting == 3
+    for job in (1002, 2002, 3002):
+        lead.report_pending("n2", job, wanted=0)
     assert lead.published[-1].waiting == 0
-    assert [each.waiting for each in lead.published_as_load] == [2]
+    assert [each.waiting for each in lead.published_as_load] == [3]
 
 
 def test_long_queue_is_served_in_bounded_passes():

@@ -31,7 +31,7 @@ from node.containers.runtime.supervisor import POLL_INTERVAL_S, SpawnedSuperviso
 from node.containers.runtime.workers import WorkerEnvironment, Workers
 from scheduler.model.events import RangeProgressed
 from scheduler.model.task import Allocation
-from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, TaskRange
+from scheduler.model.task_range import LONG_RUNNING_S, RangeId, TaskRange
 
 log = logs.get("allocations")
 
@@ -263,7 +263,7 @@ class RangeRunner:
             if run.is_expired:
                 self._leave(run, name, clean=True)
                 return
-            run.until_s = min(run.until_s, trio.current_time() + RANGE_S)
+            run.until_s = min(run.until_s, trio.current_time() + run.journal.work.duration_s)
             until_ms = int((time.clock_gettime(time.CLOCK_BOOTTIME) + run.until_s - trio.current_time()) * 1000)
             directives += [("until_ms", until_ms), ("lasting_ms", int(LONG_RUNNING_S * 1000))]
             directives += [("containers", self._workers.containers)]

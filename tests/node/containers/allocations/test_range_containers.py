@@ -27,6 +27,7 @@ from node.containers.network.bridges import ensure_bridge, remove_interface
 from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
 from node.containers.network.pools import AddressRange
 from node.containers.runtime.lxc.runtime import LxcRuntime
+from scheduler.model import task_range
 from scheduler.model.events import ContainerEnded, RangeProgressed
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.ranges import index_ranges
@@ -134,7 +135,7 @@ async def node(
     lxc_runtime: LxcRuntime, busybox_image: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Node]:
     """Yield a node whose ranges do not depend on the speed of the host, and check that it cleans up afterwards."""
-    monkeypatch.setattr(range_runner, "RANGE_S", 600.0)
+    monkeypatch.setattr(task_range, "RANGE_S", 600.0)
     monkeypatch.setattr(range_runner, "LONG_RUNNING_S", 600.0)
     with shared_directory("ranges") as directory:
         store = await ImageStore.open(directory / "images")
