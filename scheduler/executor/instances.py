@@ -119,6 +119,11 @@ class InstanceAnnouncer(Component):
 
     # --- Announcements
 
+    @property
+    def has_announced(self) -> bool:
+        """Whether this agent has announced the instances of any service."""
+        return any(key != ALL for key in self._announced)
+
     def on_peer(self, node: str) -> None:
         """Announce all local service instances to a node that has come up or has just become able to receive them."""
         for key in self._announced:

@@ -158,8 +158,14 @@ class ServiceController(Component):
         self.on_peer(node)
 
     def on_peer(self, node: str) -> None:
-        """Announce the local instances to a node that supports services and has become reachable."""
-        if self.definitions.is_supported_by(node):
+        """Announce the local instances to a node that supports services and has become reachable.
+
+        Two nodes without any service skip this exchange. It would be most of the work of starting a large cluster,
+        because it needs a call between every pair of nodes.
+        """
+        if self.definitions.is_empty_here_and_on(node) and not self._executor.instances.has_announced:
+            self.table.mark_synced(node)
+        elif self.definitions.is_supported_by(node):
             self._executor.instances.on_peer(node)
 
     def on_member(self, fx: Effects, node: str) -> None:

@@ -162,6 +162,10 @@ class Definitions(Component, Generic[V]):
         """Return whether a node's release supports this kind of definition."""
         return node == self._me or node in self._digests
 
+    def is_empty_here_and_on(self, node: str) -> bool:
+        """Return whether neither this node nor `node` has a definition or the tombstone of one."""
+        return self._digests.get(node) == self._map.digest and not self._map.entries()
+
     def peers(self, specs: Iterable[JobSpec] = ()) -> list[str]:
         """Return the other live nodes that support this kind of definition and every option in `specs`."""
         newest = uses_newest_options(specs)

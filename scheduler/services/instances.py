@@ -62,10 +62,14 @@ class InstanceTable(Component):
             self.settled = True
             self.changed.update(dict.fromkeys(self._announcements))
 
+    def mark_synced(self, node: str) -> None:
+        """Record that the table has all instances of a node."""
+        self._synced_nodes.add(node)
+
     def on_announcement(self, fx: Effects, node: str, announcement: NodeInstances) -> None:
         fx.send(node, NodeInstancesAck(announcement.service, announcement.boot_epoch, announcement.sequence))
         if not announcement.service:
-            self._synced_nodes.add(node)
+            self.mark_synced(node)
             for key, announced in self._announcements.items():
                 if node in announced and announced[node].boot_epoch < announcement.boot_epoch:
                     del announced[node]

@@ -41,7 +41,7 @@ from scheduler.placement.requirements import requirements
 from scheduler.services import completion, controller
 from scheduler.services.definitions import SERVICE_KIND, uses_newest_options
 from scheduler.services.instance_spec import instance_spec
-from scheduler.services.instances import WARM_UP_S
+from scheduler.services.instances import SETTLE_MIN_S, WARM_UP_S, InstanceTable
 from sim.faults.plan import Fault
 from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 
@@ -841,3 +841,14 @@ def test_placement_reason_of_spread_instance_mentions_spreading() -> None:
     job = cluster.show().instances[-1].job
     (placed,) = cluster.agent(f"n{job % 1000}").explain(job).placed
     assert "preferences and spread rules first, then the fullest" in placed.reason
+
+
+def test_nodes_without_services_settle_without_announcements(monkeypatch):
+    received = []
+    monkeypatch.setattr(InstanceTable, "on_announcement", lambda *arguments: received.append(arguments))
+    cluster = Cluster(3)
+    cluster.world.hosts["n2"].crash()
+    cluster.world.hosts["n2"].start()
+    cluster.run(SETTLE_MIN_S + 1)
+    assert all(cluster.agent(name).parts.services.table.settled for name in cluster.world.hosts)
+    assert received == []
