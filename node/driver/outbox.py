@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Protocol
 
 import msgspec
@@ -37,6 +37,12 @@ WAITING_MAX = 10_000
 WAITING_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 4 << 20
 LOCAL_BATCH_MAX = 32
+LARGE_BATCH_BYTES = 2048
+"""Larger batches are handled one per turn of the event loop.
+
+The results of a hundred nodes take seconds to record. If they shared one turn, every step of an API request would wait
+for all of them.
+"""
 REPLY_WAIT_S = 0.1
 """How long a response waits for replies to become durable. Later replies are sent separately."""
 
@@ -105,6 +111,7 @@ class Outbox:
         self._queues: dict[str, _Queue] = {}
         self._long_timeouts_s: dict[str, float] = {}
         self._local: list[bytes] = []
+        self._large_batch_turn = trio.Lock()
         peers.register(METHOD, self._deliver)
 
     def send(self, to: str, message: bytes) -> None:
@@ -161,7 +168,8 @@ class Outbox:
         return self._received(sender, *messages) if messages else None
 
     async def _deliver(self, sender: str, payload: bytes) -> bytes:
-        replied = self._receive(sender, payload)
+        async with self._large_batch_turn if len(payload) > LARGE_BATCH_BYTES else nullcontext():
+            replied = self._receive(sender, payload)
         await self._wait_for_backlog()
         with self._responding(sender) as queue:
             if replied is not None:

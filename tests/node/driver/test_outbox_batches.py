@@ -5,13 +5,23 @@ Messages are ordered, batched and bounded, and undeliverable messages are droppe
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
 import pytest
 import trio
 import trio.testing
 
 from node.base.errors import PeerRefused
-from node.driver.outbox import BATCH_BYTES_MAX, METHOD, REPLY_WAIT_S, WAITING_BYTES_MAX, WAITING_MAX, Outbox
+from node.driver.outbox import (
+    BATCH_BYTES_MAX,
+    LARGE_BATCH_BYTES,
+    METHOD,
+    REPLY_WAIT_S,
+    WAITING_BYTES_MAX,
+    WAITING_MAX,
+    Outbox,
+)
 from tests.node.shell import Wire
 
 ReceivedMessages = list[tuple[str, bytes]]
@@ -193,3 +203,15 @@ async def test_timeout_grows_until_slow_node_can_respond(nursery: trio.Nursery, 
         outbox.send("n2", message)
         await trio.sleep(10)
     assert delivered == [("n1", b"second"), ("n1", b"third")]
+
+
+async def test_other_tasks_run_between_large_batches(nursery: trio.Nursery) -> None:
+    wire, turns, received_at = Wire(), [0], []
+    Outbox(wire.join("home"), lambda *_: received_at.append(turns[0]), no_backlog, nursery)
+    senders = [Outbox(wire.join(f"n{number}"), lambda *_: None, no_backlog, nursery) for number in range(20)]
+    for sender in senders:
+        sender.send("home", bytes(LARGE_BATCH_BYTES))
+    while len(received_at) < len(senders):
+        turns[0] += 1
+        await trio.lowlevel.checkpoint()
+    assert max(Counter(received_at).values()) <= 2  # The order of tasks within a turn is random.
