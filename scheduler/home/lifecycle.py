@@ -70,11 +70,13 @@ FINAL = frozenset(phase for phase, steps in TRANSITIONS.items() if not steps)
 
 _TRIES = frozenset({Transition.SUCCEED, Transition.FAIL, Transition.RETRY, Transition.LOSE})
 _PENDING = frozenset({Phase.WAITING, Phase.REQUESTED, Phase.ADMITTED})
+_STATE_OF_PHASE = {phase: State.PENDING if phase in _PENDING else State(phase.value) for phase in Phase}
+_PHASE_OF_STATE = {state: phase for phase, state in _STATE_OF_PHASE.items() if phase not in _PENDING}
 
 
 def phase_of(record: TaskRecord) -> Phase:
     if record.state is not State.PENDING:
-        return Phase(record.state.value)
+        return _PHASE_OF_STATE[record.state]
     if not record.node:
         return Phase.WAITING
     return Phase.ADMITTED if record.admitted else Phase.REQUESTED
@@ -102,7 +104,7 @@ def advance(
     is_retry = step is Transition.RETRY
     return msgspec.structs.replace(
         record,
-        state=State.PENDING if phase in _PENDING else State(phase.value),
+        state=_STATE_OF_PHASE[phase],
         attempt=record.attempt + (step is Transition.REQUEST),
         node=_node_after(record, step, phase, node),
         boot_epoch=boot_epoch if step is Transition.REQUEST else record.boot_epoch,

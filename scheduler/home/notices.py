@@ -30,33 +30,26 @@ def notify_submitted(fx: Effects, job: Job) -> None:
     notify_job(fx, job, NoticeKind.JOB_SUBMITTED, f"submitted by {job.record.owner}: {job.spec.name}{tasks}")
 
 
-def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Transition, result: Result | None) -> None:
-    """Publish the event for a task's lifecycle step, if users need one. `old` is the record before the step."""
-    new = job.tasks[index]
+def notify_step(
+    fx: Effects, job: Job, index: int, old: TaskRecord, new: TaskRecord, step: Transition, result: Result | None
+) -> None:
+    """Publish the event for a task's lifecycle step, if users need one. `old` and `new` are its records."""
     if step is Transition.REQUEST or step is Transition.REFUSE:
         return
     if step is Transition.ADMIT or step is Transition.START:
         if index not in job.resumed:
+            placed, started = start_notices(job, new, index)
             if phase_of(old) is Phase.REQUESTED:
-                _notify_task(
-                    fx, job, index, NoticeKind.TASK_PLACED, format_notice_text(new.reason or f"placed on {new.node}")
-                )
+                fx.notify(placed)
             if step is Transition.START:
-                _notify_task(fx, job, index, NoticeKind.TASK_STARTED, f"started on {new.node}")
+                fx.notify(started)
         return
     where = f" on {old.node}" if old.node else ""
     if step is not Transition.RETRY:
         reason = new.reason or (result.describe() if result is not None else "")
         reason = "" if reason == new.state.value else reason
-        _notify_task(
-            fx,
-            job,
-            index,
-            NoticeKind.TASK_ENDED,
-            format_notice_text(f"{new.state.value}{where}", reason),
-            old.node,
-            result,
-        )
+        text = format_notice_text(f"{new.state.value}{where}", reason)
+        fx.notify(_task_notice(job, index, new, NoticeKind.TASK_ENDED, text, old.node, result))
     elif old.leaving:
         _notify_task(
             fx, job, index, NoticeKind.TASK_MOVED, format_notice_text(f"moving off {old.node}", new.reason), old.node
@@ -73,6 +66,15 @@ def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Transi
             old.node,
             result,
         )
+
+
+def start_notices(job: Job, record: TaskRecord, index: int = 0) -> tuple[Notice, Notice]:
+    """Return the events that a task was placed and that it has started."""
+    placement = format_notice_text(record.reason or f"placed on {record.node}")
+    return (
+        _task_notice(job, index, record, NoticeKind.TASK_PLACED, placement),
+        _task_notice(job, index, record, NoticeKind.TASK_STARTED, f"started on {record.node}"),
+    )
 
 
 def notify_lost(fx: Effects, job: Job, index: int, reason: str, node: str = "") -> None:
@@ -101,20 +103,23 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
 def _notify_task(
     fx: Effects, job: Job, index: int, kind: NoticeKind, text: str, node: str = "", result: Result | None = None
 ) -> None:
-    record = job.tasks[index]
-    fx.notify(
-        Notice(
-            kind,
-            text,
-            node=node or record.node,
-            job=job.id,
-            tasks=((index, index),),
-            attempt=record.attempt,
-            exit_code=None if result is None else result.exit_code,
-            state=job.state.value if kind is NoticeKind.TASK_ENDED and job.finished else "",
-            owner=job.record.owner,
-            service=_service_of(job),
-        )
+    fx.notify(_task_notice(job, index, job.tasks[index], kind, text, node, result))
+
+
+def _task_notice(
+    job: Job, index: int, record: TaskRecord, kind: NoticeKind, text: str, node: str = "", result: Result | None = None
+) -> Notice:
+    return Notice(
+        kind,
+        text,
+        node=node or record.node,
+        job=job.id,
+        tasks=((index, index),),
+        attempt=record.attempt,
+        exit_code=None if result is None else result.exit_code,
+        state=job.state.value if kind is NoticeKind.TASK_ENDED and job.finished else "",
+        owner=job.record.owner,
+        service=_service_of(job),
     )
 
 

@@ -6,17 +6,19 @@ publishes the events.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import msgspec
 
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job, put_task
 from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
 from scheduler.home.job_ids import JobIds
-from scheduler.home.jobs import Job
+from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition, advance, with_late_result
-from scheduler.home.notices import notify_step
+from scheduler.home.notices import notify_step, start_notices
 from scheduler.home.usage import UsageCounters
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
@@ -80,20 +82,45 @@ class TaskActions(Component):
         self.start_grace_if_unreachable(fx, node)
         return id_
 
-    def ran_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str, result: Result | None) -> None:
-        """Record that a node has started a task from a task range. `result` is None if the task is still running."""
-        id_ = AllocationId(job.id, index, FIRST_ATTEMPT)
+    def runs_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
+        """Record that a task from a range is running on a node."""
         if job.is_cancelled(index):
-            job.uncancel(index)
-            put_job(fx, job.record)
-            job.put(index, TaskRecord(State.CANCELLED, FIRST_ATTEMPT, node, False, job.record.why_cancelled, result))
-            put_task(fx, job.id, index, job.tasks[index])
-            self._usage.ended(fx, job, id_, result)
+            self._cancel_in_range(fx, job, index, node, None)
             return
         self.advance(fx, job, index, Transition.REQUEST, node=node, reason=reason)
         self.advance(fx, job, index, Transition.START, reason=reason)
-        if result is None:
-            self.attempts.track(fx, id_, node)
+        self.attempts.track(fx, AllocationId(job.id, index, FIRST_ATTEMPT), node)
+
+    def ran_in_range(
+        self, fx: Effects, job: Job, results: Sequence[tuple[int, Result]], node: str, reason: str
+    ) -> Iterator[tuple[int, Result]]:
+        """Mark each finished task from a range as running, and yield it unless it was cancelled.
+
+        The caller must record the task's exit at once, because the running state is not written to the ledger. The
+        tasks have never been attempted, so they share their record and their events. Building these for each task
+        would be a third of the home's work for an array of short tasks.
+        """
+        boot_epoch = self._view.boot_epoch(node)
+        requested = advance(UNATTEMPTED, Transition.REQUEST, node=node, boot_epoch=boot_epoch)
+        running = advance(requested, Transition.START, reason=reason)
+        notices = start_notices(job, running)
+        for index, result in results:
+            if job.is_cancelled(index):
+                self._cancel_in_range(fx, job, index, node, result)
+                continue
+            job.put(index, running)
+            fx.count(COUNTED[Transition.REQUEST])
+            for notice in notices:
+                fx.notify(msgspec.structs.replace(notice, tasks=((index, index),)))
+            yield index, result
+
+    def _cancel_in_range(self, fx: Effects, job: Job, index: int, node: str, result: Result | None) -> None:
+        """Record that a task has started although it was cancelled."""
+        job.uncancel(index)
+        put_job(fx, job.record)
+        job.put(index, TaskRecord(State.CANCELLED, FIRST_ATTEMPT, node, False, job.record.why_cancelled, result))
+        put_task(fx, job.id, index, job.tasks[index])
+        self._usage.ended(fx, job, AllocationId(job.id, index, FIRST_ATTEMPT), result)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
@@ -157,7 +184,7 @@ class TaskActions(Component):
             step is Transition.REFUSE and durable_refusal
         ):
             put_task(fx, job.id, index, new)
-        notify_step(fx, job, index, old, step, result)
+        notify_step(fx, job, index, old, new, step, result)
         if step is Transition.START:
             self._usage.on_started(AllocationId(job.id, index, old.attempt), fx.now)
         if new.state.final:

@@ -147,8 +147,11 @@ class HomeRanges(HomeComponent):
         """Return whether a job's next range may hold its slots for longer than `occupancy_s` assumes.
 
         That saves most of the cost of binding ranges. It is allowed only if nothing relies on that duration: no
-        waiting job, no quota and no reservation.
+        waiting job, no quota and no reservation. A job's first ranges are never extended, because all nodes start them
+        at once, and agents that share their CPUs would not respond to commands for that long.
         """
+        if not job.range_sizer.known:
+            return False
         has_reservation = self._job_policy.reservations(now)[1] < inf
         return not (self._queue_status.has_rival_for(job.id) or self._quotas.demands(job) or has_reservation)
 
@@ -183,11 +186,9 @@ class HomeRanges(HomeComponent):
             self._requests.acknowledge(node, bound.id)
         if progress.cause:
             job.range_sizer.no_range_nodes |= {node}
-        for index, result in progress.ended:
-            if _mark_started(bound, index):
-                self._task_actions.ran_in_range(fx, job, index, node, bound.reason, result)
-                if index in job.live:
-                    self._restarts.attempt_ended(fx, job, index, result)
+        results = [each for each in progress.ended if _mark_started(bound, each[0])]
+        for index, result in self._task_actions.ran_in_range(fx, job, results, node, bound.reason):
+            self._restarts.attempt_ended(fx, job, index, result)
         for index in progress.long_running:
             self._promote_task(fx, job, bound, index)
         self._retry_unknown(fx, job, bound, progress.unknown, f"node {node} cannot determine whether the task ran")
@@ -227,7 +228,7 @@ class HomeRanges(HomeComponent):
     def _promote_task(self, fx: Effects, job: Job, bound: BoundRange, index: int) -> None:
         if _mark_started(bound, index):
             job.range_sizer.add(LONG_RUNNING_S)
-            self._task_actions.ran_in_range(fx, job, index, bound.node, bound.reason, None)
+            self._task_actions.runs_in_range(fx, job, index, bound.node, bound.reason)
 
     def _return_unstarted(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int]) -> None:
         if unstarted := bound.left.intersection(indices):

@@ -13,6 +13,7 @@ the stored counters do not.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from operator import add
 from typing import NamedTuple
 
 import msgspec
@@ -56,8 +57,7 @@ class UsageTotals(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     def __add__(self, other: UsageTotals) -> UsageTotals:
         mine, theirs = msgspec.structs.astuple(self), msgspec.structs.astuple(other)
         extra = (Resources(extra=self.extra_ms) + Resources(extra=other.extra_ms)).extra if other.extra_ms else mine[-1]
-        sums = [a + b for a, b in zip(mine[:-1], theirs[:-1], strict=True)]
-        return UsageTotals(*sums, extra_ms=extra)  # type: ignore[misc]
+        return UsageTotals(*map(add, mine[:-1], theirs[:-1]), extra_ms=extra)  # type: ignore[misc]
 
     def budget_amounts(self) -> dict[str, float]:
         """Return the usage of each resource, in the units of budgets (see `settings/quotas.py`)."""

@@ -137,12 +137,12 @@ def test_long_tasks_leave_their_ranges_and_rest_returns_to_queue():
 
 
 @pytest.mark.parametrize(("array_home", "other_home"), [("n1", "n1"), ("n1", "n2"), ("n2", "n1"), ("n2", "n2")])
-@pytest.mark.parametrize("count", [240, 100_000])
+@pytest.mark.parametrize("count", [280, 100_000])
 def test_better_ranked_job_stops_extended_ranges(array_home, other_home, count):
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.set_run_time(0.2)
     cluster.submit(array_home, array(count))
-    cluster.run(0.3)
+    cluster.run(RANGE_S + LONG_RUNNING_S)
     assert cluster.extended() == {True}
     urgent = cluster.submit(other_home, msgspec.structs.replace(SPEC, priority=5))
     cluster.run(RANGE_S + LONG_RUNNING_S)
@@ -168,7 +168,7 @@ def test_ranges_are_not_extended_before_reservation():
     window = Reservation(("n1",), now + 3600, now + 7200, ("root",))
     cluster.request(SetSetting("reservation/repair", window, now))
     cluster.submit("n1", array(100_000, time_limit_s=60.0))
-    cluster.run(0.5)
+    cluster.run(3 * RANGE_S + 0.5)
     assert cluster.extended() == {False}
 
 
