@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from ipaddress import ip_address, ip_network
 from math import inf
 from typing import NamedTuple
 
@@ -41,6 +41,7 @@ DIGESTS_MAX = 24
 POOLS_MAX = 8
 TASKS_MAX = 100_000
 DIGEST_CACHE_SIZE = 4096
+ADDRESS_CACHE_SIZE = 8192
 CALL_TIMEOUT_S = 5.0
 BATCH_SIZE = 200
 ANSWERS_MAX = 5_000
@@ -155,7 +156,7 @@ class PeerNetworks:
     def _set_tasks(self, node: _PeerNode, tasks: tuple[TaskAddresses, ...]) -> None:
         if not tasks and not node.tasks:
             return
-        reached = [pool for pool in node.status.pools[:POOLS_MAX] if has_route_to(pool)] if tasks else []
+        reached = tuple(filter(has_route_to, node.status.pools[:POOLS_MAX])) if tasks else ()
         for each in node.resolvable:
             self._forget_name(each)
         node.tasks = tasks
@@ -387,25 +388,28 @@ class PeerNetworks:
 
 def _remote_tasks(node: _PeerNode) -> Iterator[_RemoteTask]:
     """Yield only addresses in the node's own pools, so that a node cannot claim another node's containers."""
-    pools = [ip_network(pool) for pool in node.status.pools] if node.tasks else []
     for task in node.tasks:
-        in_pools = [each for each in task.addresses if _within(each, pools)]
+        in_pools = [each for each in task.addresses if _within(each, node.status.pools)]
         four = [each for each in in_pools if ":" not in each]
         six = [each for each in in_pools if ":" in each]
         if four:
             yield _RemoteTask(task.owner, four[0], six[0] if six else "")
 
 
-def _with_reachable_addresses(tasks: Iterable[TaskAddresses], reached_pools: Sequence[str]) -> Iterator[TaskAddresses]:
-    pools = [ip_network(pool) for pool in reached_pools]
+def _with_reachable_addresses(tasks: Iterable[TaskAddresses], pools: tuple[str, ...]) -> Iterator[TaskAddresses]:
     for task in tasks:
         reached = tuple(each for each in task.addresses if _within(each, pools))
         yield msgspec.structs.replace(task, addresses=reached or task.addresses)
 
 
-def _within(address: str, pools: Iterable[IPv4Network | IPv6Network]) -> bool:
+@lru_cache(ADDRESS_CACHE_SIZE)
+def _within(address: str, pools: tuple[str, ...]) -> bool:
+    """Return whether an address is in one of the pools. Every response repeats most addresses, and parsing is slow."""
     parsed = ip_address(address)
-    return any(parsed in pool for pool in pools)
+    return any(parsed in _parse_pool(pool) for pool in pools)
+
+
+_parse_pool = lru_cache(ADDRESS_CACHE_SIZE)(ip_network)
 
 
 def _routing_fields(status: NetworkStatus) -> tuple[object, ...]:

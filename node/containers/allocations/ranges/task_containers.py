@@ -29,6 +29,8 @@ from scheduler.model.task_range import FIRST_ATTEMPT, RangeProgress, TaskRange
 log = logs.get("allocations")
 
 ADDRESS_POLL_S = 0.1
+DETACH_BATCH = 32
+"""The addresses of succeeded tasks are released in batches, because other nodes must fetch every change."""
 
 
 class NeedsIndividualStart(NodeError):
@@ -43,6 +45,7 @@ class TaskContainers:
         self._network = services.network if work.spec.network not in ("none", HOST_NETWORK) else None
         self._prepared: set[int] = set()
         """The indices of the prepared tasks that have not been reported yet."""
+        self._to_detach: list[str] = []
         self._template_name = ""
 
     async def prepare(self, common: ContainerSpec, indices: Sequence[int]) -> tuple[Template, list[Iterable[str]]]:
@@ -85,17 +88,24 @@ class TaskContainers:
         Call this before the report is sent, because an unstarted task can return to this node under the same name.
         """
         self._prepared.difference_update(progress.long_running)
-        indices, unstarted, gone = self._prepared.intersection(progress.indices()), set(progress.untouched), []
+        indices, unstarted = self._prepared.intersection(progress.indices()), set(progress.untouched)
         self._prepared -= indices
         for index in indices:
             name = str(AllocationId(self._work.id.job, index, FIRST_ATTEMPT))
             is_left_over = (self._services.runtime.workers.containers / name).exists()
             if not is_left_over or (index in unstarted and await self._try_remove(name)):
-                gone.append(name)
+                self._to_detach.append(name)
             else:
                 self._remove_soon(name)
+        # Any other task may start again, and its DNS name must not resolve to its previous address.
+        all_succeeded = indices <= {index for index, result in progress.ended if result.success}
+        if not (all_succeeded and progress.slots and len(self._to_detach) < DETACH_BATCH):
+            self._detach()
+
+    def _detach(self) -> None:
+        names, self._to_detach = self._to_detach, []
         if self._network is not None:
-            self._network.detach_all(gone)
+            self._network.detach_all(names)
 
     async def _try_remove(self, name: str) -> bool:
         try:

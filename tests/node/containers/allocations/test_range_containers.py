@@ -230,6 +230,18 @@ async def test_each_task_has_own_address_and_mac_address(node: Node) -> None:
     assert all(f"{address} job{JOB}-{index}\n" in outputs[index] for index, address in enumerate(addresses))
 
 
+@pytest.mark.usefixtures("bridge")
+@pytest.mark.parametrize(("exit_code", "attached"), [(0, 2), (1, 1)])
+async def test_address_of_failed_task_is_released_before_its_range_finishes(node: Node, exit_code, attached) -> None:
+    line = f"[ $I = 1 ] || exit {exit_code}; until [ -e /data/go ]; do sleep 0.05; done"
+    job = node.job(line, network=SPEC.network, files=Files(volumes=(Volume("data", "/data"),)))
+    work = node.start_range(job, [0, 1])
+    await until(lambda: any(isinstance(each, RangeProgressed) and each.progress.ended for each in node.events))
+    assert len(list(node.directory.glob("network/*.json"))) == attached
+    (node.directory / "data/go").touch()
+    await node.finish_range(work)
+
+
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
