@@ -25,7 +25,7 @@ from chart import Comparison, draw
 
 HERE = Path(__file__).resolve().parent
 CHART = HERE.parent / "docs/reference/benchmarks.svg"
-THROUGHPUT = "queue/throughput.py --rounds 3 --kinds array --containers 500"
+THROUGHPUT = "queue/throughput.py --rounds 5 --kinds array,separate,reuse --containers 500"
 LATENCY = "queue/single.py --rounds 50"
 GOSSIP = "gossip/compare.py --agents 60 --rounds 3"
 # The title, the keys of Fofoca's and the other system's figures, and the other system's name.
@@ -33,6 +33,7 @@ RATES = (
     ("Short array tasks as plain processes", "fofoca, process", "hyperqueue", "HyperQueue"),
     ("Plain processes, against only starting them", "fofoca, process", "posix_spawn limit", "posix_spawn"),
     ("Short array tasks in one container each", "fofoca, lxc", "raw lxc-execute", "lxc-execute"),
+    ("Separate jobs in one container each", "fofoca, lxc, separate jobs", "raw lxc-execute", "lxc-execute"),
     ("Elements of sbatch --array", "fofoca, sbatch", "slurm", "Slurm"),
 )
 LATENCIES = (

@@ -14,6 +14,7 @@ import resource
 import sys
 import tempfile
 import time
+from importlib.util import find_spec
 
 import fofoca
 
@@ -80,14 +81,21 @@ def parsl_rate(calls):
         return calls / seconds(lambda numbers: [future.result() for future in [app(n) for n in numbers]], calls)
 
 
+PEERS = (("Dask", "distributed", dask_rate), ("Parsl", "parsl", parsl_rate))
+
+
 def main():
     calls = int(sys.argv[1]) if len(sys.argv) > 1 else 5_000
     measure_upload()
     ours, peers = measure_fofoca(), []
-    for name, measure in (("Dask", dask_rate), ("Parsl", parsl_rate)):
+    for name, package, measure in PEERS:
+        if find_spec(package) is None:
+            print(f"skipping {name}: the package {package} is not installed", file=sys.stderr)
+            continue
         peers.append(measure(calls))
         print(f"{name}: {peers[-1]:,.0f} calls/s", flush=True)
-    print(f"map is {ours / max(peers):.0f} times as fast as the faster peer (target: 10)")
+    if peers:
+        print(f"map is {ours / max(peers):.0f} times as fast as the faster peer (target: 10)")
     print(f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f}")
 
 

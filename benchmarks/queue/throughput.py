@@ -14,11 +14,15 @@ finishes.
 - Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
   unprivileged account on four nodes with LXC.
 - HyperQueue runs its server and eight workers in the given Python, which must have its package. It has no journal, so a
-  crash loses its queue. Its client polls once a second, so the comparison needs at least 10,000 tasks.
+  crash loses its queue. Its client polls once a second, so the comparison needs at least 10,000 tasks. Its output
+  files are turned off, because Fofoca creates none for a silent task either. The client has its own process, because
+  the workers fork their process for each task and would otherwise copy the client's memory.
 - Raw LXC runs `lxc-execute` eight at a time, with the configuration that Fofoca's runtime writes (overlay, limits,
   seccomp, no network). Everything else is prepared beforehand.
 
-The systems run one after the other. The output shows the median rate and three CPU times per task: of Fofoca's agents,
+The systems run one after the other. The rounds with containers alternate between Fofoca and raw LXC, because a virtual
+machine's speed drifts within minutes. The idle agents cost raw LXC about 1% of the machine. The output shows the
+median rate and three CPU times per task: of Fofoca's agents,
 of all the system's processes, and of the whole machine. Only the last includes kernel threads, and only the last
 depends much on background load. Systems that are not installed are skipped with a message.
 Requires root. Slurm requires slurm-wlm and munge.
@@ -36,6 +40,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
@@ -70,30 +75,31 @@ WARM_UP = NODES * CPUS
 SETTLE_S = 1.0
 """The time that the agents get to clean up after the last tasks."""
 CPU_COLUMNS = ("agents_cpu_ms_per_job", "cpu_ms_per_job", "host_cpu_ms_per_job")
-HYPERQUEUE = """
-import os, resource, sys, tempfile, time
-os.environ["TQDM_DISABLE"] = "1"
-from hyperqueue import Job, LocalCluster
+HYPERQUEUE_CLIENT = """
+import sys, time
+from hyperqueue import Client, Job
+client, array = Client(sys.argv[1]), Job()
+for _ in range(int(sys.argv[2])):
+    array.program(["/bin/true"], stdout=None, stderr=None)
+begin = time.monotonic()
+client.wait_for_jobs([client.submit(array)])
+print(time.monotonic() - begin)
+"""
+HYPERQUEUE_CLUSTER = """
+import os, subprocess, sys
+from hyperqueue import LocalCluster
 from hyperqueue.cluster import WorkerConfig
-jobs, rounds, nodes, cpus = map(int, sys.argv[1:])
-os.chdir(tempfile.mkdtemp(dir=sys.path[0] or None))
-def cpu_s():
-    return sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-def work(count):
-    job = Job()
-    for _ in range(count):
-        job.program(["/bin/true"])
-    return job
-with LocalCluster() as cluster:
+client, jobs, rounds, nodes, cpus = sys.argv[1], *map(int, sys.argv[2:])
+def run(count):
+    command, before_s = [sys.executable, "-c", client, os.getcwd(), str(count)], sum(os.times()[:4])
+    output = subprocess.check_output(command, env={**os.environ, "TQDM_DISABLE": "1"})
+    return float(output.split()[-1]), sum(os.times()[:4]) - before_s
+with LocalCluster(os.getcwd()) as cluster:
     for _ in range(nodes):
         cluster.start_worker(WorkerConfig(cores=cpus))
-    client = cluster.client()
-    client.wait_for_jobs([client.submit(work(10))])
+    run(10)
     for _ in range(rounds):
-        array = work(jobs)
-        begin, before_s = time.monotonic(), cpu_s()
-        client.wait_for_jobs([client.submit(array)])
-        print("took", time.monotonic() - begin, cpu_s() - before_s, flush=True)
+        print("took", *run(jobs), flush=True)
 """
 
 Row = dict[str, float]
@@ -113,10 +119,7 @@ def main() -> None:
         rows["hyperqueue"] = hyperqueue(options.hyperqueue, options.jobs, rounds)
     if "lxc" in runtimes:
         with lab(NODES, CPUS, "lxc") as client:
-            for name, run, fields in map(LXC_KINDS.__getitem__, options.kinds.split(",")):
-                count = options.jobs if fields.get("reuse") else containers
-                rows[name] = ours(partial(run, client, fields=fields), count, rounds)
-        rows["raw lxc-execute"] = raw_lxc(rounds, count=min(containers, RAW_COUNT))
+            rows |= measure_lxc(client, options.kinds.split(","), options.jobs, containers, rounds)
     if "sbatch" in runtimes:
         rows |= measure_sbatch(scripts, rounds)
         if reason := slurm.missing():
@@ -144,6 +147,22 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
+def measure_lxc(client: Client, kinds: list[str], jobs: int, containers: int, rounds: int) -> dict[str, Row]:
+    """Measure the rows that use LXC and raw `lxc-execute`, one round of each in turn."""
+    results: dict[str, list[Row]] = defaultdict(list)
+    for number in range(rounds):
+        for name, run, fields in map(LXC_KINDS.__getitem__, kinds):
+            count = jobs if fields.get("reuse") else containers
+            results[name].append(ours(partial(run, client, fields=fields), count, 1, warm_up=number == 0))
+        results["raw lxc-execute"].append(raw_lxc(1, count=min(containers, RAW_COUNT)))
+    return {name: combined(rows) for name, rows in results.items()}
+
+
+def combined(rounds: list[Row]) -> Row:
+    medians = {key: statistics.median(each[key] for each in rounds) for key in rounds[0]}
+    return medians | summary([each["jobs_per_s"] for each in rounds], int(medians["tasks"]))
+
+
 def summary(rates: list[float], count: int) -> Row:
     return {"tasks": count, "jobs_per_s": statistics.median(rates), "slowest": min(rates), "fastest": max(rates)}
 
@@ -154,9 +173,10 @@ def host_cpu_s() -> float:
     return float(times.user + times.nice + times.system + times.irq + times.softirq)
 
 
-def ours(run: Callable[[int], float], count: int, rounds: int) -> Row:
+def ours(run: Callable[[int], float], count: int, rounds: int, *, warm_up: bool = True) -> Row:
     """Measure one row in the running lab. `run` runs a number of tasks and returns their rate."""
-    run(min(count, WARM_UP))  # Transfer the image and open the connections.
+    if warm_up:
+        run(min(count, WARM_UP))  # Transfer the image and open the connections.
     time.sleep(SETTLE_S)
     before = agents_cpu_s(), agents_cpu_s(with_children=True), host_cpu_s()
     rates = [run(count) for _ in range(rounds)]
@@ -239,11 +259,10 @@ LXC_KINDS = {
 
 def hyperqueue(python: str, jobs: int, rounds: int) -> Row:
     with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
-        script = Path(directory) / "rival.py"
-        script.write_text(HYPERQUEUE)
         arguments = [str(number) for number in (jobs, rounds, NODES, CPUS)]
         host_s = host_cpu_s()
-        done = subprocess.run([python, script, *arguments], capture_output=True, text=True, check=True)
+        command = [python, "-c", HYPERQUEUE_CLUSTER, HYPERQUEUE_CLIENT, *arguments]
+        done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=True)
         host_s = host_cpu_s() - host_s
     took = [line.split()[1:] for line in done.stdout.splitlines() if line.startswith("took ")]
     cpu_s = sum(float(cpu_s) for _, cpu_s in took)

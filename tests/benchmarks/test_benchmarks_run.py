@@ -100,6 +100,7 @@ def recordings(tmp_path: Path) -> Path:
             {"SECONDS_MAX": 1, "placing.PLACEMENTS": 10, "placing.LOAD": 0.02},
         ),
         ("sim/site_week.py --jobs 10 --load 0.001", {}),
+        ("sim/plan_month.py --jobs 20 --days 1", {"LOAD": 0.001}),
         ("gateway/compare.py --only warm --rounds 3", {"WARM_UP": 1}),
         ("gateway/sleeping.py 3", {"REST_S": 0.1, "SETTLE_S": 0}),
         ("runtime/agent_start.py --runs 1", {"REST_S": 0.1}),
@@ -128,7 +129,10 @@ def test_calibration_benchmark_runs(tmp_path):
     run(f"sim/calibration.py {tmp_path}/start.swf:100")
 
 
-@pytest.mark.parametrize("script", ["gateway/density.py", "overcommit/real_node.py", "sim/check_pyss.py"])
+@pytest.mark.parametrize(
+    "script",
+    ["headline.py", "queue/etcd_memory.py", "gateway/density.py", "overcommit/real_node.py", "sim/check_pyss.py"],
+)
 def test_benchmark_that_needs_other_software_or_hours_of_history_starts(script):
     assert "usage:" in run(f"{script} --help")
 
@@ -146,6 +150,11 @@ def test_gossip_comparison_runs():
 
 def test_cluster_size_benchmark_runs_on_forked_agents():
     run(f"queue/cluster_size.py --agents {FORK_ABOVE_NODES + 1} --tasks 100 --idle 0.1", LIST_EVERY_S=0.5)
+
+
+def test_function_benchmark_runs(process_lab):
+    variables = {"FOFOCA_LAB": process_lab["TINY_LAB_PROCESS"]}
+    run("functions/compare.py", variables, MAP_CALLS=10, SUBMIT_CALLS=2, UPLOAD_MIB=1, PEERS=())
 
 
 @pytest.mark.parametrize(
