@@ -31,7 +31,7 @@ from node.containers.runtime.supervisor import POLL_INTERVAL_S, SpawnedSuperviso
 from node.containers.runtime.workers import WorkerEnvironment, Workers
 from scheduler.model.events import RangeProgressed
 from scheduler.model.task import Allocation
-from scheduler.model.task_range import LONG_RUNNING_S, RangeId, TaskRange
+from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, TaskRange
 
 log = logs.get("allocations")
 
@@ -70,6 +70,7 @@ class _Run:
     """Set if each task gets a new container."""
     started: int = 0
     """The number of tasks that the workers have taken."""
+    began_s: float = field(default_factory=trio.current_time)
     setting_up: trio.CancelScope = field(default_factory=trio.CancelScope)
     changed: trio.Event = field(default_factory=trio.Event)
 
@@ -112,8 +113,8 @@ class RangeRunner:
         self._post = post
         self._nursery = nursery
         self._runs: dict[RangeId, _Run] = {}
-        self._last_started: dict[int, int] = {}
-        """The number of containers that each job's last range started here. The most recent job is last."""
+        self._start_rates: dict[int, float] = {}
+        """The containers per second that each job's last range started here. The most recent job is last."""
 
     @property
     def _workers(self) -> Workers:
@@ -221,7 +222,8 @@ class RangeRunner:
         if self._workers.needs_template(common):
             run.containers = TaskContainers(self._services, journal.work, self._remove_soon)
             # Preparing a task takes time and an address, so only the tasks that are likely to start are prepared.
-            expected = max(run.slots, 2 * self._last_started.get(journal.work.id.job, run.slots))
+            rate = self._start_rates.get(journal.work.id.job, run.slots / RANGE_S)
+            expected = max(run.slots, round(2 * rate * journal.work.duration_s))
             run.environment, tasks = await run.containers.prepare(common, journal.indices[: min(run.keep, expected)])
             run.keep = min(run.keep, len(tasks))
             journal.returns_failed_starts = True
@@ -229,11 +231,11 @@ class RangeRunner:
             tasks = [task_fields(journal.work.allocation(index), self._services.host) for index in journal.indices]
         journal.directory.fill(common, run.environment.files(common), tasks)
 
-    def _remember_started(self, job: int, count: int) -> None:
-        self._last_started.pop(job, None)
-        self._last_started[job] = count
-        if len(self._last_started) > REMEMBERED_JOBS_MAX:
-            del self._last_started[next(iter(self._last_started))]
+    def _remember_rate(self, job: int, run: _Run) -> None:
+        self._start_rates.pop(job, None)
+        self._start_rates[job] = run.started / max(POLL_S, trio.current_time() - run.began_s)
+        if len(self._start_rates) > REMEMBERED_JOBS_MAX:
+            del self._start_rates[next(iter(self._start_rates))]
 
     async def _run_workers(self, run: _Run, common: ContainerSpec) -> None:
         all_workers, task_count = range(run.slots), len(run.journal.indices)
@@ -333,7 +335,7 @@ class RangeRunner:
         if run.containers is not None:
             await run.containers.release(progress)
             if not slots:
-                self._remember_started(progress.id.job, run.started)
+                self._remember_rate(progress.id.job, run)
         if slots != previous_slots or progress.indices():
             self._post(RangeProgressed(run.journal.work.home, progress))
 
