@@ -25,7 +25,7 @@ from chart import Comparison, draw
 
 HERE = Path(__file__).resolve().parent
 CHART = HERE.parent / "docs/reference/benchmarks.svg"
-THROUGHPUT = "queue/throughput.py --rounds 5 --kinds array,separate,reuse --containers 500"
+THROUGHPUT = "queue/throughput.py --rounds 3 --kinds array,separate,reuse"
 LATENCY = "queue/single.py --rounds 50"
 GOSSIP = "gossip/compare.py --agents 60 --rounds 3"
 # The title, the keys of Fofoca's and the other system's figures, and the other system's name.

@@ -21,7 +21,7 @@ finishes.
   seccomp, no network). Everything else is prepared beforehand.
 
 The systems run one after the other. The rounds with containers alternate between Fofoca and raw LXC, because a virtual
-machine's speed drifts within minutes. The idle agents cost raw LXC about 1% of the machine. The output shows the
+machine's speed drifts within minutes. The idle agents cost raw LXC about 2% of the machine. The output shows the
 median rate and three CPU times per task: of Fofoca's agents,
 of all the system's processes, and of the whole machine. Only the last includes kernel threads, and only the last
 depends much on background load. Systems that are not installed are skipped with a message.
@@ -148,14 +148,20 @@ def parse_options() -> argparse.Namespace:
 
 
 def measure_lxc(client: Client, kinds: list[str], jobs: int, containers: int, rounds: int) -> dict[str, Row]:
-    """Measure the rows that use LXC and raw `lxc-execute`, one round of each in turn."""
+    """Measure the rows with a new container per task and raw `lxc-execute`, one round of each in turn.
+
+    Container reuse comes last, because its warm containers would slow down the other rows.
+    """
     results: dict[str, list[Row]] = defaultdict(list)
     for number in range(rounds):
-        for name, run, fields in map(LXC_KINDS.__getitem__, kinds):
-            count = jobs if fields.get("reuse") else containers
-            results[name].append(ours(partial(run, client, fields=fields), count, 1, warm_up=number == 0))
+        for name, run, fields in (LXC_KINDS[each] for each in kinds if each != "reuse"):
+            results[name].append(ours(partial(run, client, fields=fields), containers, 1, warm_up=number == 0))
         results["raw lxc-execute"].append(raw_lxc(1, count=min(containers, RAW_COUNT)))
-    return {name: combined(rows) for name, rows in results.items()}
+    rows = {name: combined(each) for name, each in results.items()}
+    if "reuse" in kinds:
+        name, run, fields = LXC_KINDS["reuse"]
+        rows[name] = ours(partial(run, client, fields=fields), jobs, rounds)
+    return rows
 
 
 def combined(rounds: list[Row]) -> Row:

@@ -149,7 +149,8 @@ def test_gossip_comparison_runs():
 
 
 def test_cluster_size_benchmark_runs_on_forked_agents():
-    run(f"queue/cluster_size.py --agents {FORK_ABOVE_NODES + 1} --tasks 100 --idle 0.1", LIST_EVERY_S=0.5)
+    command = f"queue/cluster_size.py --agents {FORK_ABOVE_NODES + 1} --tasks 100 --rounds 1 --idle 0.1"
+    run(command, LIST_EVERY_S=0.5, QUIET_TIMEOUT_S=0)
 
 
 def test_function_benchmark_runs(process_lab):
