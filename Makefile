@@ -6,7 +6,7 @@
 # make test-guest   run the container tests in a QEMU guest that has only cgroup v2 (takes over an hour)
 # make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
 # make test-compose-project   compare a project with PostgreSQL, Redis and nginx on Podman and in a running lab of two nodes
-# make bench   run the headline comparisons and redraw the chart of docs/reference/benchmarks.md (about 7 minutes; needs root, Slurm and Serf)
+# make bench   run the headline comparisons and redraw the chart of docs/reference/benchmarks.md (about 15 minutes; needs root, Slurm and Serf)
 # make test-overload   simulate an overloaded cluster of 1,000 nodes
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
 
