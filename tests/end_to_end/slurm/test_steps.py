@@ -334,14 +334,21 @@ def test_mpi_programs_find_their_hosts(ana: User, compiler: str, launcher: str, 
             ana,
             f"""#SBATCH -N3 -n3 --mem=300M --network={network}
 export OMPI_MCA_btl_tcp_disable_family=6  # a lab's nodes have IPv4 addresses, so no IPv6 is routed between them
-each() {{  # UCX over TCP, which MPICH uses, may hang in MPI_Finalize, also on one machine alone
-    for _ in 1 2 3 4; do timeout -k 1 15 "$@" >said 2>errors && break; done
-    sort said
+# MPICH over UCX's TCP transport often hangs in MPI_Finalize, also without Fofoca. A program is therefore stopped
+# soon after all of its ranks have printed their line.
+each() {{
+    ranks=$1; shift; : >said
+    timeout -k 1 60 "$@" >said 2>errors &
+    while kill -0 $! 2>/dev/null && [ "$(wc -l <said)" -lt "$ranks" ]; do sleep 0.2; done
+    timeout 3 tail --pid=$! -s 0.2 -f /dev/null
+    sort said  # before the kill, which makes the launcher print a banner
+    kill $! 2>/dev/null
+    wait
 }}
-each {launcher} ./program | cut -c-4
-each srun --mpi={served} -l ./program
-each srun -n2 -N1 ./program | cut -c-4
-SLURM_MPI_TYPE={served} each srun -n2 -N1 env ./program | cut -c-4  # as a program that only loads its library
+each 3 {launcher} ./program | cut -c-4
+each 3 srun --mpi={served} -l ./program
+each 2 srun -n2 -N1 ./program | cut -c-4
+SLURM_MPI_TYPE={served} each 2 srun -n2 -N1 env ./program | cut -c-4  # as a program that only loads its library
 """,
         )
         on_three = ["0: 3", "1: 3", "2: 3", "0: 0: 3 0/3", "1: 1: 3 1/3", "2: 2: 3 2/3"]
