@@ -22,9 +22,9 @@ finishes.
 
 The systems run one after the other. The rounds with containers alternate between Fofoca and raw LXC, because a virtual
 machine's speed drifts within minutes. The idle agents cost raw LXC about 2% of the machine. The output shows the
-median rate and three CPU times per task: of Fofoca's agents,
-of all the system's processes, and of the whole machine. Only the last includes kernel threads, and only the last
-depends much on background load. Systems that are not installed are skipped with a message.
+median rate and three CPU times per task: of Fofoca's agents, of all the system's processes, and of the whole machine.
+Only the last includes kernel threads, and only the last depends much on background load. Systems that are not installed
+are skipped with a message.
 Requires root. Slurm requires slurm-wlm and munge.
 """
 

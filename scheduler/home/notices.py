@@ -38,11 +38,10 @@ def notify_step(
         return
     if step is Transition.ADMIT or step is Transition.START:
         if index not in job.resumed:
-            placed, started = start_notices(job, new, index)
             if phase_of(old) is Phase.REQUESTED:
-                fx.notify(placed)
+                fx.notify(placed_notice(job, new, index))
             if step is Transition.START:
-                fx.notify(started)
+                fx.notify(started_notice(job, new, index))
         return
     where = f" on {old.node}" if old.node else ""
     if step is not Transition.RETRY:
@@ -68,13 +67,13 @@ def notify_step(
         )
 
 
-def start_notices(job: Job, record: TaskRecord, index: int = 0) -> tuple[Notice, Notice]:
-    """Return the events that a task was placed and that it has started."""
-    placement = format_notice_text(record.reason or f"placed on {record.node}")
-    return (
-        _task_notice(job, index, record, NoticeKind.TASK_PLACED, placement),
-        _task_notice(job, index, record, NoticeKind.TASK_STARTED, f"started on {record.node}"),
-    )
+def placed_notice(job: Job, record: TaskRecord, index: int = 0) -> Notice:
+    text = format_notice_text(record.reason or f"placed on {record.node}")
+    return _task_notice(job, index, record, NoticeKind.TASK_PLACED, text)
+
+
+def started_notice(job: Job, record: TaskRecord, index: int = 0) -> Notice:
+    return _task_notice(job, index, record, NoticeKind.TASK_STARTED, f"started on {record.node}")
 
 
 def notify_lost(fx: Effects, job: Job, index: int, reason: str, node: str = "") -> None:

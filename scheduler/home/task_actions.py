@@ -18,7 +18,7 @@ from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition, advance, with_late_result
-from scheduler.home.notices import notify_step, start_notices
+from scheduler.home.notices import notify_step, placed_notice, started_notice
 from scheduler.home.usage import UsageCounters
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
@@ -100,10 +100,12 @@ class TaskActions(Component):
         tasks have never been attempted, so they share their record and their events. Building these for each task
         would be a third of the home's work for an array of short tasks.
         """
+        if not results:
+            return
         boot_epoch = self._view.boot_epoch(node)
         requested = advance(UNATTEMPTED, Transition.REQUEST, node=node, boot_epoch=boot_epoch)
         running = advance(requested, Transition.START, reason=reason)
-        notices = start_notices(job, running)
+        notices = placed_notice(job, running), started_notice(job, running)
         for index, result in results:
             if job.is_cancelled(index):
                 self._cancel_in_range(fx, job, index, node, result)
