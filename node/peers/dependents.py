@@ -44,6 +44,11 @@ class Findings(NamedTuple):
         """Return all values, regardless of their keys."""
         return list(dict.fromkeys(each for values in self.values.values() for each in values))
 
+    def labels_of(self, identifier: str) -> list[str]:
+        """Return the workloads that need one piece of data, and a label for each node whose workloads are unknown."""
+        unknown = (f"possibly those of the unreachable node {each}" for each in self.silent)
+        return [*self.values.get(identifier, ()), *unknown]
+
 
 class Dependents:
     """The client of the queries. `alive` returns the other reachable nodes, and `homes` all that may have workloads."""
@@ -67,7 +72,7 @@ class Dependents:
         """Return the labels of the workloads that need an archive, as an upload or as another job's artifacts."""
         archive = f"{owner}/{digest}"
         uploads, inputs = await self.of(DataKind.UPLOAD, archive), await self.of(DataKind.INPUT, f"{owner}/")
-        labels = [*uploads.merged(), *(f"possibly those of the unreachable node {each}" for each in uploads.silent)]
+        labels = uploads.labels_of(archive)
         for source, archives in (await self.artifacts(inputs.values)).items():
             labels += inputs.values[source] if archive in archives else ()
         return list(dict.fromkeys(labels))

@@ -16,6 +16,7 @@ import trio
 from node.api.framework.services import Services
 from node.api.schema.documents import Amounts, NodeDocument, NodeReservationDocument, Ratios
 from node.api.schema.render import to_document
+from node.peers.dependents import Dependents
 from scheduler.model.report import Outlook, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Reservation
@@ -91,6 +92,12 @@ def other_nodes(services: Services) -> tuple[list[str], list[str]]:
     other_states = {name: state for name, state in states(services).items() if name != services.node}
     reachable = [name for name, state in other_states.items() if state in REACHABLE_STATES]
     return reachable, [name for name in other_states if name not in reachable]
+
+
+def dependents(services: Services) -> Dependents:
+    """Return a client that queries the reachable nodes for workloads, and reports the others as silent."""
+    reachable, unreachable = other_nodes(services)
+    return Dependents(services.peers, lambda: reachable, lambda: unreachable)
 
 
 def other_hosts(services: Services) -> tuple[list[str], list[str]]:

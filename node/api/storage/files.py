@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 from starlette.responses import Response, StreamingResponse
 
-from node.api.framework.node_documents import other_nodes
+from node.api.framework import node_documents
 from node.api.framework.parameters import OF_USER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import BYTES, ResponseType, call, route
@@ -18,7 +18,6 @@ from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotFound, TooLarge
 from node.containers.allocations.work_directories import ARTIFACTS_CALL
 from node.containers.files.exchange import DIGESTS_PER_QUERY, StoredCopy
-from node.peers.dependents import Dependents
 from scheduler.home.artifacts import artifacts_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.formatting import abbreviate_list, format_size
@@ -87,9 +86,7 @@ async def download_file(context: RequestContext) -> Response:
 @route("DELETE /v1/files/{digest}", OF_USER, Parameter("force", ("no", "yes"), "remove files that workloads need"))
 async def remove_file(context: RequestContext) -> FileDocument:
     """Remove an archive from all reachable nodes. The response warns about workloads that still need it."""
-    digest, services = _digest(context), context.services
-    reachable, unreachable = other_nodes(services)
-    dependents = Dependents(services.peers, lambda: reachable, lambda: unreachable)
+    digest, dependents = _digest(context), node_documents.dependents(context.services)
     if not context.flag("force") and (labels := await dependents.of_archive(context.owner_named(), digest)):
         danger = f"Without the files {digest[:19]}, these workloads fail to start: {abbreviate_list(labels, 5)}."
         context.check_risks(Risk(RiskCode.IN_USE, danger, "Wait for them to finish, or remove them first.", "--force"))

@@ -14,7 +14,6 @@ from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import AGE_HEADER
 from node.api.framework.routes import MISSING, route
 from node.base.errors import Conflict, NotFound, PeerUnreachable
-from node.peers.dependents import Dependents
 from scheduler.dependencies import DataKind
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
@@ -123,8 +122,8 @@ async def remove(context: RequestContext) -> VolumeDocument:
 
 
 async def _check_dependents(context: RequestContext, volume: UserVolume) -> None:
-    dependents = Dependents(context.services.peers, lambda: node_documents.other_nodes(context.services)[0])
-    if labels := (await dependents.of(DataKind.VOLUME, volume.key)).values.get(volume.key):
+    dependents = node_documents.dependents(context.services)
+    if labels := (await dependents.of(DataKind.VOLUME, volume.key)).labels_of(volume.key):
         danger = f"Without the volume {volume.name}, these workloads get an empty one: {abbreviate_list(labels, 5)}."
         context.check_risks(Risk(RiskCode.IN_USE, danger, "Remove them first.", "--force"))
 
