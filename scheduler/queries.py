@@ -331,6 +331,10 @@ class Queries:
             self.parts.settings.settings, owner, spec, self.parts.job_policy.exclusive_demand(owner, spec).total
         )
 
+    def service_growth(self, key: str, spec: JobSpec, replicas: int | None) -> Draws:
+        """Return what deploying a service would add to the limits on unfinished jobs."""
+        return self.parts.service_requests.growth(key, spec, replicas)
+
     def quota_headroom(self, draws: Draws) -> QuotaHeadroom:
         """Return how many more times `draws` fits in its quotas. Only the queue leader tracks their usage."""
         units, quota, dimension = self.parts.leader.waitlist.quotas.headroom(draws)

@@ -171,7 +171,7 @@ def plan_project(
     """
     TERMINAL.changes_nothing = show
     _check_distinct_ports(deployments)
-    replaced, failures = set(removed), []
+    replaced, failures, bodies = set(removed), [], []
     for each in deployments:
         try:
             with each.errors():
@@ -179,6 +179,7 @@ def plan_project(
         except CommandError as error:
             raise CommandError(f"Cannot deploy {each.name}: {str(error).rstrip('.')}. Nothing was changed.") from None
         replaced.add(plan["name"])
+        bodies.append(each.as_job() | ({} if each.runs_once else {"name": plan["name"], "replicas": plan["replicas"]}))
         if show:
             output.print_warnings(plan)
             print(f"{each.name}:\n  run once as a job" if each.runs_once else plan_text(each.name, plan))
@@ -186,7 +187,7 @@ def plan_project(
             failures.append(f"Deployment of version {plan['version']} of {each.name} would fail: {printable(reason)}")
     if failures:
         raise CommandError(" ".join(f"{each.rstrip('.')}." for each in (*failures, "Nothing was changed")), TASK_FAILED)
-    planned = _place_volumes(deployments, plan=True)
+    planned = _plan_together(deployments[0].owner, bodies, plan=True) if len(bodies) > 1 else {}
     for name, node in planned.items() if show else ():
         print(printable(f"volume {name}: create on {node}"))
     return planned
@@ -197,7 +198,7 @@ def apply_project(deployments: Sequence[Deployment], planned: Mapping[str, str])
     for each in deployments:
         each.copy_folders(planned, validate=False)
     if planned:
-        _place_volumes(deployments, plan=False)
+        _plan_together(deployments[0].owner, [each.as_job() for each in deployments], plan=False)
     deferred: Waits = []
     for each in deployments:
         each.apply(deferred)
@@ -230,12 +231,9 @@ def _check_distinct_ports(deployments: Sequence[Deployment]) -> None:
                 )
 
 
-def _place_volumes(deployments: Sequence[Deployment], *, plan: bool) -> dict[str, str]:
-    """Choose a node for the new volumes that services share, and create them unless `plan` is set."""
-    bodies = [each.as_job() for each in deployments if each.body.get("files", {}).get("volumes")]
-    if len(bodies) < 2:
-        return {}
-    query = {"owner": deployments[0].owner, "plan": 1 if plan else None}
+def _plan_together(owner: str | None, bodies: Sequence[dict[str, Any]], *, plan: bool) -> dict[str, str]:
+    """Check the limits for all services, and choose nodes for new shared volumes. Without `plan`, create those."""
+    query = {"owner": owner, "plan": 1 if plan else None}
 
     def request(*services: dict[str, Any]) -> dict[str, str]:
         return dict(connect.agents().post("/v1/volume-plans", {"services": services}, **query).json()["nodes"])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, cast
 
@@ -41,7 +41,7 @@ from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Draws
 from scheduler.model.schedule import Schedule, ScheduleView
-from scheduler.model.service import ServiceView
+from scheduler.model.service import ServiceView, service_key
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.services.instance_spec import instance_spec
@@ -118,9 +118,11 @@ class HomeService:
             case SetSchedule() if event.schedule.spec.files.personal_volumes:
                 self._dry_run(msgspec.structs.replace(event, test=True))
                 await self._provide_volumes(event.schedule.owner, event.schedule.spec, dry_run=event.test)
-            case DeployService() if event.spec.files.personal_volumes:
+            case DeployService():
                 self._dry_run(msgspec.structs.replace(event, plan=True))
-                await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
+                await self.check_service_limits((service_key(event.owner, event.name), event.spec, event.replicas))
+                if event.spec.files.personal_volumes:
+                    await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
         return await self.request(event)
 
     async def _provide_job_volumes(self, event: SubmitJob | SubmitJobs) -> None:
@@ -186,7 +188,7 @@ class HomeService:
         """Create the new volumes of several services, and return the node of each. A dry run only chooses the nodes."""
         if self._volumes is None:
             return {}
-        resolved = [await self.resolve_spec(owner, each) for each in specs]
+        resolved = [await self.resolve_spec(owner, each) for each in specs if each.files.volumes]
         planned = await plan_together(self._volumes, self.machine, owner, resolved)
         if not dry_run:
             await self._volumes.create(owner, planned)
@@ -262,7 +264,9 @@ class HomeService:
         """Predict how a job would be scheduled. Raises the same errors as a submission."""
         self._require_space()
         spec = await self.resolve_spec(owner, spec)
-        self.machine.parts.home.intake.check(SubmitJob(owner, spec, time.time()))
+        event = SubmitJob(owner, spec, time.time())
+        self.machine.parts.home.intake.check(event)
+        await self._check_submission_limits([event])
         return await self._forecast_resolved(owner, spec)
 
     async def _quota_headroom(self, owner: str, spec: JobSpec) -> QuotaHeadroom | None:
@@ -270,19 +274,25 @@ class HomeService:
         return await self._headroom_at_leader(self.machine.quota_draws(owner, spec, trio.current_time()))
 
     async def _check_submission_limits(self, jobs: Sequence[SubmitJob]) -> None:
-        """Raise OwnerOverloaded if the jobs exceed a limit on unfinished jobs, counted over all home nodes.
-
-        Submissions must not depend on the queue leader. If it does not respond, only this home's jobs count.
-        """
         settings, intake = self.machine.parts.settings.settings, self.machine.parts.home.intake
         if not limits_submissions(settings) or not jobs:
             return
         checked = intake.check_all(jobs) if len(jobs) > 1 else [intake.check(jobs[0])]
         specs = (each for each in checked if isinstance(each, JobSpec))
-        draws = sum_draws(submission_demands(settings, jobs[0].owner, spec) for spec in specs)
-        headroom = await self._headroom_at_leader(draws)
+        await self._check_unfinished(submission_demands(settings, jobs[0].owner, spec) for spec in specs)
+
+    async def check_service_limits(self, *changes: tuple[str, JobSpec, int | None]) -> None:
+        """Raise OwnerOverloaded unless all changes fit together. Each is a service's key, spec and replicas."""
+        await self._check_unfinished(self.machine.service_growth(*each) for each in changes)
+
+    async def _check_unfinished(self, demands: Iterable[Draws]) -> None:
+        """Raise OwnerOverloaded if the demands exceed a limit on unfinished jobs, counted over all home nodes.
+
+        Submissions must not depend on the queue leader. If it does not respond, only this home's jobs count.
+        """
+        headroom = await self._headroom_at_leader(sum_draws(demands))
         if headroom is not None and not headroom.units:
-            raise submission_refusal(settings, headroom.exhausted, headroom.dimension)
+            raise submission_refusal(self.machine.parts.settings.settings, headroom.exhausted, headroom.dimension)
 
     async def _headroom_at_leader(self, draws: Draws) -> QuotaHeadroom | None:
         leader = self.machine.leader

@@ -235,7 +235,7 @@ class Home(Component):
     # --- User requests
 
     def on_settings(self, fx: Effects) -> None:
-        self.quotas.recount_budgets()
+        self.quotas.on_settings()
         self._review_unfinished(fx)
         self.reserved_nodes.reconcile(fx)
 

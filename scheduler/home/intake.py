@@ -6,7 +6,6 @@ A rejected submission changes nothing. While no job is waiting, an accepted job 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import repeat
 
 import msgspec
 
@@ -135,10 +134,11 @@ class Intake(Component):
         known = self.idempotency_keys.find(event)
         if known is not None:
             return known
-        self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
         spec = self.validate_submission(event)
+        if not event.is_replacement:
+            self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
+            self._quotas.check_submissions(event.owner, (spec,))
         self.backlog.check(event.owner, 1, self._size)
-        self._quotas.check_submissions(event.owner, (spec,))
         return spec
 
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
@@ -172,12 +172,6 @@ class Intake(Component):
             self.backlog.check(owner, incoming, size)
             self._quotas.check_submissions(owner, (each for each in taken if isinstance(each, JobSpec)))
         return taken
-
-    def check_instances(self, event: SubmitJob, added: int) -> None:
-        """Raise the error that submitting a service's instance would, if the service grows by `added` instances."""
-        spec = self.validate_submission(event)
-        if added > 0:
-            self._quotas.check_submissions(event.owner, repeat(spec, added))
 
     def validate_submission(self, event: SubmitJob) -> JobSpec:
         """Validate a submission and return the spec as it will be queued. Raises InvalidSpec or Overloaded."""

@@ -8,10 +8,11 @@ from scheduler.core.effects import Effects
 from scheduler.core.retransmit import Retransmitter
 from scheduler.home.jobs import Job
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
-from scheduler.model.errors import OperationNotAllowed, OwnerOverloaded
+from scheduler.model.errors import LimitExceeded, OwnerOverloaded
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.service import Service
 from scheduler.settings.associations import charged_account, usage_reset_unix_s
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.quotas import (
@@ -21,6 +22,7 @@ from scheduler.settings.quotas import (
     has_budgets,
     job_limit_violations,
     limit_tag,
+    limits_submissions,
     quota_demands,
     quota_setting,
     quota_usage,
@@ -42,7 +44,7 @@ def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) ->
 
 
 class QuotaReporter(Component):
-    """Sums one home's quota usage: its unfinished jobs, and the part of each budget that its past jobs have spent."""
+    """Sums one home's quota usage: its unfinished jobs, the services that it controls, and its spent budgets."""
 
     def __init__(self, shared: Shared, counters: UsageCounters, exclusive: ExclusiveJobs) -> None:
         super().__init__(shared)
@@ -50,6 +52,7 @@ class QuotaReporter(Component):
         self._counters = counters
         counters.on_counted = self._spend
         self._demands: dict[int, Draws] = {}
+        self._services: dict[str, tuple[Service, Draws]] = {}
         self._spent: dict[str, Resources] = {}
         self._sums: dict[str, Resources] = {}
         self._version = 0
@@ -78,6 +81,31 @@ class QuotaReporter(Component):
         else:
             del self._demands[job.id]
 
+    def update_service(self, key: str, service: Service | None) -> None:
+        """Update the usage of a service that this node controls. `service` is None if it no longer does."""
+        _, old = self._services.pop(key, (None, ()))
+        used = self._replica_usage(service)
+        if service is not None:
+            self._services[key] = service, used
+        if used != old:
+            self._replace(old, used)
+
+    def on_settings(self) -> None:
+        self.recount_budgets()
+        for key, (service, _) in list(self._services.items()):
+            self.update_service(key, service)
+
+    def _replica_usage(self, service: Service | None) -> Draws:
+        if service is None or not limits_submissions(self._settings) or not (spec := service.spec_of(service.version)):
+            return ()
+        spec = self._job_policy.with_default_account(service.owner, spec)
+        return quota_usage(self._settings, service.owner, spec, 0, service.replicas)
+
+    def service_growth(self, old: Service | None, owner: str, spec: JobSpec, replicas: int) -> Draws:
+        """Return what a new definition of a service adds to the limits on unfinished jobs."""
+        spec = self._job_policy.with_default_account(owner, spec)
+        return _growth(self._replica_usage(old), submission_demands(self._settings, owner, spec, replicas))
+
     def _total(self, job: Job, spec: JobSpec) -> Resources | None:
         """Return the amount that the live tasks of an exclusive job have with `spec`, or None for any other job."""
         if not spec.queueing.exclusive:
@@ -96,30 +124,28 @@ class QuotaReporter(Component):
 
     def check_submissions(self, owner: str, specs: Iterable[JobSpec]) -> None:
         """Raise OwnerOverloaded if new jobs exceed a limit on unfinished jobs, even without those of other homes."""
-        draws = sum_draws(submission_demands(self._settings, owner, spec) for spec in specs)
+        self.check_unfinished(sum_draws(submission_demands(self._settings, owner, spec) for spec in specs))
+
+    def check_unfinished(self, draws: Draws) -> None:
         units, quota, dimension = units_within(self._settings, self._sums, draws)
         if not units:
             raise submission_refusal(self._settings, quota, dimension)
 
     def check_growth(self, job: Job, spec: JobSpec) -> None:
-        """Raise OperationNotAllowed if an update would let a job's running tasks exceed a limit."""
+        """Raise LimitExceeded if an update would let a job's running tasks exceed a limit."""
         owner, settings = job.record.owner, self._settings
         if not job.slots:
             return
         exceeded = {each[:2] for each in job_limit_violations(settings, owner, job.spec)}
         for violation in job_limit_violations(settings, owner, spec):
             if violation[:2] not in exceeded or spec.request != job.spec.request:
-                raise OperationNotAllowed(f"Cannot update job {job.id}: {violation.text}.")
-        before = dict(quota_usage(settings, owner, job.spec, job.slots, 0, self._total(job, job.spec)))
+                raise LimitExceeded(f"Cannot update job {job.id}: {violation.text}.")
+        before = quota_usage(settings, owner, job.spec, job.slots, 0, self._total(job, job.spec))
         after = quota_usage(settings, owner, spec, job.slots, 0, self._total(job, spec))
-        changes = ((name, new - before.get(name, NOTHING)) for name, new in after)
-        growth = tuple(
-            (name, as_resources({each: max(0, n) for each, n in change.items()})) for name, change in changes
-        )
-        units, quota, dimension = units_within(settings, self._sums, growth)
+        units, quota, dimension = units_within(settings, self._sums, _growth(before, after))
         if not units:
             limit = describe_limit(settings, quota, dimension)
-            raise OperationNotAllowed(f"Cannot update job {job.id}: {quota.replace('/', ' ')} is limited to {limit}.")
+            raise LimitExceeded(f"Cannot update job {job.id}: {quota.replace('/', ' ')} is limited to {limit}.")
 
     # --- Budgets
 
@@ -195,6 +221,13 @@ class QuotaReporter(Component):
                 self._version += 1
                 self._unacknowledged[name] = self._version
             fx.send(leader, QuotaUsage(name, self._boot_epoch, self._unacknowledged[name], self._sums[name]))
+
+
+def _growth(before: Draws, after: Draws) -> Draws:
+    """Return the amounts that increase."""
+    old = dict(before)
+    changes = ((name, new - old.get(name, NOTHING)) for name, new in after)
+    return tuple((name, as_resources({each: max(0, n) for each, n in change.items()})) for name, change in changes)
 
 
 def sum_draws(all_draws: Iterable[Draws]) -> Draws:

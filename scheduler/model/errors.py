@@ -74,6 +74,12 @@ class OperationNotAllowed(SchedulerError):
     error_code = "not-possible"
 
 
+class LimitExceeded(OperationNotAllowed):
+    """The job exceeds a limit of its user, account or QOS."""
+
+    error_code = "limit-exceeded"
+
+
 class JobBusy(OperationNotAllowed):
     """The job cannot be updated while its tasks start or another update is in progress. The caller can retry."""
 

@@ -58,6 +58,8 @@ class SubmitJob(Event, frozen=True, gc=False):
     """
     needs: tuple[int, ...] = ()
     """In `SubmitJobs`, the positions of the earlier jobs that must succeed first and provide their artifacts."""
+    is_replacement: bool = False
+    """Whether the job takes the place of another one. Its owner's limits on unfinished jobs then do not apply."""
 
 
 class SubmitJobs(Event, frozen=True, gc=False):

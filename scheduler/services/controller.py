@@ -29,6 +29,7 @@ from scheduler.core.versioned_map import VersionedMap
 from scheduler.executor.executor import Executor
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
+from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.actions import Publish, ServiceChanged
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import SchedulerError
@@ -91,10 +92,11 @@ class ServiceProgress:
 
 
 class ServiceController(Component):
-    def __init__(self, shared: Shared, jobs: HomeJobs, executor: Executor) -> None:
+    def __init__(self, shared: Shared, jobs: HomeJobs, executor: Executor, quotas: QuotaReporter) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._executor = executor
+        self.quotas = quotas
         self.definitions: Definitions[Service] = Definitions(SERVICE_KIND, shared)
         self.table = InstanceTable(shared)
         self.observer = ServiceObserver(shared, self.table, jobs)
@@ -272,6 +274,7 @@ class ServiceController(Component):
 
     def _reconcile(self, fx: Effects, key: str) -> None:
         definitions, service = self.definitions, self.definitions.get(key)
+        self.quotas.update_service(key, service if service is not None and service.keeper == self._me else None)
 
         def is_gone(each: Allocation) -> bool:
             return each.spec.service is not None and definitions.is_removed(key, each.spec.service.born)
@@ -474,11 +477,13 @@ class ServiceController(Component):
             elif spec.deploy.private_paths:
                 constraints += self._volume_affinity([], service, constraints)
             job_spec = instance_spec(service, service.version, constraints, conflicting_versions(service, existing))
-            # no other job may take the capacity that was freed for it
-            if fits_in_place and number < progress.placed_peak:
+            is_replacement, unix_s = number < progress.placed_peak, self._wall.unix_s(fx.now)
+            if fits_in_place and is_replacement:  # No other job may take the capacity that was freed for it.
                 job_spec = replace(job_spec, priority=PRIORITY_MAX)
             try:
-                job_id = self._jobs.submit(fx, SubmitJob(service.owner, job_spec, self._wall.unix_s(fx.now)))
+                job_id = self._jobs.submit(
+                    fx, SubmitJob(service.owner, job_spec, unix_s, is_replacement=is_replacement)
+                )
             except SchedulerError as error:
                 progress.activity, progress.pause_until_s = (
                     f"cannot start an instance: {error}",

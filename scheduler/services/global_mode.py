@@ -18,3 +18,10 @@ def is_global(spec: JobSpec | None) -> bool:
 def replicas_for_request(spec: JobSpec | None, requested: int, current: int) -> int:
     """Return the number of replicas to store for a request, which can only stop or start a global service."""
     return (current or 1) if requested and is_global(spec) else requested
+
+
+def ignored_replicas(spec: JobSpec | None, requested: int | None) -> tuple[str, ...]:
+    """Return a warning if a request names a number of replicas that has no effect."""
+    if not is_global(spec) or requested is None or requested <= 1:
+        return ()
+    return (f"a global service runs one instance on each node, so the request for {requested} replicas is ignored",)

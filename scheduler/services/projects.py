@@ -96,6 +96,18 @@ def _has_alias(service: Service, name: str, project: str) -> bool:
     return _project(service) == project and name in spec.deploy.aliases
 
 
+def alias_conflicts(service: Service, others: Iterable[Service]) -> list[str]:
+    """Return a warning for each alias that is also the name or an alias of another service in the project."""
+    spec = service.spec_of(service.version) or service.versions[-1].spec
+    return [
+        f"the alias {alias} is also a name of {other.name}, and resolves to only one of the two services"
+        for other in others
+        for alias in spec.deploy.aliases
+        if other.key != service.key
+        and (other.name == qualified_name(spec.project, alias) or _has_alias(other, alias, spec.project))
+    ]
+
+
 def matching_names(services: ServiceLister, name: str, image: str = "") -> list[str]:
     """Return the project services that an unqualified name can refer to.
 

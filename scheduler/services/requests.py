@@ -26,6 +26,7 @@ from scheduler.model.events import (
     SubmitJob,
 )
 from scheduler.model.job import JobSpec
+from scheduler.model.messages import Draws
 from scheduler.model.notice import NoticeKind
 from scheduler.model.service import (
     REPLICAS_MAX,
@@ -40,9 +41,10 @@ from scheduler.model.service import (
 )
 from scheduler.model.spec.part import require
 from scheduler.services.controller import ServiceController, conflicting_versions, emit_service_event
-from scheduler.services.global_mode import replicas_for_request
+from scheduler.services.global_mode import ignored_replicas, replicas_for_request
 from scheduler.services.instance_spec import instance_spec, share_files
 from scheduler.services.projects import (
+    alias_conflicts,
     belongs_to_other_project,
     differs_only_in_marks,
     inherit_project,
@@ -62,13 +64,14 @@ WARNINGS_MAX = 5
 class ServiceRequests(Component):
     """The request handlers for services.
 
-    `check` receives an instance's job and the number of added instances. It raises the errors of their submission.
+    `check` receives an instance's job, and raises the errors of its submission.
     """
 
-    def __init__(self, shared: Shared, controller: ServiceController, check: Callable[[SubmitJob, int], None]) -> None:
+    def __init__(self, shared: Shared, controller: ServiceController, check: Callable[[SubmitJob], object]) -> None:
         super().__init__(shared)
         self._controller = controller
         self._definitions = controller.definitions
+        self._quotas = controller.quotas
         self._check = check
 
     # --- Requests
@@ -85,10 +88,7 @@ class ServiceRequests(Component):
             old = old.with_proven_version(old.version)
         if old is not None:
             event = replace(event, spec=inherit_project(old, event.spec))
-        replicas = event.replicas if event.replicas is not None else old.replicas if old else 1
-        if event.replicas is None and event.spec.deploy.may_complete:
-            replicas = max(1, replicas)  # run completed instances again
-        replicas = replicas_for_request(event.spec, replicas, old.replicas if old else 0)
+        replicas = _replicas(old, event.spec, event.replicas)
         at_once = event.at_once if event.at_once is not None else old.at_once if old else 1
         check_service(event.name, event.spec, replicas, at_once)
         if old is not None and belongs_to_other_project(old, event.spec):
@@ -103,7 +103,7 @@ class ServiceRequests(Component):
         if not event.shared_volumes:
             check_other_writers(old, new, self._definitions.all(new.owner))
         self._check_instances(old, new, event.unix_s)
-        warnings = self._warnings(old, new)
+        warnings = (*self._warnings(old, new), *ignored_replicas(event.spec, event.replicas))
         if event.plan:
             return Proposal(self._definitions, None, lambda now: replace(self._plan(old, new, now), warnings=warnings))
         return self._propose(fx, old, new, event.by, warnings)
@@ -122,7 +122,7 @@ class ServiceRequests(Component):
             check_other_writers(old, new, self._definitions.all(new.owner))
         if new.replicas > old.replicas:
             self._check_instances(old, new, self._job_policy.wall.unix_s(fx.now))
-        return self._propose(fx, old, new, event.by)
+        return self._propose(fx, old, new, event.by, ignored_replicas(old.spec_of(old.version), event.replicas))
 
     def on_roll_back(self, fx: Effects, event: RollBackService) -> Proposal:
         old = self._definitions.require(event.key)
@@ -193,6 +193,11 @@ class ServiceRequests(Component):
                 reasons[service.key] = error.expected if isinstance(error, InvalidSpec) else str(error)
         return reasons
 
+    def growth(self, key: str, spec: JobSpec, replicas: int | None) -> Draws:
+        """Return what a request would add to the limits on unfinished jobs."""
+        old = self._definitions.get(key)
+        return self._quotas.service_growth(old, key.rpartition("/")[0], spec, _replicas(old, spec, replicas))
+
     def matching_names(self, owner: str, name: str, image: str = "") -> list[str]:
         """Return the user's services that `name` can refer to, optionally narrowed to those that run `image`."""
         if self._get(owner, name) is not None:
@@ -217,9 +222,9 @@ class ServiceRequests(Component):
 
     def _check_instances(self, old: Service | None, new: Service, unix_s: float) -> None:
         """Apply the current settings to the instances that a change would start, even those of a stored version."""
-        if new.spec_of(new.version) is not None:
-            added = new.replicas - (old.replicas if old is not None else 0)
-            self._check(SubmitJob(new.owner, instance_spec(new, new.version), unix_s), added)
+        if (spec := new.spec_of(new.version)) is not None:
+            self._check(SubmitJob(new.owner, instance_spec(new, new.version), unix_s))
+            self._quotas.check_unfinished(self._quotas.service_growth(old, new.owner, spec, new.replicas))
 
     def _is_serving(self, service: Service, now: float) -> bool:
         return any(each.ready and each.version == service.version for each in self.view(service.key, now).instances)
@@ -291,6 +296,8 @@ class ServiceRequests(Component):
         warnings = self._shared_file_warnings(service)
         if after is not None and after.deploy.aliases and not after.project:
             warnings = ("aliases have no effect outside a project; add --project", *warnings)
+        elif after is not None:
+            warnings = (*alias_conflicts(service, self._definitions.all(service.owner))[:WARNINGS_MAX], *warnings)
         if before is not None and after is not None and untagged(before.image) != untagged(after.image):
             rollback_hint = f"run `fofoca service rollback {service.name}` to restore it"
             warnings = (f"{service.name} previously ran {before.image or 'no image'}; {rollback_hint}", *warnings)
@@ -331,6 +338,14 @@ class ServiceRequests(Component):
         first = "each old instance stops before its replacement starts, because both would write to the same volumes"
         activity = first if replaced and others and conflicting_versions(new, seen) else ""
         return ServiceView(new, ServiceState.UPDATING, planned, doing=activity, starts=starts, changes=changes)
+
+
+def _replicas(old: Service | None, spec: JobSpec, requested: int | None) -> int:
+    """Return the number of replicas after a deployment."""
+    if requested is None:
+        # A deployment runs completed instances again.
+        requested = max(old.replicas, int(spec.deploy.may_complete)) if old else 1
+    return replicas_for_request(spec, requested, old.replicas if old else 0)
 
 
 def _as_visible_to(event: DeployService, other: Service) -> str:

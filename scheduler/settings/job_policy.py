@@ -14,7 +14,7 @@ import msgspec
 
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.errors import InvalidSpec, OperationNotAllowed, OwnerOverloaded
+from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
@@ -100,14 +100,23 @@ class JobPolicy:
             )
         priority = max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority - queueing.nice))
         for violation in self._denied(owner, spec):
-            raise OperationNotAllowed(f"Cannot accept the job: {violation}")
+            raise LimitExceeded(f"Cannot accept the job: {violation}")
         return spec if priority == spec.priority else msgspec.structs.replace(spec, priority=priority)
 
+    def with_default_account(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Return a stored spec with the account and QOS that its jobs get."""
+        try:
+            account = self._account(owner, spec.queueing.account, allow_label=False)
+            qos = resolve_qos(self.settings, owner, charged_account(self.settings, owner, account), spec.queueing.qos)
+        except InvalidSpec:
+            return spec  # The owner has lost access, which `apply` reports. Running jobs keep the requested names.
+        return msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, account=account, qos=qos))
+
     def check_update(self, owner: str, former: JobSpec, spec: JobSpec) -> None:
-        """Raise OperationNotAllowed if the job's QOS denies the updated job. Unchanged violations are tolerated."""
+        """Raise LimitExceeded if the job's QOS denies the updated job. Unchanged violations are tolerated."""
         for violation in self._denied(owner, spec):
             if violation not in self._denied(owner, former):
-                raise OperationNotAllowed(f"Cannot update the job: {violation}")
+                raise LimitExceeded(f"Cannot update the job: {violation}")
 
     def _denied(self, owner: str, spec: JobSpec) -> list[Violation]:
         """Return the limits that the job alone exceeds, if its QOS rejects such jobs."""

@@ -3,7 +3,8 @@
 A quota has a name, such as `account/physics`, and a maximum in one or more dimensions:
 
 - `cpu`, `memory`, `billing`, `tasks` or a custom resource: the total of the running tasks.
-- `jobs` and `submitted`: the number of running jobs and of unfinished jobs. Each array element counts as a job.
+- `jobs` and `submitted`: the number of running jobs and of unfinished jobs. Each array element counts as a job. A
+  service counts as unfinished with its replicas instead of its instances, so that an instance can always be replaced.
 - `user-jobs` and `user-submitted`: the same, for a limit that applies to each user separately.
 - `RESOURCE-minutes`: a budget. It counts past usage, plus the full time limit of each running task.
 
@@ -196,7 +197,7 @@ def quota_usage(
     settings: ClusterSettings, owner: str, spec: JobSpec, running: int, unfinished: int, total: Resources | None = None
 ) -> Draws:
     """Return (quota, amount) for what a job uses with `running` live tasks among its `unfinished` tasks."""
-    if not limits_submissions(settings):
+    if not limits_submissions(settings) or spec.service is not None:
         unfinished = 0
     if not (running or unfinished) or (settings.empty and not spec.queueing.licences):
         return ()
@@ -209,12 +210,12 @@ def _usage(settings: ClusterSettings, shape: JobShape, running: int, unfinished:
     return _draws(quotas_of(settings, *shape[:3]) | _licence_quotas(settings, shape), shape, amounts, running)
 
 
-def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec) -> Draws:
-    """Return (quota, amount) for each limit on unfinished jobs that a new job must fit in."""
-    if not limits_submissions(settings):
+def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec, copies: int = 1) -> Draws:
+    """Return (quota, amount) for each limit on unfinished jobs that `copies` of a new job must fit in."""
+    if not limits_submissions(settings) or spec.service is not None:
         return ()
-    shape = job_shape(owner, spec)
-    return _draws(_enforced_quotas(settings, *shape[:3]), shape, _submitted_amounts(shape, len(spec.indices())), 0)
+    shape, tasks = job_shape(owner, spec), copies * len(spec.indices())
+    return _draws(_enforced_quotas(settings, *shape[:3]), shape, _submitted_amounts(shape, tasks), 0)
 
 
 def _licence_quotas(settings: ClusterSettings, shape: JobShape) -> dict[str, Limits]:

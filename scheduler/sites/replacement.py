@@ -51,7 +51,7 @@ class SiteReplacement(Component):
         self._sites = sites
         self._by_job = sites.by_job
 
-    def submit(self, fx: Effects, state: SiteState, site: Site) -> int:
+    def submit(self, fx: Effects, state: SiteState, site: Site, *, is_replacement: bool = False) -> int:
         """Submit a job for a site's container, preferring nodes that run no other instance of the site.
 
         The controller supplies those nodes itself, because a node's report names only a few of its hundreds of tasks.
@@ -65,7 +65,9 @@ class SiteReplacement(Component):
         # The spec's own placement rule is for controllers on earlier releases. It would exclude the node of the
         # container being replaced.
         spec = replace(spec, placement=Placement())
-        job = self._jobs.submit(fx, SubmitJob(site.owner, spec, self._wall.unix_s(fx.now)))
+        job = self._jobs.submit(
+            fx, SubmitJob(site.owner, spec, self._wall.unix_s(fx.now), is_replacement=is_replacement)
+        )
         self._by_job[job] = site.key
         return job
 
@@ -111,7 +113,7 @@ class SiteReplacement(Component):
 
     def _start_successor(self, fx: Effects, state: SiteState) -> None:
         try:
-            state.next_job = self.submit(fx, state, state.site)
+            state.next_job = self.submit(fx, state, state.site, is_replacement=True)
         except SchedulerError as error:
             state.reason = f"cannot replace its container: {error}"
             state.replaced_s = fx.now

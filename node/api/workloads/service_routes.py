@@ -154,7 +154,14 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
     escaped = b"\\u" in await context.body()
     specs = [job_spec(each, "", escaped) for each in body.services]
     owner, plan = context.owner_named(), context.flag("plan")
-    place = partial(context.services.jobs.place_volumes, owner, dry_run=plan)
+
+    async def place(admitted: list[JobSpec]) -> dict[str, str]:
+        jobs, pairs = context.services.jobs, zip(admitted, body.services, strict=True)
+        await jobs.check_service_limits(
+            *((service_key(owner, spec.name), spec, each.replicas) for spec, each in pairs if (each.replicas or 0) > 0)
+        )
+        return await jobs.place_volumes(owner, admitted, dry_run=plan)
+
     nodes, _ = await admit(context, Work.SERVICE, specs, place, owner=owner, dry_run=True)  # Each deployment asks.
     return VolumePlanDocument(nodes)
 
@@ -175,11 +182,14 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
     """Set the number of instances of a service."""
     if not 0 <= body.replicas <= REPLICAS_MAX:
         raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
-    request, by = context.services.jobs.request, context.principal.name
-    return await _change(
-        context,
-        lambda key: _with_consent(context, lambda shared: request(ScaleService(key, body.replicas, by, shared))),
-    )
+    jobs, by = context.services.jobs, context.principal.name
+
+    async def commit(key: str) -> ServiceView:
+        if (spec := context.services.services.spec_of(key)) is not None:
+            await jobs.check_service_limits((key, spec, body.replicas))
+        return await _with_consent(context, lambda shared: jobs.request(ScaleService(key, body.replicas, by, shared)))
+
+    return await _change(context, commit)
 
 
 @route("POST /v1/services/{name}/restart", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
@@ -199,7 +209,9 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
         services = context.services.services
         old = services.show(key).service
         new = msgspec.structs.replace(old, version=body.version or old.previous)
-        if new.spec_of(new.version) is not None and not context.flag("shared"):
+        if (spec := new.spec_of(new.version)) is not None:
+            await context.services.jobs.check_service_limits((key, spec, new.replicas))
+        if spec is not None and not context.flag("shared"):
             others = (each.service for each in services.all_of(old.owner))
             context.check_risks(*shared_volume_risks(old, new, others))
         view: ServiceView = await context.services.jobs.request(
@@ -217,7 +229,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     stored = spec or service.versions[-1].spec
     publish = spec.networking.publish if spec is not None else ()
     nodes = (each.node for each in view.instances)
-    warnings = ignored_image(context.services, spec, nodes) if spec is not None else []
+    warnings = [*view.warnings, *(ignored_image(context.services, spec, nodes) if spec is not None else ())]
     service_fields = {
         name: getattr(service, name) for name in ("name", "owner", "version", "replicas", "at_once", "keeper")
     }

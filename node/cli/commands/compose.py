@@ -293,10 +293,12 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     deployment = project.deployment(name, [*copies, *words])
     body = _job_body(project, deployment, command)
     body["env"] = {**body.get("env", {}), **variables((), given["env"])}
+    agents = connect.agents()
+    with deployment.errors():  # A refused job must not leave its dependencies or copied directories behind.
+        send_in_accepted_form(partial(agents.submit_job, test_only=1), body, is_service=False)
     if not given["no_deps"]:
         _start_dependencies(project, name, copies)
     deployment.copy_folders({}, validate=False)
-    agents = connect.agents()
     if interactive or tty:
         argv = body.pop("arguments", None) or body["argv"]
         with deployment.errors():

@@ -362,6 +362,7 @@ def scale(name: str, replicas: int, shared_volumes: bool, detach: bool, as_json:
     """Set the number of instances of a service. The remaining instances are not restarted."""
     agents = connect.agents()
     status = agents.scale_service(name, replicas, owner=owner, shared=1 if shared_volumes else None).json()
+    output.print_warnings(status)
     wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 

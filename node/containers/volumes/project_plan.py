@@ -33,6 +33,10 @@ async def plan_together(
     cannot be on one node.
     """
     planned: dict[str, str] = {}
+    wanted = {name for each in specs for name in each.files.personal_volumes if name not in each.files.external_volumes}
+    await volumes.refresh_if_unknown(owner, sorted(wanted))
+    if count := sum(not volumes.registry.node_of(owner, name) for name in wanted):
+        volumes.registry.check_limits(owner, count)
     for names, group in _groups(specs):
         await volumes.refresh_if_unknown(owner, names)
         stored = {name: node for name in names if (node := volumes.registry.node_of(owner, name))}
@@ -47,7 +51,6 @@ async def plan_together(
         new = [name for name in names if name not in stored and name not in external]
         if not new:
             continue
-        volumes.registry.check_limits(owner, len(planned) + len(new))
         node = next(iter(stored.values()), "") or await volumes.first_with_quota(
             owner, _candidates(machine, owner, group, services)
         )

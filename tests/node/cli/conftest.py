@@ -51,7 +51,9 @@ class PreparedAgent(Api[ApiResponse]):
         if queue is None and method == "PUT" and path.endswith("?plan=1"):
             # A project's plan finds no obstacle unless a test prepares one.
             plan = {"name": given["name"], "version": 1, "changes": [], "instances": [], "starts": 1, "doing": ""}
-            return ApiResponse(200, {}, json.dumps(plan).encode())
+            return ApiResponse(200, {}, json.dumps(plan | {"replicas": 1}).encode())
+        if queue is None and path == "/v1/volume-plans?plan=1":
+            return ApiResponse(200, {}, b'{"nodes": {}}')
         self.requests.append((method, path, given))
         if queue is None:
             raise ApiProblem(404, {"title": "not found", "detail": f"no such thing: {path}"})

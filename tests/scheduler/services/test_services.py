@@ -23,6 +23,7 @@ from scheduler.model.events import (
     ScaleService,
     SetAccepting,
     SetSetting,
+    SubmitJob,
     UpdateJob,
 )
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
@@ -428,6 +429,33 @@ def test_limit_on_unfinished_jobs_bounds_the_replicas():
     with pytest.raises(Overloaded, match="limited to 2 unfinished jobs"):
         cluster.handle_directly(cluster.deploy_event(version(1), replicas=3))
     assert cluster.deploy(1, replicas=2).service.replicas == 2
+
+
+@pytest.mark.parametrize(
+    "limit", [User(submitted_jobs_max=2), User(jobs_max=2), User(running_jobs_max=2), User(tasks_max=2)]
+)
+def test_rolling_update_completes_at_a_limit(limit):
+    cluster = ServiceCluster()
+    host = cluster.world.hosts["n1"]
+    host.request(SetSetting("user/ana", limit, host.unix()), id)
+    for number in (1, 2):
+        cluster.deploy(number, replicas=2)
+        cluster.until(lambda n=number: cluster.healthy(n))
+    cluster.until(lambda: running(cluster) == ["2", "2"])
+
+
+def test_replicas_count_toward_a_later_limit_until_they_are_scaled_down():
+    cluster = ServiceCluster()
+    cluster.deploy(1, replicas=2)
+    cluster.until(lambda: cluster.healthy(1))
+    host = cluster.world.hosts["n1"]
+    host.request(SetSetting("user/ana", User(submitted_jobs_max=2), host.unix()), id)
+    cluster.advance(1)
+    job = SubmitJob("ana", version(9), host.unix())
+    with pytest.raises(Overloaded, match="limited to 2 unfinished jobs"):
+        cluster.handle_directly(job)
+    cluster.request(ScaleService(KEY, 1))
+    cluster.handle_directly(job)
 
 
 def test_update_cannot_give_an_instance_a_time_limit():
