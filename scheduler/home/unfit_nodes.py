@@ -36,7 +36,9 @@ class UnfitNodes:
         """
         former = job.unfit.pop(node, None)
         times = former.times + 1 if former is not None else 0
-        pause_s = min(self.config.restart_s * 2 ** min(times, 30), self.config.retry_max_s)
+        # Each retry of a gang also restarts its members on the healthy nodes.
+        pause_max_s = self.config.retry_max_s if job.spec.gang is None else self.config.restart_max_s
+        pause_s = min(self.config.restart_s * 2 ** min(times, 30), pause_max_s)
         if next_try_s is not None:
             pause_s = next_try_s + self.config.restart_s
         job.unfit[node] = UnfitNode(reason, fx.now + pause_s, times)

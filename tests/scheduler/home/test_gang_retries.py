@@ -41,3 +41,14 @@ def test_attempt_history_includes_node_whose_prolog_failed() -> None:
     cluster.world.hosts[nodes[1]]._end_container(AllocationId(job, 1, 1), Result(error="prolog failed", unfit=True))
     cluster.run(3)
     assert [each.node for task in cluster.agent("n1").job(job).tasks for each in task.previous] == nodes
+
+
+def test_gang_restarts_ever_less_often_while_one_of_its_nodes_is_unfit() -> None:
+    cluster = Cluster(nodes=2, run_mean_s=1e6)
+    job = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), stop_grace_s=1.0))
+    for _ in range(300):
+        cluster.run(2)
+        if (task := cluster.agent("n1").job(job).tasks[1]).state is State.RUNNING:
+            failure = Result(error="no such account", unfit=True)
+            cluster.world.hosts[task.node]._end_container(AllocationId(job, 1, task.attempt), failure)
+    assert 5 < task.attempt <= 11
