@@ -369,8 +369,8 @@ FILES = (
            "A job can have up to 32 config files.", needs=("files", "configs"), since=2, fast=RANGE),
     Option("root-size", "files.root_bytes", SIZE,
         "Maximum amount of data that a task can write to its root file system and its work directory together.",
-           "The minimum is 8 MiB. Uploads and inputs do not count. "
-           "Like scratch space, the writable layer is a separate file system.",
+           "The minimum is 8 MiB. Uploads, inputs and logs do not count. "
+           "Like scratch space, the writable layer is a separate file system, whose metadata takes up to a tenth.",
            default="the node's `files.root_bytes`",
            needs=("files", "root-size")),
     Option("shm-size", "files.shm_bytes", SIZE, "Size of /dev/shm. Its files count toward the task's memory.",

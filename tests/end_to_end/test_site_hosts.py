@@ -146,3 +146,9 @@ def test_disk_limit_covers_work_directory_and_root_together(node):
     assert node.lab.ok("logs", job).out.split() == [str(40 << 20), "full"]
     assert node.as_user(f"fofoca download {job} out >&2; cat out/output").out == "result\n"
     eventually("it is unmounted", lambda: "/work/" not in node.as_root("grep /dev/loop /proc/mounts || :"))
+
+
+def test_small_uploaded_files_do_not_raise_the_disk_limit(node):
+    node.as_user("mkdir many && cd many && seq 2000 | split -l1 -a4")
+    run = "fofoca run --quiet --cpu 100m --memory 64M --image busybox --root-size 16M --upload many"
+    assert node.as_user(f"{run} -- sh -c 'head -c 17000000 /dev/zero 2>/dev/null >a || echo full'").out == "full\n"

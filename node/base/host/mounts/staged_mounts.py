@@ -118,6 +118,7 @@ class StagedMounts:
             included_bytes, files = (int(_run("du", "-s", unit, str(include)).split()[0]) for unit in DU_UNITS)
             # Request mkfs.ext4's usual number of inodes, plus those of the included files.
             layout = ("-N", str(files + size_bytes // (4096 if size_bytes < 512 << 20 else 16_384)))
+            layout += ("-b", "4096")  # With smaller blocks, small files would take less space than `du` has measured.
             size_bytes += included_bytes + included_bytes // OVERHEAD_DIVISOR + files * INODE_BYTES
         with image.open("xb") as file:
             _resize(file, size_bytes)
