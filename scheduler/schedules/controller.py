@@ -33,7 +33,7 @@ from scheduler.model.actions import ClaimRun
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import RunClaimed, RunClaimsEnabled, SubmitJob
-from scheduler.model.job import State
+from scheduler.model.job import JobSpec, State
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, VoteRequest, VoteResponse
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
@@ -208,19 +208,21 @@ class ScheduleController(Component):
     # --- Starting runs
 
     def start_manually(self, fx: Effects, schedule: Schedule, unix_s: int) -> Run:
-        """Start an additional run. It gets a job of its own even if another run started in the same second."""
+        """Start an additional run, which needs no approval. Raises the errors of a submission.
+
+        It gets a job of its own even if another run started in the same second.
+        """
         if unix_s != self._manual_unix_s:
             self._manual_unix_s = unix_s
             self._manual_runs.clear()
         self._manual_runs[schedule.key] += 1
-        return self.start(fx, schedule, unix_s, manual=self._manual_runs[schedule.key])
+        return self._submit(fx, schedule, schedule.spec, unix_s, self._manual_runs[schedule.key])
 
-    def start(self, fx: Effects, schedule: Schedule, unix_s: int, running: Iterable[int] = (), manual: int = 0) -> Run:
+    def start(self, fx: Effects, schedule: Schedule, unix_s: int, running: Iterable[int] = ()) -> Run:
         """Submit the job for one run of a schedule. Return a `Run` with the job ID or the reason for skipping it.
 
-        `running` lists the jobs of unfinished earlier runs, to which the schedule's overlap policy applies. For a
-        scheduled run, the caller must first obtain the approval of a majority of the nodes. A manual run needs no
-        approval, and `manual` numbers those that start in the same second.
+        `running` lists the jobs of unfinished earlier runs, to which the schedule's overlap policy applies. The caller
+        must first obtain the approval of a majority of the nodes.
         """
         spec, running = schedule.spec, list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
@@ -233,11 +235,14 @@ class ScheduleController(Component):
                 )
             after = (*spec.queueing.after, *(Dependency(After.ANY, each) for each in running))
             spec = replace(spec, queueing=replace(spec.queueing, after=after))
-        submission = SubmitJob(schedule.owner, spec, self._wall.unix_s(fx.now), run_key(schedule.name, unix_s, manual))
         try:
-            job_id = self._jobs.submit(fx, submission)
+            return self._submit(fx, schedule, spec, unix_s)
         except SchedulerError as error:
             return Run(unix_s, why=str(error))
+
+    def _submit(self, fx: Effects, schedule: Schedule, spec: JobSpec, unix_s: int, manual: int = 0) -> Run:
+        submission = SubmitJob(schedule.owner, spec, self._wall.unix_s(fx.now), run_key(schedule.name, unix_s, manual))
+        job_id = self._jobs.submit(fx, submission)
         self._runs.setdefault(schedule.key, {})[job_id] = unix_s
         return Run(unix_s, job_id)
 

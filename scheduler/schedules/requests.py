@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
 from scheduler.model.cluster_version import CURRENT
-from scheduler.model.errors import OperationNotAllowed, OperatorRequired
+from scheduler.model.errors import OperationNotAllowed, OperatorRequired, SchedulerError
 from scheduler.model.events import ControlSchedule, ScheduleStep, SetSchedule, SubmitJob
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import NoticeKind
@@ -105,9 +105,11 @@ class ScheduleRequests(Component):
             raise OperatorRequired(f"Schedule {schedule.name} was paused by an operator. Ask an operator to resume it.")
         match event.step:
             case ScheduleStep.RUN:
-                run = self._controller.start_manually(fx, schedule, int(event.unix_s))
-                if not run.job:
-                    raise OperationNotAllowed(f"Cannot run schedule {schedule.name}: {run.why.removesuffix('.')}.")
+                try:
+                    run = self._controller.start_manually(fx, schedule, int(event.unix_s))
+                except SchedulerError as error:
+                    text = f"Cannot run schedule {schedule.name}: {str(error).removesuffix('.')}."
+                    raise OperationNotAllowed(text, code=error.error_code) from None
                 self._definitions.write(fx, event.key, replace(schedule, runs=schedule.history_with(run)))
                 return self.view(event.key, event.unix_s)
             case ScheduleStep.REMOVE:

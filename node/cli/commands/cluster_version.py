@@ -55,4 +55,6 @@ def _summary(version: Any) -> str:
     active, supported = version["active"], version["supported"]
     if active >= supported:
         return f"The cluster version is {active}."
+    if not (version["held"] or version["blockers"]):
+        return f"The cluster version is {active} and is about to rise to {supported}."
     return f"The cluster version is {active} and has not risen to {supported} yet, so you can still roll back."

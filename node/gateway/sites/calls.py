@@ -92,6 +92,7 @@ class SiteResponse(msgspec.Struct, frozen=True, array_like=True):
     refusal: str = ""
     reason: str = ""
     redirect: str = ""
+    error_code: str = ""
 
 
 UNKNOWN = "unknown"
@@ -121,11 +122,13 @@ def error_response(error: SchedulerError | NodeError) -> SiteResponse:
             kind = "busy"
         case _:
             kind = "refused"
-    return SiteResponse(refusal=kind, reason=str(error))
+    return SiteResponse(refusal=kind, reason=str(error), error_code=error.error_code)
 
 
 def error_from_response(response: SiteResponse) -> NodeError:
-    return _KINDS.get(response.refusal, CallerError)(response.reason)
+    error = _KINDS.get(response.refusal, CallerError)(response.reason)
+    error.error_code = response.error_code or error.error_code
+    return error
 
 
 _T = TypeVar("_T")

@@ -13,10 +13,11 @@ from node.api.framework import problems
 from node.base.errors import Conflict, ExpiredToken, OutcomeUnknown, PeerRefused, PeerUnreachable, is_outcome_unknown
 from node.cli import error_handling
 from node.containers.images.errors import ImageError
+from node.gateway.sites.calls import error_from_response, error_response
 from node.peers import rpc
 from node.slurm.commands import program
 from node.slurm.submission_messages import rejection_for
-from scheduler.model.errors import JobBusy
+from scheduler.model.errors import JobBusy, OwnerOverloaded
 
 
 def as_seen_by_client(error):
@@ -31,6 +32,7 @@ def as_seen_by_client(error):
         (Conflict("No.", code="volume-in-use"), "not-possible", "volume-in-use"),
         (ExpiredToken("No."), "bad-token", "expired-token"),
         (JobBusy("No."), "not-possible", "job-busy"),
+        (error_from_response(error_response(OwnerOverloaded("No."))), "busy", "user-limit"),
         (ImageError("No."), "bad-image", "bad-image"),
         (PeerRefused("n2", "No.", "disk-full"), "node-refused", "disk-full"),
         (OutcomeUnknown("No."), "outcome-unknown", "outcome-unknown"),
