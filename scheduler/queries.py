@@ -32,6 +32,7 @@ from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
+from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
@@ -391,6 +392,15 @@ class Queries:
         spec, view = self.validate_for(owner, spec, self.parts.clock.unix_s(now)), self.parts.view
         constraints = requirements(spec)
         return [node.name for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints)]
+
+    def nodes_for_stored_work(self, spec: JobSpec) -> dict[str, bool]:
+        """Map each node that could run an admitted spec to whether it has the capacity now.
+
+        The owner's current limits and permissions do not apply, because they must not block maintenance.
+        """
+        view, constraints = self.parts.view, (*requirements(spec), *self.parts.job_policy.partition_constraints(spec))
+        feasible = (node for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints))
+        return {node.name: fits(spec.request, node.free) for node in feasible}
 
     def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
         """Return the runtimes of the nodes that could run this job.

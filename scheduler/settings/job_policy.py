@@ -196,6 +196,11 @@ class JobPolicy:
         require(requested in partitions, "queueing.partition", requested, expected)
         return requested, partitions[requested]
 
+    def partition_constraints(self, spec: JobSpec) -> tuple[Constraint, ...]:
+        """Return the constraints of the partition that a stored spec would get, or none if it no longer exists."""
+        name = spec.queueing.partition
+        return ((self.settings.get(Partition, name) if name else self._partition("")[1]) or _NO_PARTITION).constraints
+
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
         if (partition.users or partition.accounts) and not self._admits(partition, owner, account):

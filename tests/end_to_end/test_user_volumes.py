@@ -316,7 +316,11 @@ def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandL
     assert b"Only operators" in transfer(user(lab, "ida"), "export", "one", "--owner", "hal").stderr
     try:
         assert "hal's volume one" in lab.ok("drain", node).err
-        lab.ok("drain", node, "--move-volumes")
+        lab.ok("settings", "set", "qos/normal", "job_resources_max=memory=1M", "deny_on_limit=true")
+        try:  # A limit that refuses the service must not keep its volumes on the node.
+            lab.ok("drain", node, "--move-volumes")
+        finally:
+            lab.ok("settings", "remove", "qos/normal")
         assert node not in volumes(lab).values()
         assert len(set(volumes(hal).values())) == 1
         eventually("it runs again", lambda: hal("exec", "db", "--", "cat", "/a/x").out == "began\n" * 2, 60)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Any
 
 import click
 
+from node.base.errors import ApiProblem
 from node.cli import output
 from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 from scheduler.model.formatting import abbreviate_list
 
 PATH = "/v1/cluster/version"
@@ -32,7 +35,12 @@ def cluster_version(hold: bool, release: bool) -> Any:
     if hold and release:
         raise click.UsageError("Cannot specify both --hold and --release.", click.get_current_context())
     agents = connect.agents()
-    return (agents.post(PATH, {"held": hold}) if hold or release else agents.get(PATH)).json()
+    try:
+        return (agents.post(PATH, {"held": hold}) if hold or release else agents.get(PATH)).json()
+    except ApiProblem as problem:
+        if problem.status != HTTPStatus.NOT_FOUND:
+            raise
+        raise CommandError("This node's agent is not upgraded yet. Run the command on an upgraded node.") from None
 
 
 def describe(version: Any) -> list[str]:
@@ -44,7 +52,7 @@ def describe(version: Any) -> list[str]:
         if names := [name for name, why in version["blockers"].items() if why == reason]:
             lines.append(advice.format(abbreviate_list(names, NAMES_MAX)))
     if version["held"]:
-        lines.append("An operator holds the version. To let it rise, run: fofoca cluster version --release")
+        lines.append("An administrator holds the version. To let it rise, run: fofoca cluster version --release")
     if version["excluded"]:
         hosts = abbreviate_list(version["excluded"], NAMES_MAX)
         lines.append(f"Excluded because of an unsupported release: {hosts}. Install the other hosts' release there.")

@@ -55,9 +55,8 @@ def candidates(
     accepting = [each for each in reports if each is not None and each.accepting]
     nodes = [each.node for each in sorted(accepting, key=lambda each: each.committed.memory_bytes)]
     for spec in specs:
-        unpinned = replace(spec, files=Files())
-        feasible, free = machine.feasible_nodes(owner, unpinned, now), machine.forecast(owner, unpinned, now).places
-        nodes = sorted((each for each in nodes if each in feasible), key=lambda each: each not in free)
+        has_capacity = machine.nodes_for_stored_work(replace(spec, files=Files()))
+        nodes = sorted((each for each in nodes if each in has_capacity), key=lambda each: not has_capacity[each])
     return nodes
 
 
