@@ -15,7 +15,7 @@ from tests.hosts.machines import Host, Site, on_each
 from tests.hosts.own_state import remember_own_state
 
 RELEASE = os.environ.get("FOFOCA_HOSTS_DEBIAN")
-SITE = Site("tests")
+SITE = Site(os.environ.get("FOFOCA_HOSTS_SITE", "tests"))
 DIAGNOSIS = "systemctl --failed --no-legend; journalctl --no-pager --lines 60 --unit fofoca; dmesg | tail -n 15"
 collect_ignore_glob = [] if RELEASE else ["test_*.py"]
 

@@ -28,6 +28,12 @@ USER = "ana@corp.example"
 """The directory user that configure.sh creates."""
 KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw no_timer_check mitigations=off norandmaps"
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
+SLOW_CLOCK = "tsc_early_khz=9000000 tsc=reliable"
+"""The kernel takes its cycle counter for one of 9 GHz, so its clock runs at about a third of the real speed.
+
+Emulated code is some twenty times slower than native code. With a real clock, heartbeats alone would occupy the cores,
+and programs with default settings would exceed their timeouts.
+"""
 SSH_OPTIONS = (
     "BatchMode=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR", "ConnectTimeout=60",
     "KexAlgorithms=curve25519-sha256", "ControlMaster=auto", "ControlPersist=yes", "ServerAliveInterval=10",
@@ -65,6 +71,11 @@ class Site:
     @property
     def hosts(self) -> list[Host]:
         return [host for number in range(1, HOSTS_MAX + 1) if (host := Host(self, number)).disk.exists()]
+
+    def time(self) -> str:
+        """Return the time on the hosts' slow clocks, or "utc" for the real time if no host is up."""
+        running = next((host for host in self.hosts if host.is_connected), None)
+        return running.run("date --utc +%FT%T").strip() if running else "utc"
 
     def up(self, release: str, count: int, *, checkout: bool = False) -> list[Host]:
         """Replace the site with new hosts that have no Fofoca package, and boot them.
@@ -118,6 +129,10 @@ class Host:
     def __repr__(self) -> str:
         return self.name
 
+    @property
+    def is_connected(self) -> bool:
+        return self._ssh_socket.exists() and self._pid() is not None
+
     def boot(self) -> None:
         """Switch the host on, and wait until systemd has started all units."""
         boot = self._site.image.root / "boot"
@@ -133,7 +148,8 @@ class Host:
             "-nodefaults", "-display", "none", "-daemonize", "-pidfile", self._pid_file,
             "-serial", f"file:{self.console}", "-device", "virtio-rng-pci",
             "-kernel", max(boot.glob("vmlinuz-*")), "-initrd", max(boot.glob("initrd.img-*")),
-            "-append", f"{KERNEL_OPTIONS} systemd.hostname={self.name}",
+            "-append", f"{KERNEL_OPTIONS} {SLOW_CLOCK} systemd.hostname={self.name}",
+            "-rtc", f"base={self._site.time()}",
             "-netdev", f"tap,id=lan,ifname={self.name},script=no,downscript=no",
             "-device", f"virtio-net-pci,netdev=lan,mac={self._mac},romfile=",
             *(word for drive in drives for word in ("-drive", drive)),
