@@ -7,6 +7,7 @@ needs.
 
 from __future__ import annotations
 
+import select
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator, Mapping
@@ -79,8 +80,10 @@ class GrpcConnection(BufferedStream):
                     return bytes(response[5:])
 
     def is_reusable(self) -> bool:
-        """Return True, because a healthy HTTP/2 connection may receive frames between calls."""
-        return True
+        """Return whether the member has kept the connection open. HTTP/2 may send frames between calls."""
+        poll = select.poll()
+        poll.register(self.fileno(), select.POLLRDHUP)
+        return not poll.poll(0)
 
 
 class GrpcConnections:
