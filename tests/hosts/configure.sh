@@ -104,8 +104,8 @@ ldap_search_timeout = 120
 ldap_opt_timeout = 120
 END
 chmod 600 /etc/sssd/sssd.conf
-# SSSD gives up if its back end needs ten seconds to start, which happens when several hosts boot at once.
-printf '[Unit]\nAfter=slapd.service network-online.target\nStartLimitIntervalSec=0\n[Service]\nRestart=on-failure\n' |
+# SSSD gives up or hangs if its back end needs ten seconds to start, which happens when several hosts boot at once.
+printf '[Unit]\nAfter=slapd.service network-online.target\nStartLimitIntervalSec=0\n[Service]\nRestart=on-failure\nTimeoutSec=60\n' |
     write /etc/systemd/system/sssd.service.d/server.conf
 # sssd.conf starts the responders itself, and their sockets would fail because of that.
 for responder in nss pam pam-priv autofs pac ssh sudo; do systemctl --quiet mask "sssd-$responder.socket"; done

@@ -28,6 +28,8 @@ USER = "ana@corp.example"
 """The directory user that configure.sh creates."""
 KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw no_timer_check mitigations=off norandmaps"
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
+CPU = "Westmere,+xsave,+avx,+avx2"
+"""An old model is faster to emulate, but a library of Debian 13's Open MPI needs AVX."""
 SLOW_CLOCK = "tsc_early_khz=9000000 tsc=reliable"
 """The kernel takes its cycle counter for one of 9 GHz, so its clock runs at about a third of the real speed.
 
@@ -141,10 +143,10 @@ class Host:
         if (checkout := self.disk.with_suffix(".checkout")).exists():
             drives.append(f"file={checkout},if=virtio,cache=unsafe,format=raw")
         # A guest's core spins while it waits for the other. If cores are scarce, one thread therefore runs both.
-        threads = "multi" if 2 * len(self._site.hosts) <= (os.cpu_count() or 1) else "single"
+        threads = "multi" if 4 * len(self._site.hosts) <= (os.cpu_count() or 1) else "single"
         run(
             "ip", "netns", "exec", self._site.namespace,
-            "qemu-system-x86_64", "-accel", f"tcg,thread={threads}", "-cpu", "Westmere", "-smp", "2", "-m", "3072",
+            "qemu-system-x86_64", "-accel", f"tcg,thread={threads}", "-cpu", CPU, "-smp", "2", "-m", "3072",
             "-nodefaults", "-display", "none", "-daemonize", "-pidfile", self._pid_file,
             "-serial", f"file:{self.console}", "-device", "virtio-rng-pci",
             "-kernel", max(boot.glob("vmlinuz-*")), "-initrd", max(boot.glob("initrd.img-*")),
