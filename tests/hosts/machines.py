@@ -26,9 +26,9 @@ TIMEOUT_S = 900.0
 HOSTS_MAX = 3
 USER = "ana@corp.example"
 """The directory user that configure.sh creates."""
-KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw no_timer_check mitigations=off norandmaps"
+KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw panic=-1 no_timer_check mitigations=off norandmaps"
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
-CPU = "Westmere,+xsave,+avx,+avx2"
+CPU = "SandyBridge"
 """An old model is faster to emulate, but a library of Debian 13's Open MPI needs AVX."""
 SLOW_CLOCK = "tsc_early_khz=9000000 tsc=reliable"
 """The kernel takes its cycle counter for one of 9 GHz, so its clock runs at about a third of the real speed.
@@ -147,7 +147,7 @@ class Host:
         run(
             "ip", "netns", "exec", self._site.namespace,
             "qemu-system-x86_64", "-accel", f"tcg,thread={threads}", "-cpu", CPU, "-smp", "2", "-m", "3072",
-            "-nodefaults", "-display", "none", "-daemonize", "-pidfile", self._pid_file,
+            "-nodefaults", "-no-reboot", "-display", "none", "-daemonize", "-pidfile", self._pid_file,
             "-serial", f"file:{self.console}", "-device", "virtio-rng-pci",
             "-kernel", max(boot.glob("vmlinuz-*")), "-initrd", max(boot.glob("initrd.img-*")),
             "-append", f"{KERNEL_OPTIONS} {SLOW_CLOCK} systemd.hostname={self.name}",

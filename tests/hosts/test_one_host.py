@@ -167,7 +167,7 @@ def test_batch_script_uses_nfs_and_autofs(host: Host) -> None:
 
 def test_batch_script_has_dedicated_core_and_runs_steps(host: Host) -> None:
     job = sbatch(
-        host, "steps", "--ntasks=1", "nproc; ulimit -l; srun printenv SLURM_STEP_ID; srun printenv SLURM_STEP_ID"
+        host, "steps", "--ntasks=1", "nproc; ulimit -Hl; srun printenv SLURM_STEP_ID; srun printenv SLURM_STEP_ID"
     )
     assert output_of(host, "steps", job).split() == ["1", "unlimited", "0", "1"]
     assert host.run("srun --quiet --mem=100M pwd", user=USER) == "/home/ana\n"
