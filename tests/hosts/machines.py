@@ -26,7 +26,7 @@ TIMEOUT_S = 900.0
 HOSTS_MAX = 3
 USER = "ana@corp.example"
 """The directory user that configure.sh creates."""
-KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw panic=-1 no_timer_check mitigations=off norandmaps"
+KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw panic=-1 nokaslr no_timer_check mitigations=off norandmaps"
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
 CPU = "SandyBridge"
 """An old model is faster to emulate, but a library of Debian 13's Open MPI needs AVX."""

@@ -10,6 +10,10 @@ from tests import host_state
 from tests.hosts.machines import Host
 
 AUTOMOUNTED = re.compile(r"mounts: /(home|projects)/\w+ nfs4 .*\(added\)")
+SIZED_AT_BOOT = re.compile(
+    r"sysctls: (net/ipv4/(tcp|udp)_mem|kernel/threads-max|user/\w+|fs/\w+/max_user_(watches|marks)) "
+)
+"""The kernel derives these settings from the free memory, which differs by a few pages between boots."""
 
 
 def remember_own_state(host: Host) -> None:
@@ -26,7 +30,8 @@ def mount_home(host: Host) -> None:
 def changes(host: Host, *, installed: bool = True) -> list[str]:
     """Return the changes that Fofoca must not make. If it is not `installed`, this includes its leftovers."""
     before, after = json.loads(host.disk.with_suffix(".state").read_text()), json.loads(_snapshot(host))
-    return [line for line in host_state.differences(before, after, installed) if not AUTOMOUNTED.match(line)]
+    differences = host_state.differences(before, after, installed)
+    return [line for line in differences if not (AUTOMOUNTED.match(line) or SIZED_AT_BOOT.match(line))]
 
 
 def _snapshot(host: Host) -> str:

@@ -228,5 +228,5 @@ def test_purge_leaves_nothing_behind(host: Host) -> None:
     type_from_guide(host, "apt purge fofoca")
     assert changes(host, installed=False) == []
     assert host.run("find /etc /run /tmp /usr /var -xdev -iname '*fofoca*' -prune") == ""
-    assert host.attempt("ps -eo args | grep -E '[f]ofoca|^httpd|etcd '").stdout == ""
+    assert host.attempt("ps -eo args | grep -E '[f]ofoca|^httpd|[e]tcd '").stdout == ""
     assert "fofoca" not in host.run("cat /sys/kernel/security/apparmor/profiles; systemctl list-units --all")
