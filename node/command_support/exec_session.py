@@ -10,7 +10,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
@@ -19,8 +19,23 @@ CHUNK_BYTES = 512 * 1024
 WAIT_S = 20.0
 RETRY_S, RETRY_S_MAX = 0.2, 2.0
 RETRY_TIMEOUT_S = 30
+Result = TypeVar("Result")
 UNREACHABLE_STATUSES = (502, 503)
 """HTTP statuses that mean that the agent, or the agent it forwards to, is temporarily unreachable."""
+
+
+def retry_while_unreachable(send_request: Callable[[], Result], timeout_s: float) -> Result:
+    """Repeat a request for up to `timeout_s` while the agent, or the agent that it forwards to, is unreachable."""
+    deadline_s, pause_s = time.monotonic() + timeout_s, RETRY_S
+    while True:
+        try:
+            return send_request()
+        except (AgentUnreachable, ApiProblem) as error:
+            unreachable = isinstance(error, AgentUnreachable) or error.status in UNREACHABLE_STATUSES
+            if not unreachable or time.monotonic() > deadline_s:
+                raise
+        time.sleep(pause_s)
+        pause_s = min(RETRY_S_MAX, pause_s * 1.5)
 
 
 class ExecSession:
@@ -88,16 +103,7 @@ class ExecSession:
         return self._with_retries(lambda: self._agents.get(path, stdout=stdout, stderr=stderr, wait_s=WAIT_S))
 
     def _with_retries(self, send_request: Callable[[], ApiResponse]) -> ApiResponse:
-        deadline_s, pause_s = time.monotonic() + WAIT_S + self._retry_timeout_s, RETRY_S
-        while True:
-            try:
-                return send_request()
-            except (AgentUnreachable, ApiProblem) as error:
-                unreachable = isinstance(error, AgentUnreachable) or error.status in UNREACHABLE_STATUSES
-                if not unreachable or time.monotonic() > deadline_s:
-                    raise
-            time.sleep(pause_s)
-            pause_s = min(RETRY_S_MAX, pause_s * 1.5)
+        return retry_while_unreachable(send_request, WAIT_S + self._retry_timeout_s)
 
     def control(self, **changes: Any) -> None:
         """Resize the terminal or send a signal. Does nothing if the command has already exited."""

@@ -21,7 +21,7 @@ from typing import Protocol
 
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError, NodeError
-from node.command_support.exec_session import ExecSession
+from node.command_support.exec_session import ExecSession, retry_while_unreachable
 from node.command_support.umask import current_umask
 from node.slurm.commands.mpi import detect_mpi, launcher, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files
@@ -77,18 +77,28 @@ class JobContainers:
     def session(self, node_index: int, words: Sequence[str], **more: object) -> ExecSession:
         """Run a command on the job's node with index `node_index`.
 
-        The script starts as soon as its own node is ready, so this method waits for a node that is still starting.
+        Inside a job, this waits for a node that is still starting, because the script starts as soon as its own node is
+        ready. It also waits for agents that restart or fail over, which must not fail the job.
         """
         task = self._first + node_index * self._per_node
         request = {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
+        open_session = partial(ExecSession, self._agents, self._job, request)
+        if self.local_index is None:
+            return open_session()
+        deadline_s = time.monotonic() + SESSION_IDLE_S
         while True:
             try:
-                return ExecSession(self._agents, self._job, request)
+                # A session whose response was lost never receives a step to launch, and expires.
+                return retry_while_unreachable(open_session, SESSION_IDLE_S)
             except ApiProblem as problem:
-                if problem.status != 404 or not node_index or self.local_index is None:
+                if problem.status != 404 or not node_index:
                     raise
-                if self._state_of(task) != "pending":
-                    return ExecSession(self._agents, self._job, request)
+                # While the home node does not respond, a task that is still starting is listed as running.
+                state = retry_while_unreachable(partial(self._state_of, task), SESSION_IDLE_S)
+                if state == "pending":
+                    deadline_s = time.monotonic() + SESSION_IDLE_S
+                elif state != "running" or time.monotonic() > deadline_s:
+                    raise
             time.sleep(STARTING_POLL_S)
 
     def _state_of(self, task: int) -> str:

@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -179,6 +180,18 @@ def test_steps_and_allocations_survive_agent_restart(ana: User) -> None:
             ana.fofoca.ok("lab", "start", node)
         assert sorted(ran.result()[1].splitlines()) == [f"{rank}: {i}" for rank in range(3) for i in range(1, 9)]
         assert (allocation.result().code, allocation.result().err) == (0, "")
+
+
+def test_step_waits_for_an_agent_that_is_restarting(ana: User) -> None:
+    script = "#SBATCH -N3 -n3 --mem=100M\nsrun true; >began; until rm resume 2>&-; do sleep 0.1; done; srun hostname"
+    with ThreadPoolExecutor() as threads:
+        ran = threads.submit(run_batch_job, ana, script)
+        eventually("it begins", (ana.home / "began").exists)
+        ana.fofoca.ok("lab", "kill", "n2")
+        ana.write("resume", "")
+        time.sleep(2)
+        ana.fofoca.ok("lab", "start", "n2")
+        assert sorted(ran.result()[1].split()) == ["n1", "n2", "n3"]
 
 
 def test_timed_out_job_can_save_results_and_gets_notice(ana: User) -> None:
