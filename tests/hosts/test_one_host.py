@@ -165,6 +165,11 @@ def test_batch_script_uses_nfs_and_autofs(host: Host) -> None:
     assert host.run("stat -c %u /export/data/project300/result /export/home/ana/files.out") == "1234601105\n" * 2
 
 
+def test_script_in_image_runs_in_its_directory_on_nfs(host: Host) -> None:
+    host.run("cd /data/project300 && sbatch --wait --mem=50M --image busybox -o image.out --wrap pwd", user=USER)
+    assert host.run("cat /export/data/project300/image.out") == "/data/project300\n"
+
+
 def test_batch_script_has_dedicated_core_and_runs_steps(host: Host) -> None:
     job = sbatch(
         host, "steps", "--ntasks=1", "nproc; ulimit -Hl; srun printenv SLURM_STEP_ID; srun printenv SLURM_STEP_ID"

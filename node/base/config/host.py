@@ -60,7 +60,8 @@ class HostSection(
         None,
         "Host directories that jobs of local accounts can write to with their own permissions, such as shared home "
         "directories and scratch space. Automounts work only below these directories.",
-        unset="/home, and with `--image host` also every network file system, FUSE mount and autofs directory",
+        unset="/home and every network file system, FUSE mount and autofs directory. A job in an image gets /home and "
+        "the mounts that hold its working directory, input and output",
         trade_off="All other directories are read-only.",
         pattern=r"/.+",
         expected="absolute paths",

@@ -100,7 +100,7 @@ class HostFolders:
     agent: str = ""
     """The directory with the agent's socket for host users, or "" if there is none."""
     remote_writable: bool = False
-    """Whether network and automounted file systems are writable too, if `system` is true."""
+    """Whether network and automounted file systems are writable too."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from node.base.host.cgroups import PIVOT, Cgroups
 from node.base.host.mounts import new_volumes
-from node.base.host.mounts.host_files import HostMounts
+from node.base.host.mounts.host_files import HostMounts, remote_mounts_with
 from node.base.host.mounts.image_layers import ShiftedCopies
 from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
 from node.base.host.mounts.staged_mounts import StagedMounts
@@ -31,7 +31,7 @@ from node.containers.runtime.lxc.mounts import MountPlan
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, PROGRAM, LxcPaths
 from node.containers.runtime.lxc.shared_files import SharedFiles, image_layers, root_options
 from node.containers.runtime.lxc.supplementary_groups import groups_prefix
-from node.containers.runtime.spec import ContainerSpec, VolumeMount
+from node.containers.runtime.spec import ContainerSpec, HostFolders, VolumeMount
 from scheduler.model.system_container import ROOT_LAYER
 
 PLANS_MAX = 64
@@ -188,7 +188,8 @@ class ContainerFilesystems:
             name_service.add_account(paths.delta, (spec.rootfs, *spec.bases), spec.session, spec.user_base)
         if requested is None:
             return paths
-        host, staged = HostMounts(requested.writable, system=requested.system), _host_tree(spec.name)
+        host = HostMounts(_writable_directories(spec, requested), system=requested.system)
+        staged = _host_tree(spec.name)
         host.require(_known_paths(spec))
         etc_mounts: list[tuple[Path, str]] = []
         if requested.system:
@@ -331,6 +332,19 @@ def _known_paths(spec: ContainerSpec) -> tuple[str, ...]:
     """Return the paths that a host user's job is certain to use."""
     session = spec.session
     return () if session is None else (spec.workdir, session.stdin, session.stdout, session.stderr)
+
+
+def _writable_directories(spec: ContainerSpec, requested: HostFolders) -> tuple[str, ...]:
+    """Return the host's directories to mount for writing.
+
+    A job in an image gets only the network file systems that it needs, because others could hide the image's files.
+    """
+    if spec.rootfs is None or not requested.remote_writable:
+        return requested.writable
+    used = (each if each == spec.workdir else os.path.dirname(each) for each in _known_paths(spec) if each)
+    covered = tuple(f"{each}/" for each in requested.writable)
+    missing = (each for each in used if not merged_directories((spec.rootfs, *spec.bases), each))
+    return (*requested.writable, *remote_mounts_with(each for each in missing if not f"{each}/".startswith(covered)))
 
 
 def _host_tree(container: str) -> str:
