@@ -30,11 +30,12 @@ KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw panic=-1 nokaslr no_timer_check
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
 CPU = "SandyBridge"
 """An old model is faster to emulate, but a library of Debian 13's Open MPI needs AVX."""
-SLOW_CLOCK = "tsc_early_khz=9000000 tsc=reliable"
+SLOW_CLOCK = "tsc_early_khz=9000000 tsc=reliable initcall_blacklist=cmos_init"
 """The kernel takes its cycle counter for one of 9 GHz, so its clock runs at about a third of the real speed.
 
 Emulated code is some twenty times slower than native code. With a real clock, heartbeats alone would occupy the cores,
-and programs with default settings would exceed their timeouts.
+and programs with default settings would exceed their timeouts. The driver of the hardware clock is disabled, because
+it would set a booting host's time ahead of the others'.
 """
 SSH_OPTIONS = (
     "BatchMode=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR", "ConnectTimeout=60",
