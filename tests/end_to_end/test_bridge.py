@@ -47,6 +47,14 @@ def test_bridge_mac_address_is_stable_as_ports_change(name: str) -> None:
     assert hardware_address(name) == before
 
 
+def test_recreated_bridge_has_its_former_mac_address(name: str) -> None:
+    ensure_bridge(name, "10.213.99.1/24")
+    before = hardware_address(name)
+    remove_interface(name)
+    ensure_bridge(name, "10.213.99.1/24")
+    assert hardware_address(name) == before
+
+
 def test_existing_bridge_keeps_its_mac_address(name: str) -> None:
     ip("link", "add", name, "type", "bridge")
     before = hardware_address(name)

@@ -65,7 +65,8 @@ def ensure_bridge(bridge: str, *addresses: str, mtu: int | None = None) -> bool:
             return False
         raise NetworkError(f"Bridge {bridge} does not exist, and only root can create it.")
     if not exists:
-        run_ip("link", "add", bridge, "type", "bridge")
+        # If the bridge was deleted, running containers still have its former MAC address in their neighbour caches.
+        run_ip("link", "add", bridge, "address", mac_address(" ".join((bridge, *addresses))), "type", "bridge")
     try:
         if not exists:
             run_ip("link", "set", bridge, "alias", BRIDGE_ALIAS)
