@@ -59,6 +59,11 @@ class AgentProcess:
         assert self._process is not None
         self._process.send_signal(number)
 
+    def wait_until_stopped(self) -> None:
+        """Wait until SIGSTOP has stopped all threads. A thread that is writing to the disk finishes its call first."""
+        assert self._process is not None
+        os.waitid(os.P_PID, self._process.pid, os.WSTOPPED)
+
     def kill(self) -> None:
         """Kill the agent with SIGKILL, so that it cannot shut down cleanly."""
         if self._process is not None:

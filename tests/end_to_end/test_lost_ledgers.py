@@ -126,6 +126,7 @@ def copy_disk(node: AgentProcess, to: Path) -> None:
     """
     node.signal(signal.SIGSTOP)
     try:
+        node.wait_until_stopped()
         shutil.copytree(node.data, to, ignore=shutil.ignore_patterns("*.sock", "containers"))
     finally:
         node.signal(signal.SIGCONT)
