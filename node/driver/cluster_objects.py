@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -41,12 +41,15 @@ class ClusterObjects:
     def share(self, action: ShareObjects) -> None:
         self._store.offer_soon((Record(*each) for each in action.objects), announce=action.announce)
 
-    async def _change(self, key: str, request: Event) -> object:
-        """Commit a user's change, apply it, and return the scheduler's answer. See `Store.update` for the errors."""
+    async def _change(self, key: str, request: Callable[[], Event]) -> object:
+        """Commit a user's change, apply it, and return the scheduler's answer. See `Store.update` for the errors.
+
+        `request` is called again if another change to the object commits first.
+        """
         change = _Change()
 
         def decide() -> Record | None:
-            change.event, stored = self._driver.machine.propose(trio.current_time(), request)
+            change.event, stored = self._driver.machine.propose(trio.current_time(), request())
             change.record = Record(*stored) if stored is not None else None
             self._changes[key] = change
             return change.record

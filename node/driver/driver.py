@@ -103,8 +103,8 @@ class SchedulerDriver:
         self._timer_scope = trio.CancelScope()
         """The cancel scope of the wait for the scheduler's next timer. Moving its deadline does not wake the task."""
         self.timings = Timings()
-        self.change_object: Callable[[str, Event], Awaitable[object]] | None = None
-        """Commits a request for a setting, service or schedule to the store, and then applies it."""
+        self.change_object: Callable[[str, Callable[[], Event]], Awaitable[object]] | None = None
+        """Builds a request for a setting, service or schedule within the store's transaction, and then applies it."""
 
     def post(self, event: Event) -> None:
         """Pass an event that does not come from a user to the scheduler, and queue its outcome.
@@ -153,7 +153,7 @@ class SchedulerDriver:
         OutcomeUnknown if any other decision was made but cannot be written, because a failover would discard it.
         """
         if self.change_object is not None and (key := object_key(event)):
-            return await self.change_object(key, event)
+            return await self.change_object(key, lambda: event)
         is_submission = isinstance(event, SubmitJob | SubmitJobs)
         if not is_submission and isinstance(blocker := self._write_error(), LedgerUnreachable):
             raise LedgerUnreachable(f"{blocker} Nothing was changed.")

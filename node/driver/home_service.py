@@ -24,6 +24,7 @@ from node.containers.volumes.project_plan import plan_together
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.driver import SchedulerDriver
 from node.peers.rpc import Peers
+from scheduler.core.records import SETTINGS
 from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.home.explain import Explanation
 from scheduler.home.quota_reporter import submission_refusal, sum_draws
@@ -33,6 +34,7 @@ from scheduler.model.events import (
     DeployService,
     Event,
     SetSchedule,
+    SetSetting,
     SubmitJob,
     SubmitJobs,
     UpdateJob,
@@ -42,6 +44,7 @@ from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Draws
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView, service_key
+from scheduler.model.settings import AnySetting
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.services.instance_spec import instance_spec
@@ -78,7 +81,7 @@ class HomeService:
         """Passes an event to the scheduler unchanged, and returns its result once that is durable."""
         self.on_submitted: Callable[[Sequence[JobSpec]], Awaitable[None]] | None = None
         """Called with the resolved specs of accepted jobs, before their IDs are returned."""
-        self._dry_run = driver.dry_run
+        self._driver = driver
         self._images = images
         self._secrets = secrets
         self._image_required = image_required
@@ -116,10 +119,10 @@ class HomeService:
                 if any(each.spec.files.personal_volumes for each in jobs):
                     await self._provide_job_volumes(event)
             case SetSchedule() if event.schedule.spec.files.personal_volumes:
-                self._dry_run(msgspec.structs.replace(event, test=True))
+                self._driver.dry_run(msgspec.structs.replace(event, test=True))
                 await self._provide_volumes(event.schedule.owner, event.schedule.spec, dry_run=event.test)
             case DeployService():
-                self._dry_run(msgspec.structs.replace(event, plan=True))
+                self._driver.dry_run(msgspec.structs.replace(event, plan=True))
                 await self.check_service_limits((service_key(event.owner, event.name), event.spec, event.replicas))
                 if event.spec.files.personal_volumes:
                     await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
@@ -250,6 +253,11 @@ class HomeService:
             held = msgspec.structs.replace(spec.queueing, hold=True)
             await self.on_submitted([msgspec.structs.replace(spec, queueing=held)])
         return view
+
+    async def change_setting(self, name: str, value: Callable[[], AnySetting | None], by: str) -> None:
+        """Set a setting to the result of `value`, which runs within the store's transaction. None removes it."""
+        assert self._driver.change_object is not None
+        await self._driver.change_object(f"{SETTINGS}/{name}", lambda: SetSetting(name, value(), time.time(), by))
 
     async def deploy(self, event: DeployService) -> ServiceView:
         """Deploy a service whose spec is resolved, or only plan that. Raises the same errors in both cases."""

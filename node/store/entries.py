@@ -87,13 +87,17 @@ class Entries(Generic[E]):
 
     async def put(self, entry: E, check: Callable[[], object] = lambda: None, *, frees_space: bool = False) -> Receipt:
         """Store an entry with a new version, unless `check` raises an error. See `Store.update`."""
-        key = self._kind.key(entry)
 
         def decide() -> E:
             check()
-            return msgspec.structs.replace(entry, version=next_version(version_of(self.entry(key)), time.time()))
+            return self.successor(entry)
 
-        return await self.update(key, decide, frees_space=frees_space)
+        return await self.update(self._kind.key(entry), decide, frees_space=frees_space)
+
+    def successor(self, entry: E) -> E:
+        """Return an entry with a version above that of the stored one."""
+        stored = self.entry(self._kind.key(entry))
+        return msgspec.structs.replace(entry, version=next_version(version_of(stored), time.time()))
 
     async def update(self, key: str, decide: Callable[[], E | None], *, frees_space: bool = False) -> Receipt:
         """Store the entry that `decide` returns, which must have a higher version. See `Store.update`."""

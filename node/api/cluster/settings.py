@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
 
 import msgspec
-import trio
 
 from node.api.framework.forward import at_leader
 from node.api.framework.request import RequestContext
@@ -19,7 +20,6 @@ from node.containers.volumes import quotas
 from node.containers.volumes.quotas import VolumeQuota
 from scheduler.model import settings
 from scheduler.model.cluster_version import CURRENT
-from scheduler.model.events import SetSetting
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job import format_constraint
 from scheduler.model.notice import NoticeKind
@@ -69,16 +69,7 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
 )
 async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
     """Create or replace a setting."""
-    kind, name = context.path("kind"), context.path("name")
-    if kind not in KINDS:
-        raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
-    value = setting(kind, body)
-    if isinstance(value, VolumeQuota):
-        await context.services.volumes.set_quota(name, value)
-        context.record_event(NoticeKind.SETTING_CHANGED, f"{kind}/{name} is set")
-    else:
-        await _change(context, f"{kind}/{name}", value)
-    return document(f"{kind}/{name}", value)
+    return await _set(context, lambda _: body)
 
 
 @route(
@@ -89,21 +80,16 @@ async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
 )
 async def patch(context: RequestContext, body: dict[str, Any]) -> Any:
     """Create a setting, or change some of its fields. A null value resets a field to its default."""
-    services, name = context.services, f"{context.path('kind')}/{context.path('name')}"
 
-    async def merge() -> dict[str, Any]:
-        async with services.merge_locks.setdefault(f"setting {name}", trio.Lock()):
-            old = document(name, value) if (value := _all(context).get(name)) is not None else {}
-            kept = {field: each for field, each in old.items() if field not in ("kind", "name")}
-            return await put(context, {field: each for field, each in (kept | body).items() if each is not None})
+    def merged(old: dict[str, Any]) -> dict[str, Any]:
+        return {field: each for field, each in (old | body).items() if each is not None}
 
-    # One node merges all changes, so that concurrent ones keep each other's fields. The previous release cannot.
-    if not services.cluster_version.allows(CURRENT):
-        return await merge()
-    try:
-        return await at_leader(context, merge)
-    except PeerUnreachable:
-        return await merge()
+    merge = partial(_set, context, merged)
+    # Without high availability, a transaction is atomic only on one node. The previous release cannot merge.
+    if context.services.cluster_version.allows(CURRENT):
+        with suppress(PeerUnreachable):
+            return await at_leader(context, merge)
+    return await merge()
 
 
 @route("DELETE /v1/settings/{kind}/{name}", status=202, operators="change cluster settings")
@@ -113,20 +99,42 @@ async def remove(context: RequestContext) -> SettingNameDocument:
     known = _all(context)
     if name not in known:
         raise NotFound(f"Setting {name} not found.{did_you_mean(name, known)}")
-    if isinstance(known[name], VolumeQuota):
-        await context.services.volumes.set_quota(context.path("name"), None)
-        context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
-    else:
-        await _change(context, name, None)
+    await _change(context, lambda: None)
     return SettingNameDocument(context.path("kind"), context.path("name"))
 
 
-async def _change(context: RequestContext, name: str, value: AnySetting | None) -> None:
-    """Change a setting, and warn about the services whose instances can no longer be replaced because of that."""
-    jobs = context.services.jobs
+async def _set(context: RequestContext, fields: Callable[[dict[str, Any]], dict[str, Any]]) -> dict[str, Any]:
+    """Store a setting, and return its document. `fields` derives the new fields from the stored ones."""
+    kind, name = context.path("kind"), f"{context.path('kind')}/{context.path('name')}"
+    if kind not in KINDS:
+        raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
+    values: list[Setting] = []
+
+    def decide() -> Setting:
+        old = _fields(stored) if (stored := _all(context).get(name)) is not None else {}
+        values.append(setting(kind, fields(old)))
+        return values[-1]
+
+    await _change(context, decide)
+    return document(name, values[-1])
+
+
+async def _change(context: RequestContext, decide: Callable[[], Any]) -> None:
+    """Change a setting, and warn about the services whose instances can no longer be replaced because of that.
+
+    `decide` returns the new value, or None to remove the setting. It runs within the store's transaction.
+    """
+    jobs, name = context.services.jobs, f"{context.path('kind')}/{context.path('name')}"
+    if context.path("kind") == quotas.KIND:
+        await context.services.volumes.quotas.change(context.path("name"), decide)
+        if name in _all(context):
+            context.record_event(NoticeKind.SETTING_CHANGED, f"{name} is set")
+        else:
+            context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
+        return
     refused = partial(jobs.machine.refused_services, time.time())
     before = refused()
-    await jobs.request(SetSetting(name, value, time.time(), context.principal.name))
+    await jobs.change_setting(name, decide, context.principal.name)
     if reasons := {key: reason for key, reason in refused().items() if key not in before}:
         names, reason = abbreviate_list(list(reasons), SERVICES_NAMED_MAX), next(iter(reasons.values()))
         danger = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."
@@ -158,8 +166,12 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
 def document(name: str, value: Setting) -> dict[str, Any]:
     """Convert a setting to its API document, with constraints formatted as strings."""
     kind, _, short_name = name.partition("/")
+    return {"kind": kind, "name": short_name, **_fields(value)}
+
+
+def _fields(value: Setting) -> dict[str, Any]:
     is_set = settings.accounting_fields(value)  # Responses omit these fields at their defaults.
     fields = {field: getattr(value, field) for field in value.__struct_fields__ if is_set.get(field, True)}
     if isinstance(value, Partition | VolumeQuota):
         fields["constraints"] = [format_constraint(each) for each in value.constraints]
-    return {"kind": kind, "name": short_name, **fields}
+    return fields

@@ -4,7 +4,7 @@ settings.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
@@ -75,7 +75,20 @@ class VolumeQuotas(Entries[QuotaEntry]):
         """Return the quotas that apply to a node with these labels."""
         return [each for each in self.settings().values() if first_unmet(each.constraints, labels) is None]
 
-    def check(self, name: str, quota: VolumeQuota) -> None:
+    async def change(self, name: str, value: Callable[[], VolumeQuota | None]) -> None:
+        """Set a quota to the result of `value`, which runs within the store's transaction. None removes it.
+
+        Raises InvalidSpec, or an error of `Store.update`.
+        """
+
+        def decide() -> QuotaEntry:
+            if (quota := value()) is not None:
+                self._check(name, quota)
+            return self.successor(QuotaEntry(name, quota))
+
+        await self.update(name, decide)
+
+    def _check(self, name: str, quota: VolumeQuota) -> None:
         """Validate a quota. Raises InvalidSpec if it is invalid, and Busy if there are too many."""
         require(
             1 << 20 <= quota.size_bytes_max <= BYTES_MAX,

@@ -41,7 +41,7 @@ from node.base.host.mounts.directory_quota import create_with_quota, rename_in_p
 from node.base.host.mounts.volumes import NAME, VolumeError
 from node.containers.volumes import directories, staging, subdirectories
 from node.containers.volumes.destinations import candidates
-from node.containers.volumes.quotas import PER_OWNER_DIVISOR, QuotaEntry, VolumeQuota, VolumeQuotas, quota_refusal
+from node.containers.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
 from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode
 from node.peers.rpc import Peers
 from node.store.entries import encode, version_of
@@ -348,12 +348,6 @@ class UserVolumes:
         )
 
     # --- Changes
-
-    async def set_quota(self, name: str, quota: VolumeQuota | None) -> None:
-        """Set or remove a quota. Raises InvalidSpec, or an error of `Store.update`."""
-        if quota is not None:
-            self.quotas.check(name, quota)
-        await self.quotas.put(QuotaEntry(name, quota))
 
     async def _on_claim(self, sender: str, payload: bytes) -> bytes:
         (proposed,) = decode(payload)

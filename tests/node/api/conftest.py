@@ -6,7 +6,7 @@ The API, the calls between peers and their encryption are real. Jobs and contain
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -52,7 +52,6 @@ from scheduler.model.events import (
     ReleaseJob,
     RequeueJob,
     SetAccepting,
-    SetSetting,
     StopOrphans,
     UpdateJob,
 )
@@ -125,6 +124,12 @@ class FakeJobs:
             await self.submit(owner, spec, f"{key} [{position}]" if key else "") for position, spec in enumerate(specs)
         ]
 
+    async def change_setting(self, name: str, decide: Callable[[], AnySetting | None], by: str) -> None:
+        await trio.lowlevel.checkpoint()
+        check_setting(name, value := decide())
+        changed = self.stored_settings | {name: value}
+        self.stored_settings = {key: each for key, each in changed.items() if each is not None}
+
     async def request(self, order: Event) -> object:
         await trio.lowlevel.checkpoint()
         match order:
@@ -147,11 +152,6 @@ class FakeJobs:
                 self.drained.append(deadline_s)
             case SetAccepting(accepting):
                 self.accepting = accepting
-            case SetSetting(name, value):
-                check_setting(name, value)
-                self.stored_settings = {
-                    key: each for key, each in (self.stored_settings | {name: value}).items() if each is not None
-                }
             case StopOrphans(job_id):
                 ended = [
                     task for task in self.held if task.job == job_id and "restarted with no record" in task.home_away

@@ -8,10 +8,14 @@ import trio
 from cluster.store.replica import Record
 from node.base.errors import Conflict, DiskFull, LedgerUnreachable, OutcomeUnknown
 from node.base.host.errors import HostError
+from node.driver.cluster_objects import ClusterObjects
 from node.ledger.etcd.client import EtcdAccess
 from node.store import authority, cache, exchange, store
 from node.store.tables import Kind, Table
+from scheduler.model.settings import User
+from tests.node.driver.test_home_service import home_of
 from tests.node.ledger.etcd_stores import ETCD, RealEtcd
+from tests.node.shell import CountingLedger, running
 from tests.node.store.nodes import eventually, fail, lone_store, running_nodes
 
 COUNTS = Kind("counts", int)
@@ -42,8 +46,8 @@ async def nodes(tmp_path, url, monkeypatch):
     monkeypatch.setattr(exchange, "REPAIR_INTERVAL_S", 0.02)
     monkeypatch.setattr(authority, "RECONCILE_INTERVAL_S", 0.1)
     monkeypatch.setattr(store, "RETRY_S", 0.05)
-    async with running_nodes(tmp_path, url) as running:
-        yield running
+    async with running_nodes(tmp_path, url) as started:
+        yield started
 
 
 def start(nodes, *names):
@@ -143,6 +147,24 @@ async def test_concurrent_changes_on_several_nodes_are_all_applied(nodes):
         for table in tables * 4:
             nursery.start_soon(table.update, "a", lambda count: (count or 0) + 1)
     await eventually(lambda: [each.get("a") for each in tables] == [12] * 3)
+
+
+@with_etcd
+async def test_concurrent_changes_of_a_setting_on_several_nodes_build_on_each_other(nodes):
+    async def add_share(home):
+        def decide():
+            return User(shares=dict(home.machine.settings()).get("user/ana", User(shares=0)).shares + 1)
+
+        await home.change_setting("user/ana", decide, "root")
+
+    async with running(CountingLedger()) as first, running(CountingLedger()) as second:
+        for name, node in (("n1", first), ("n2", second)):
+            ClusterObjects(node.effects, nodes.start(name)).follow()
+        nodes.wire.cut.update(nodes.stores)
+        async with trio.open_nursery() as nursery:
+            for home in [home_of(first), home_of(second)] * 3:
+                nursery.start_soon(add_share, home)
+        await eventually(lambda: dict(first.effects.machine.settings())["user/ana"].shares == 6)
 
 
 @with_etcd
