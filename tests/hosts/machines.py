@@ -28,6 +28,8 @@ USER = "ana@corp.example"
 """The directory user that configure.sh creates."""
 KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw panic=-1 nokaslr no_timer_check mitigations=off norandmaps"
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
+WITHOUT_CMPXCHG16B = "clearcpuid=cx16"
+"""QEMU 7.2 corrupts the flags register in this instruction, which makes the kernel's allocator panic now and then."""
 CPU = "SandyBridge"
 """An old model is faster to emulate, but a library of Debian 13's Open MPI needs AVX."""
 SLOW_CLOCK = "tsc_early_khz=9000000 tsc=reliable initcall_blacklist=cmos_init"
@@ -151,7 +153,7 @@ class Host:
             "-nodefaults", "-no-reboot", "-display", "none", "-daemonize", "-pidfile", self._pid_file,
             "-serial", f"file:{self.console}", "-device", "virtio-rng-pci",
             "-kernel", max(boot.glob("vmlinuz-*")), "-initrd", max(boot.glob("initrd.img-*")),
-            "-append", f"{KERNEL_OPTIONS} {SLOW_CLOCK} systemd.hostname={self.name}",
+            "-append", f"{KERNEL_OPTIONS} {WITHOUT_CMPXCHG16B} {SLOW_CLOCK} systemd.hostname={self.name}",
             "-rtc", f"base={self._site.time()}",
             "-netdev", f"tap,id=lan,ifname={self.name},script=no,downscript=no",
             "-device", f"virtio-net-pci,netdev=lan,mac={self._mac},romfile=",
