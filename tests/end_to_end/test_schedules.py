@@ -47,7 +47,7 @@ def test_schedule_survives_controller_failure_without_duplicate_runs(lab: Comman
     eventually("all nodes are there", lambda: all(node["state"] == "alive" for node in lab.ok("nodes", "--json").json))
     runs = [run["unix_s"] for run in schedule(lab, "tick")["runs"]]
     assert len(set(runs)) == len(runs)
-    assert len(lab.ok("jobs", "--json").json) >= 2
+    eventually("all home nodes list their runs", lambda: len(lab.ok("jobs", "--json").json) >= 2)
     lab.ok("schedule", "rm", "tick")
     assert lab.ok("schedule", "ls", "--json").json == []
 

@@ -389,7 +389,7 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
     eventually("the service reports it", lambda: missing in lab("service", "show", "db").out, 90)
     (instance,) = lab.ok("service", "show", "db", "--json").json["instances"]
     eventually("explain reports it", lambda: missing in lab.ok("explain", instance["job"]).out)
-    assert f"missing on {node}" in lab.ok("volume", "ls").out
+    eventually("the node serves its volumes", lambda: f"missing on {node}" in lab.ok("volume", "ls").out)
     for action in ("export", "import"):
         assert missing in lab("volume", action, "rows").err
     assert missing in lab.ok("submit", "--test-only", "--image", "busybox", "--volume", "rows:/d", "--", "true").out
