@@ -127,7 +127,7 @@ def test_rolling_package_upgrade_keeps_tasks_running(boot) -> None:
     for host in hosts:
         host.install(package)
         wait_until_healthy(hosts)
-    assert first.run("fofoca nodes --labels").count(package.name.split("_")[1]) == len(hosts)
+    assert re.search(rf"{re.escape(package.name.split('_')[1])} +n1,n2,n3\n", first.run("fofoca nodes --labels"))
     assert on_each(hosts, lambda host: host.attempt("pgrep -f '^httpd'").stdout) == servers
     first.run(f"fofoca exec {job} -- touch /go; fofoca wait {job}")
     (task,) = json.loads(first.run(f"fofoca job {job} --json"))["tasks"]
