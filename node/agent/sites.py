@@ -55,7 +55,7 @@ class NodeSites:
         self.copies = ImageCopies(peers, driver.machine.controller_nodes, fetch, nursery, config.node_name)
         self.local_sites = LocalSites(driver, peers, nursery, copy=self.copies.ensure_copy)
         self.call_handlers = SiteCallHandlers(
-            driver, peers, self.local_sites, home.resolve_site_spec, sessions.set_frozen, demand
+            driver, peers, self.local_sites, home.resolve_site_spec, sessions.set_frozen, demand, home.check_site_limits
         )
         self.directory = SiteDirectory(
             peers,

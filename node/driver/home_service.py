@@ -293,6 +293,11 @@ class HomeService:
         """Raise OwnerOverloaded unless all changes fit together. Each is a service's key, spec and replicas."""
         await self._check_unfinished(self.machine.service_growth(*each) for each in changes)
 
+    async def check_site_limits(self, owner: str, spec: JobSpec) -> None:
+        """Raise OwnerOverloaded unless the container of a site fits within the limits on unfinished jobs."""
+        if limits_submissions(self.machine.parts.settings.settings):
+            await self._check_unfinished([self.machine.service_growth(service_key(owner, ""), spec, 1)])
+
     async def _check_unfinished(self, demands: Iterable[Draws]) -> None:
         """Raise OwnerOverloaded if the demands exceed a limit on unfinished jobs, counted over all home nodes.
 

@@ -16,7 +16,7 @@ import pytest
 from node.containers.runtime.factory import lxc_problems
 from node.gateway.proxy.catalogue import DEMO
 from scheduler.model.config import SITE_LINGER_S
-from tests.end_to_end.command_line import CommandLine, eventually, stop
+from tests.end_to_end.command_line import FOFOCA, CommandLine, CommandResult, eventually, stop
 
 CLIENT = str(Path(__file__).with_name("gateway_client.py"))
 GATEWAYS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
@@ -135,6 +135,26 @@ def test_restarting_all_sites_of_application_fails_no_request(lab: CommandLine, 
     assert sorted(restarted) == sorted(before)
     assert all(site(lab, key)["job"] != job for key, job in before.items())
     assert all(response.startswith("200 ") for response in json.loads(out)), (out, err)
+
+
+def test_site_respects_limit_on_jobs_of_all_home_nodes(lab: CommandLine) -> None:
+    lab.ok("settings", "set", "user/lia", "submitted_jobs_max=2")
+    token = lab.ok("token", "create", "lia").out.strip()
+
+    def submit(node: str, *options: str) -> CommandResult:
+        command = "env", f"FOFOCA_TOKEN={token}", FOFOCA, "submit", "--hold", "--image", "busybox", *options
+        return lab("lab", "exec", node, "--", *command, "--", "true")
+
+    jobs = [int(submit(node).out) for node in ("n1", "n3")]
+    eventually("the leader counts both", lambda: "2 unfinished jobs" in submit("n2", "--test-only").err)
+    with pytest.raises(AssertionError, match="HTTP Error 503"):
+        request_site(lab, "b:u:lia:1")
+    assert len(jobs_of(lab, "lia")) == 2
+    lab.ok("cancel", *jobs)
+    eventually("the limit is free", lambda: submit("n2", "--test-only").code == 0)
+    request_site(lab, "b:u:lia:1")
+    lab.ok("site", "rm", "b:u:lia:1")
+    lab.ok("settings", "remove", "user/lia")
 
 
 def test_container_can_mark_only_its_own_site_busy(lab: CommandLine) -> None:

@@ -20,7 +20,7 @@ from node.gateway.sites import calls
 from node.gateway.sites.calls import SiteResponse, encode
 from node.gateway.sites.local_sites import LocalSites
 from node.peers.rpc import Peers
-from scheduler.model.errors import SchedulerError, UnknownSite
+from scheduler.model.errors import Overloaded, SchedulerError, UnknownSite
 from scheduler.model.events import (
     EnsureSite,
     RemoteSitesReported,
@@ -44,7 +44,11 @@ log = logs.get("sites")
 
 
 class SiteCallHandlers:
-    """The site RPC handlers of one node. `complete` resolves the image and secrets of a spec for the scheduler."""
+    """The site RPC handlers of one node.
+
+    `complete` resolves the image and secrets of a spec for the scheduler. `check_limits` raises Overloaded if one more
+    job would exceed a limit that is counted over all home nodes.
+    """
 
     def __init__(
         self,
@@ -54,7 +58,9 @@ class SiteCallHandlers:
         complete: Callable[[str, JobSpec], Awaitable[JobSpec]],
         set_frozen: Callable[[str, bool], Awaitable[None]],
         demand: Callable[[str], Demand | None],
+        check_limits: Callable[[str, JobSpec], Awaitable[None]],
     ) -> None:
+        self._check_limits = check_limits
         self._demand = demand
         self._driver = driver
         self._scheduler = driver.machine
@@ -108,7 +114,7 @@ class SiteCallHandlers:
         while site.key in self._taking:
             await self._taking[site.key].wait()
         if self._scheduler.controls_site(site.key):
-            await self._driver.request(msgspec.structs.replace(await self._resolve(site), wake=wake))
+            await self._apply(msgspec.structs.replace(await self._resolve(site), wake=wake))
             return ""
         taken = self._taking[site.key] = trio.Event()
         self._claims.start(site.key)
@@ -117,12 +123,26 @@ class SiteCallHandlers:
             controller = self._claims.resolve(site.key, await self._collect_claims(site.key))
             if controller != self._node_name:
                 return controller
-            await self._driver.request(event)
+            await self._apply(event)
             return ""
         finally:
             self._claims.finish(site.key)
             del self._taking[site.key]
             taken.set()
+
+    async def _apply(self, event: EnsureSite) -> None:
+        """Create or update a site. The scheduler counts only this node's jobs, so a start is checked here first."""
+        site = event.site
+        if (event.wake or site.always_on) and not self._has_container(site.key):
+            try:
+                await self._check_limits(site.owner, site.spec)
+            except Overloaded:
+                if not self._has_container(site.key):  # a concurrent request may have started it
+                    raise
+        await self._driver.request(event)
+
+    def _has_container(self, key: str) -> bool:
+        return self._scheduler.controls_site(key) and bool(self._scheduler.site(key, 0.0).job)
 
     async def _resolve(self, site: Site) -> EnsureSite:
         """Return the event that creates or updates the site, with its image resolved.

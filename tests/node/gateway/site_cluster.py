@@ -100,7 +100,13 @@ class Node:
                 copies = ImageCopies(self.peers, self.machine.controller_nodes, self.fetch, nursery)
                 self.local_sites = LocalSites(self.driver, self.peers, nursery, probe_always_ready, copies.ensure_copy)
                 self.call_handlers = SiteCallHandlers(
-                    self.driver, self.peers, self.local_sites, self.complete, self.set_frozen, lambda _: None
+                    self.driver,
+                    self.peers,
+                    self.local_sites,
+                    self.complete,
+                    self.set_frozen,
+                    lambda _: None,
+                    lambda *_: trio.lowlevel.checkpoint(),
                 )
                 self.sites = SiteDirectory(self.peers, self.machine.controller_nodes, nursery)
                 rows = await self.ledger.load()
