@@ -14,8 +14,8 @@ from typing import NamedTuple
 from scheduler.components import Components
 from scheduler.model.job import JobSpec
 
-CONTAINER = "container"
-"""The `kind` of a service that has a root volume."""
+SERVICE, CONTAINER = SERVICE_KINDS = "service", "container"
+"""The `kind` of a service without a root volume, and with one."""
 
 
 class DataKind(enum.StrEnum):
@@ -51,7 +51,7 @@ def workloads(parts: Components, *, finished: bool = False) -> Iterator[Workload
     """
     for service in parts.services.definitions.all():
         for version in service.versions:
-            kind = CONTAINER if version.spec.files.root_volume else "service"
+            kind = CONTAINER if version.spec.files.root_volume else SERVICE
             yield Workload(kind, service.key, service.owner, version.spec, service.keeper == parts.node)
     for schedule in parts.schedules.definitions.all():
         yield Workload("schedule", schedule.key, schedule.owner, schedule.spec, schedule.keeper == parts.node)
@@ -76,7 +76,8 @@ def identifiers(workload: Workload, kind: DataKind) -> list[str]:
     if kind is DataKind.IMAGE:
         return [each.rpartition("@")[2] for each in spec.image_digest.split(";") if each]
     if kind is DataKind.VOLUME:
-        return [f"{workload.owner}/{each}" for each in spec.files.personal_volumes]
+        is_instance = workload.kind == "job" and spec.service is not None  # its service is listed instead
+        return [] if is_instance else [f"{workload.owner}/{each}" for each in spec.files.personal_volumes]
     names = spec.files.uploads if kind is DataKind.UPLOAD else [str(each.job) for each in spec.files.inputs]
     return [f"{workload.owner}/{each}" for each in names]
 

@@ -189,6 +189,32 @@ def test_removing_a_volume_that_a_held_job_mounts(lab: CommandLine) -> None:
     lab.ok("cancel", job)
 
 
+def test_project_is_kept_unless_its_volume_may_be_deleted(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        "x-s: &s {image: busybox, command: sleep 1000, cpus: 0.01, mem_limit: 16m, stop_grace_period: 0s}\n"
+        "services: {a: {<<: *s, volumes: ['d:/d']}}\n"
+        "volumes: {d: {}}\n"
+    )
+    compose = "compose", "-p", "kept", "-f", str(tmp_path / "compose.yaml")
+    lab.ok(*compose, "up")
+    job = lab.submit("--hold", "--image", "busybox", "--volume", "kept_d:/data", "--", "true")
+    danger = f"get an empty one: job {job}."
+    check_all_modes(lab, *compose, "down", "-v", danger=danger, has_effect=lambda: "kept-a" not in replicas(lab))
+    assert "kept_d" not in volumes(lab)
+    lab.ok("cancel", job)
+
+
+def test_removing_a_container_is_not_risky(lab: CommandLine) -> None:
+    lab.ok("container", "create", "box", "--image", "busybox", "--cpu", "10m", "--memory", "16M", "--", "sleep", "1000")
+    assert "container.box" in volumes(lab)
+    lab.ok("settings", "set", "safety/default", "refuse_risky=true")
+    try:
+        assert lab.ok("container", "rm", "box").err == ""
+    finally:
+        lab.ok("settings", "remove", "safety/default")
+    assert "container.box" not in volumes(lab)
+
+
 def test_removing_a_volume_whose_directory_is_missing(lab: CommandLine) -> None:
     shell(lab, "gone", "touch /data/file")
     (directory,) = Path(f"/var/lib/fofoca-lab-{lab.lab}/n1/volumes").glob("*/gone")

@@ -14,7 +14,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import AGE_HEADER
 from node.api.framework.routes import MISSING, route
 from node.base.errors import Conflict, NotFound, PeerUnreachable
-from scheduler.dependencies import DataKind
+from scheduler.dependencies import SERVICE_KINDS, DataKind
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
 
@@ -79,12 +79,17 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     OF_USER,
     Parameter("lost", ("no", "yes"), "forget a volume that is missing, or whose node is permanently gone"),
     Parameter("force", ("no", "yes"), "delete a volume that waiting or stored workloads mount"),
+    Parameter("dry_run", ("no", "yes"), "only apply the safety setting to the workloads that mount the volume"),
+    Parameter("without", "string", "ignore these services, which the caller removes too, separated by commas"),
 )
 async def remove(context: RequestContext) -> VolumeDocument:
     """Delete a user volume and all its data. Responds with 409 if it is in use."""
     volumes, name = context.services.volumes, context.path("name")
     owner, lost = context.owner_named(), context.flag("lost")
     known = require_volume(context, owner, name)
+    if context.flag("dry_run"):
+        await _check_dependents(context, known)
+        return _basic_document(known)
     node = known.node
     taken_over = node_documents.is_taken_over(context.services, node)
     if lost and (taken_over or (node != context.services.node and context.services.member_state(node) != "alive")):
@@ -123,7 +128,9 @@ async def remove(context: RequestContext) -> VolumeDocument:
 
 async def _check_dependents(context: RequestContext, volume: UserVolume) -> None:
     dependents = node_documents.dependents(context.services)
-    if labels := (await dependents.of(DataKind.VOLUME, volume.key)).labels_of(volume.key):
+    labels = (await dependents.of(DataKind.VOLUME, volume.key)).labels_of(volume.key)
+    ignored = {f"{kind} {volume.owner}/{name}" for name in context.text("without").split(",") for kind in SERVICE_KINDS}
+    if labels := [each for each in labels if each not in ignored]:
         danger = f"Without the volume {volume.name}, these workloads get an empty one: {abbreviate_list(labels, 5)}."
         context.check_risks(Risk(RiskCode.IN_USE, danger, "Remove them first.", "--force"))
 

@@ -18,7 +18,7 @@ from node.cli.commands import logs as log_command
 from node.cli.commands.exec import exec as exec_command
 from node.cli.commands.run import follow_job
 from node.cli.commands.service import shared_option
-from node.cli.commands.volume import caller, volume_nodes, wait_for_stopping_tasks
+from node.cli.commands.volume import caller, confirm_deletion, delete_volume, volume_nodes, wait_for_stopping_tasks
 from node.cli.compose_project import Project, project_options
 from node.cli.deployment import Deployment, apply_project, plan_project
 from node.cli.options.environment import variables
@@ -122,8 +122,9 @@ def _warn_about_orphans(project: Project) -> None:
 @compose.command("down", short_help="Stop and remove the project's services.")
 @project_options()
 @click.option("--volumes", "-v", is_flag=True, help="Also delete the project's volumes and all their data.")
+@click.option("--force", is_flag=True, help="Do not ask or warn if other workloads mount these volumes.")
 @orphans_option
-def down(volumes: bool, remove_orphans: bool) -> None:
+def down(volumes: bool, force: bool, remove_orphans: bool) -> None:
     """Stop and remove the project's services, each before those that it depends on.
 
     Volumes stay unless you add --volumes. External volumes and copies of local directories are never deleted.
@@ -133,12 +134,14 @@ def down(volumes: bool, remove_orphans: bool) -> None:
     disposable = _disposable_volumes(project, names) if volumes else []
     if not project.deployed:
         _note(f"Project {project.name} has no services.")
+    for name in () if force else disposable:
+        confirm_deletion(name, names)
     project.remove(names)
     if not remove_orphans:
         _warn_about_orphans(project)
     for name in disposable:
         wait_for_stopping_tasks(name, None)
-        connect.agents().remove_volume(name)
+        delete_volume(name, None, force=True)
         print(f"volume {name}: deleted")
 
 

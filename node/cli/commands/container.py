@@ -218,7 +218,7 @@ def restore(name: str, snapshot_name: str) -> None:
 
 @container.command("rm", short_help="Delete containers and their files.")
 @names_argument
-@click.option("--force", "-f", is_flag=True, help="Stop a running container first.")
+@click.option("--force", "-f", is_flag=True, help="Stop a running container, even if others mount its files.")
 @click.option("--snapshot", "snapshot_name", metavar="SNAPSHOT", help="Delete only this snapshot.")
 @click.option("--lost", is_flag=True, help="Give up files whose node is permanently gone or has lost them.")
 @connect.connection_options
@@ -228,7 +228,7 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None, lost:
 
     def delete_volume(name: str, unavailable: set[str]) -> None:
         try:
-            volume.delete_volume(name, None, lost=lost and name in unavailable)
+            volume.delete_volume(name, None, lost=lost and name in unavailable, force=snapshot_name is None)
         except (ApiProblem, CommandError) as error:
             if lost or name not in unavailable:
                 raise
@@ -246,10 +246,13 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None, lost:
             return
         if listed["started"] and not force:
             raise CommandError(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
+        volumes = [root_volume_name(name)] if listed["node"] else []
+        volumes += [snapshot_volume_name(name, each) for each in listed["snapshots"]]
+        for each in () if force else (each for each in volumes if each not in unavailable):
+            volume.confirm_deletion(each, [name])
         _scale(name, 0)
         volume.wait_for_stopping_tasks(root_volume_name(name), None)
-        snapshots = [snapshot_volume_name(name, each) for each in listed["snapshots"]]
-        for each in (*([root_volume_name(name)] if listed["node"] else []), *snapshots):
+        for each in volumes:
             delete_volume(each, unavailable)
         agents.remove_service(name)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
 
+from node.base.errors import ApiProblem
 from node.cli import output, volume_transfer
 from node.cli.archive_input import read_archive
 from node.cli.commands.cp import TarWriter
@@ -95,8 +97,25 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
 def delete_volume(name: str, owner: str | None, *, lost: bool = False, force: bool = False) -> None:
     """Delete a volume and its data."""
     with volume_transfer.explain_unreachable(f"delete the volume {name}"):
-        flags = {"lost": "yes" if lost else None, "force": "yes" if force else None}
-        connect.agents().remove_volume(name, owner=owner or None, **flags)
+        request = partial(connect.agents().remove_volume, name, owner=owner or None, lost="yes" if lost else None)
+        if not (force and _is_supported(request, force="yes")):
+            request()
+
+
+def confirm_deletion(name: str, services: Sequence[str]) -> None:
+    """Warn, ask or fail if workloads other than `services` mount a volume. Call this before the first change."""
+    _is_supported(partial(connect.agents().remove_volume, name), dry_run="yes", without=",".join(services))
+
+
+def _is_supported(request: Callable[..., object], **parameters: str) -> bool:
+    """Send a request. Return False if a node rejects a parameter, as the previous release does without any effect."""
+    try:
+        request(**parameters)
+    except ApiProblem as problem:
+        if problem.document.get("field") in parameters:
+            return False
+        raise
+    return True
 
 
 def _ignore_image(_context: click.Context, _option: click.Parameter, image: str | None) -> None:
