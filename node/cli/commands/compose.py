@@ -135,7 +135,7 @@ def down(volumes: bool, force: bool, remove_orphans: bool) -> None:
     if not project.deployed:
         _note(f"Project {project.name} has no services.")
     for name in () if force else disposable:
-        confirm_deletion(name, names)
+        confirm_deletion(name, [project.deployed[each]["name"] for each in names if each in project.deployed])
     project.remove(names)
     if not remove_orphans:
         _warn_about_orphans(project)
