@@ -69,6 +69,12 @@ class InvalidValue(CallerError):
         self.value = value
         self.expected = expected
 
+    def for_field(self, field: str) -> InvalidValue:
+        """Return this error with another name for its field, and with the same error code."""
+        error = InvalidValue(field, self.value, self.expected)
+        error.error_code = self.error_code
+        return error
+
 
 class InvalidConfig(InvalidValue):
     """A configuration setting has an invalid value."""

@@ -455,7 +455,7 @@ def _at_position(position: int) -> Iterator[None]:
     try:
         yield
     except InvalidValue as error:
-        raise InvalidValue(f"[{position}].{error.field}", error.value, error.expected) from None
+        raise error.for_field(f"[{position}].{error.field}") from None
 
 
 def _key_of(key: str, index: int) -> str:

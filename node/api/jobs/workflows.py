@@ -73,9 +73,7 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
         )
     except InvalidValue as error:
         field = re.sub(r"^\[(\d+)]", lambda match: f"jobs.{names[int(match[1])]}", error.field)
-        if field == error.field:  # keeps a subclass's error code
-            raise
-        raise InvalidValue(field, error.value, error.expected) from None
+        raise error.for_field(field) from None
     texts = [str(each) for each in warnings[:WARNINGS_MAX]]
     return NamedJobsDocument(jobs=dict(zip(names, ids, strict=True)), home=services.node, warnings=texts)
 

@@ -135,7 +135,7 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
     except InvalidValue as error:
         if not prefix:
             raise
-        raise InvalidValue(prefix + error.field, error.value, error.expected) from None
+        raise error.for_field(prefix + error.field) from None
 
 
 def with_base_resources(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:

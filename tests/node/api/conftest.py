@@ -21,7 +21,7 @@ from node.api.app import build
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
 from node.api.framework.services import RequestLimits, Services
-from node.base.errors import AgentUnreachable, InvalidValue, NotFound, UnknownImage
+from node.base.errors import AgentUnreachable, NotFound, UnknownImage
 from node.base.security.tokens import Tokens
 from node.containers.images.build import BuildRequest
 from node.containers.images.errors import ImageError
@@ -116,10 +116,10 @@ class FakeJobs:
         self.tasks[job_id] = [TaskView(index, State.PENDING, "", 0, None, "new") for index in spec.indices()]
         return job_id
 
-    async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "") -> list[int]:
+    async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "", needs=()) -> list[int]:
         for position, spec in enumerate(specs):
             if spec.image == "nothing":
-                raise InvalidValue(f"[{position}].image", spec.image, UnknownImage(spec.image).expected)
+                raise UnknownImage(spec.image).for_field(f"[{position}].image")
         return [
             await self.submit(owner, spec, f"{key} [{position}]" if key else "") for position, spec in enumerate(specs)
         ]

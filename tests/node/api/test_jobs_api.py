@@ -165,8 +165,8 @@ async def test_lone_surrogate_is_rejected(cluster):
 async def test_unknown_image_has_own_problem_type(cluster):
     async with cluster["n1"].client() as client:
         document = problem(await client.post("/v1/jobs", json={**JOB, "image": "nothing"}), 400, "unknown-image")
-        workflow = {"jobs": {"a": {"job": {**JOB, "image": "nothing"}}}}
-        problem(await client.post("/v1/workflows", json=workflow), 400, "unknown-image")
+        workflow = await client.post("/v1/workflows", json={"jobs": {"a": {"job": {**JOB, "image": "nothing"}}}})
+    assert (workflow.json()["code"], workflow.json()["field"]) == ("unknown-image", "jobs.a.image")
     assert document["field"] == "image"
 
 
