@@ -80,10 +80,12 @@ def test_down_stops_dependents_first_and_spares_orphans(compose: Compose, agent:
 def test_down_deletes_neither_external_volumes_nor_copied_directories(compose: Compose, agent: Any) -> None:
     names = ("p_rows", "p_outside", "outside", "p_data", "p_2_rows")
     agent.prepare("GET", "/v1/volumes", [{"name": name, "node": "n1"} for name in names])
-    agent.prepare("DELETE", "/v1/volumes/p_rows", {})
+    requests = ["p_rows?dry_run=yes&without=p-db", "p_rows?force=yes"]
+    for each in requests:
+        agent.prepare("DELETE", f"/v1/volumes/{each}", {})
     text = "services: {db: {image: x, volumes: ['rows:/a', 'outside:/b', './data:/c']}}\n"
     assert compose(text + "volumes: {rows: , outside: {external: true}}", "down", "-v").code == 0
-    assert [each for each in changes(agent) if "volumes" in each] == ["DELETE volumes/p_rows"]
+    assert [each for each in changes(agent) if "volumes" in each] == [f"DELETE volumes/{each}" for each in requests]
 
 
 @pytest.mark.parametrize(
