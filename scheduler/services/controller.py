@@ -34,7 +34,7 @@ from scheduler.model.actions import Publish, ServiceChanged
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
-from scheduler.model.job import Constraint, Operator, State
+from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Admit, StopInstance
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
@@ -302,7 +302,7 @@ class ServiceController(Component):
         self._timers.set(("service", service.key), fx.now + RECOUNT_INTERVAL_S)
         if self._nodes_may_return(fx.now):
             return False
-        spec = self._job_policy.pin_to_volumes(service.owner, instance_spec(service, service.version))
+        spec = self._as_placed(service.owner, instance_spec(service, service.version))
         required = self._job_policy.constraints(spec, fx.now)
         eligible = {
             each.name for each in self._view.nodes() if self._view.is_feasible_on(each.name, spec.request, required)
@@ -318,6 +318,11 @@ class ServiceController(Component):
             self._stop(fx, service, misplaced, "its node is no longer eligible for the global service")
         self.definitions.write(fx, service.key, replace(service, replicas=replicas), status_only=True)
         return True
+
+    def _as_placed(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Return the spec with the constraints that its partition and its volumes add to an instance."""
+        constraints = (*spec.constraints, *self._job_policy.partition_constraints(spec))
+        return self._job_policy.pin_to_volumes(owner, replace(spec, constraints=constraints))
 
     def _stop_all(self, fx: Effects, service: Service) -> None:
         """Stop every instance of a suspended user's service. The definition does not change."""
@@ -441,7 +446,7 @@ class ServiceController(Component):
         spec = service.spec_of(service.version)
         if spec is None or all(each.version == service.version for each in instances):
             return instances
-        spec = self._job_policy.pin_to_volumes(service.owner, spec)
+        spec = self._as_placed(service.owner, spec)
         required = self._job_policy.constraints(spec, fx.now)
         anywhere = in_place and self._view.is_feasible(spec.request, required)
         return [
@@ -471,7 +476,7 @@ class ServiceController(Component):
         earlier_versions = {service.proven, *(each.version for each in existing)}
         fits_in_place = any(fits_in_place_of(spec, service.spec_of(each)) for each in earlier_versions)
         for number in range(len(same), len(same) + count):
-            constraints = spread_over(self._job_policy.pin_to_volumes(service.owner, spec), self._view, nodes)
+            constraints = spread_over(self._as_placed(service.owner, spec), self._view, nodes)
             if spec.files.has_writable_volume:
                 constraints += self._volume_affinity(progress.vacated_nodes, service, constraints)
             elif spec.deploy.private_paths:

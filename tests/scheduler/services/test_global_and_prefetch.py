@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from scheduler.model.events import Drain, GossipReceived, ResourcesMeasured, ScaleService, SetAccepting
+from scheduler.model.events import Drain, GossipReceived, ResourcesMeasured, ScaleService, SetAccepting, SetSetting
+from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.service import Service
+from scheduler.model.settings import Partition
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.placement import Placement
@@ -41,6 +43,18 @@ def test_global_service_runs_once_on_each_eligible_node():
     cluster.request(cluster.deploy_event(replace(spec, env=version(2).env), 1))
     cluster.until(lambda: cluster.healthy(2))
     assert sorted(each.node for each in cluster.show().instances) == ["n1", "n2", "n3"]
+
+
+def test_global_service_counts_only_the_nodes_of_its_partition():
+    cluster = ServiceCluster()
+    partition = Partition(constraints=(Constraint("node", Operator.IN, ("n1", "n3")),), default=True)
+    host = cluster.world.hosts["n1"]
+    host.request(SetSetting("partition/main", partition, host.unix()), id)
+    cluster.advance(5)
+    cluster.request(cluster.deploy_event(replace(version(1), deploy=Deploy(is_global=True)), 1))
+    cluster.advance(60)
+    assert cluster.healthy(1)
+    assert sorted(each.node for each in cluster.show().instances) == ["n1", "n3"]
 
 
 @pytest.mark.parametrize("prefetches", [True, False])
