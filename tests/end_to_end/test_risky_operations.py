@@ -204,6 +204,23 @@ def test_project_is_kept_unless_its_volume_may_be_deleted(lab: CommandLine, tmp_
     lab.ok("cancel", job)
 
 
+def test_project_with_a_missing_volume_keeps_the_others_until_confirmed(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        "x-s: &s {image: busybox, command: sleep 1000, cpus: 0.01, mem_limit: 16m, stop_grace_period: 0s}\n"
+        "services: {a: {<<: *s, volumes: ['a:/a', 'z:/z']}}\n"
+        "volumes: {a: {}, z: {}}\n"
+    )
+    compose = "compose", "-p", "half", "-f", str(tmp_path / "compose.yaml")
+    lab.ok(*compose, "up")
+    lab.ok(*compose, "stop")
+    eventually("it has stopped", lambda: not volumes(lab)["half_z"]["used_by"])
+    shutil.rmtree(f"/var/lib/fofoca-lab-{lab.lab}/{volumes(lab)['half_z']['node']}/volumes/lab/half_z")
+    eventually("it is missing", lambda: volumes(lab)["half_z"].get("missing"))
+    danger = "half_z is missing"
+    check_all_modes(lab, *compose, "down", "-v", danger=danger, has_effect=lambda: "half_a" not in volumes(lab))
+    assert "half_z" not in volumes(lab)
+
+
 def test_removing_a_container_is_not_risky(lab: CommandLine) -> None:
     lab.ok("container", "create", "box", "--image", "busybox", "--cpu", "10m", "--memory", "16M", "--", "sleep", "1000")
     assert "container.box" in volumes(lab)

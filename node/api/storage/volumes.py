@@ -79,21 +79,19 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     OF_USER,
     Parameter("lost", ("no", "yes"), "forget a volume that is missing, or whose node is permanently gone"),
     Parameter("force", ("no", "yes"), "delete a volume that waiting or stored workloads mount"),
-    Parameter("dry_run", ("no", "yes"), "only apply the safety setting to the workloads that mount the volume"),
+    Parameter("dry_run", ("no", "yes"), "only check the risks, as if no task were using the volume"),
     Parameter("without", "string", "ignore these services, which the caller removes too, separated by commas"),
 )
 async def remove(context: RequestContext) -> VolumeDocument:
     """Delete a user volume and all its data. Responds with 409 if it is in use."""
     volumes, name = context.services.volumes, context.path("name")
-    owner, lost = context.owner_named(), context.flag("lost")
+    owner, lost, dry_run = context.owner_named(), context.flag("lost"), context.flag("dry_run")
     known = require_volume(context, owner, name)
-    if context.flag("dry_run"):
-        await _check_dependents(context, known)
-        return _basic_document(known)
     node = known.node
     taken_over = node_documents.is_taken_over(context.services, node)
     if lost and (taken_over or (node != context.services.node and context.services.member_state(node) != "alive")):
-        await volumes.forget(owner, name)
+        if not dry_run:
+            await volumes.forget(owner, name)
         return _basic_document(known)
     if taken_over:
         raise PeerUnreachable(
@@ -112,14 +110,15 @@ async def remove(context: RequestContext) -> VolumeDocument:
                 "on an empty volume."
             )
             context.check_risks(Risk(RiskCode.MISSING_VOLUME, danger, "Mount or restore its disk.", "--lost"))
-        if document.used_by and not document.missing:
+        if document.used_by and not (document.missing or dry_run):
             raise Conflict(
                 f"Cannot delete volume {name}: it is in use by {abbreviate_list(document.used_by, 5)}. "
                 "Stop those tasks first."
             )
         if not (context.flag("force") or document.missing):
             await _check_dependents(context, known)
-        await volumes.remove(owner, name)
+        if not dry_run:
+            await volumes.remove(owner, name)
         return document
 
     deleted: VolumeDocument = await at_node(context, delete, node)

@@ -123,8 +123,9 @@ def _warn_about_orphans(project: Project) -> None:
 @project_options()
 @click.option("--volumes", "-v", is_flag=True, help="Also delete the project's volumes and all their data.")
 @click.option("--force", is_flag=True, help="Do not ask or warn if other workloads mount these volumes.")
+@click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
 @orphans_option
-def down(volumes: bool, force: bool, remove_orphans: bool) -> None:
+def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:
     """Stop and remove the project's services, each before those that it depends on.
 
     Volumes stay unless you add --volumes. External volumes and copies of local directories are never deleted.
@@ -134,14 +135,18 @@ def down(volumes: bool, force: bool, remove_orphans: bool) -> None:
     disposable = _disposable_volumes(project, names) if volumes else []
     if not project.deployed:
         _note(f"Project {project.name} has no services.")
-    for name in () if force else disposable:
-        confirm_deletion(name, [project.deployed[each]["name"] for each in names if each in project.deployed])
+    listed = connect.agents().list_volumes(owner=caller()).json() if disposable else []
+    missing = {each["name"] for each in listed if each.get("missing")}
+    given_up = {each["name"] for each in listed if lost and any(map(each.get, ("missing", "lost", "unreachable")))}
+    services = [project.deployed[each]["name"] for each in names if each in project.deployed]
+    for name in (each for each in disposable if each not in given_up):
+        confirm_deletion(name, services, force=force)
     project.remove(names)
     if not remove_orphans:
         _warn_about_orphans(project)
     for name in disposable:
         wait_for_stopping_tasks(name, None)
-        delete_volume(name, None, force=True)
+        delete_volume(name, None, lost=name in missing | given_up, force=True)
         print(f"volume {name}: deleted")
 
 

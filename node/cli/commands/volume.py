@@ -102,9 +102,11 @@ def delete_volume(name: str, owner: str | None, *, lost: bool = False, force: bo
             request()
 
 
-def confirm_deletion(name: str, services: Sequence[str]) -> None:
-    """Warn, ask or fail if workloads other than `services` mount a volume. Call this before the first change."""
-    _is_supported(partial(connect.agents().remove_volume, name), dry_run="yes", without=",".join(services))
+def confirm_deletion(name: str, services: Sequence[str], *, force: bool = False) -> None:
+    """Warn, ask or fail if a volume is missing, or if others than `services` mount it. Call this before any change."""
+    parameters = {"dry_run": "yes", "without": ",".join(services)} | ({"force": "yes"} if force else {})
+    with volume_transfer.explain_unreachable(f"delete the volume {name}"):
+        _is_supported(partial(connect.agents().remove_volume, name), **parameters)
 
 
 def _is_supported(request: Callable[..., object], **parameters: str) -> bool:
