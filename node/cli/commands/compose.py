@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import redirect_stdout
 from functools import partial
 from typing import Any
@@ -18,7 +18,13 @@ from node.cli.commands import logs as log_command
 from node.cli.commands.exec import exec as exec_command
 from node.cli.commands.run import follow_job
 from node.cli.commands.service import shared_option
-from node.cli.commands.volume import caller, confirm_deletion, delete_volume, volume_nodes, wait_for_stopping_tasks
+from node.cli.commands.volume import (
+    caller,
+    confirm_deletion,
+    delete_volume,
+    volumes_by_name,
+    wait_for_stopping_tasks,
+)
 from node.cli.compose_project import Project, project_options
 from node.cli.deployment import Deployment, apply_project, plan_project
 from node.cli.options.environment import variables
@@ -132,12 +138,12 @@ def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:
     """
     project = Project.selected(needs_file=volumes)
     names = [*project.select(()), *(project.orphans() if remove_orphans else ())]
-    disposable = _disposable_volumes(project, names) if volumes else []
+    listed = volumes_by_name(None) if volumes else {}
+    disposable = _disposable_volumes(project, names, listed) if volumes else []
     if not project.deployed:
         _note(f"Project {project.name} has no services.")
-    listed = connect.agents().list_volumes(owner=caller()).json() if disposable else []
-    missing = {each["name"] for each in listed if each.get("missing")}
-    given_up = {each["name"] for each in listed if lost and any(map(each.get, ("missing", "lost", "unreachable")))}
+    missing = {name for name in disposable if listed[name].get("missing")}
+    given_up = {name for name in disposable if lost and any(map(listed[name].get, ("missing", "lost", "unreachable")))}
     services = [project.deployed[each]["name"] for each in names if each in project.deployed]
     for name in (each for each in disposable if each not in given_up):
         confirm_deletion(name, services, force=force)
@@ -150,7 +156,7 @@ def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:
         print(f"volume {name}: deleted")
 
 
-def _disposable_volumes(project: Project, names: Sequence[str]) -> list[str]:
+def _disposable_volumes(project: Project, names: Sequence[str], existing: Iterable[str]) -> list[str]:
     """Return the existing volumes that the file declares, or that were created for a `VOLUME` of a service's image."""
     declared = project.file.volumes(project.name)
     of_images = {
@@ -160,7 +166,7 @@ def _disposable_volumes(project: Project, names: Sequence[str]) -> list[str]:
         if re.fullmatch(rf"{re.escape(status['name'])}_[a-z0-9-]*-[0-9a-f]{{6}}", volume)
     }
     kept = {volume for name, status in project.deployed.items() if name not in names for volume in status["volumes"]}
-    return sorted((declared | of_images).intersection(volume_nodes()) - kept)
+    return sorted((declared | of_images).intersection(existing) - kept)
 
 
 @compose.command("stop", short_help="Stop services without removing them.")

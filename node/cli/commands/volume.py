@@ -264,7 +264,7 @@ def wait_for_stopping_tasks(name: str, owner: str | None) -> str:
     Commands such as `cancel` and `service rm` return before their tasks have written their last data.
     """
     reported: list[str] = []
-    while stopping := (listed := _volumes(owner).get(name, {})).get("stopping"):
+    while stopping := (listed := volumes_by_name(owner).get(name, {})).get("stopping"):
         if not reported:
             reported = stopping
             print(f"fofoca: Waiting for {_describe_tasks(listed, stopping)} to exit.", file=sys.stderr, flush=True)
@@ -285,10 +285,11 @@ def caller() -> str:
 
 def volume_nodes(owner: str | None = None) -> dict[str, str]:
     """Return the node of each volume that a user has. The default user is the caller."""
-    return {name: each["node"] for name, each in _volumes(owner).items()}
+    return {name: each["node"] for name, each in volumes_by_name(owner).items()}
 
 
-def _volumes(owner: str | None) -> dict[str, dict[str, Any]]:
+def volumes_by_name(owner: str | None) -> dict[str, dict[str, Any]]:
+    """Return the volumes that a user has. The default user is the caller."""
     # Without an owner, an operator's list would include all users.
     return {each["name"]: each for each in connect.agents().list_volumes(owner=owner or caller()).json()}
 
