@@ -41,7 +41,8 @@ class Setting(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults
 class Partition(Setting, frozen=True, tag="partition"):
     """A group of nodes selected by labels, with limits and defaults for its jobs.
 
-    The default partition applies to jobs that do not specify a partition.
+    The default partition applies to jobs that do not specify a partition. For services, containers and sites, a
+    partition with `default_for_services` takes precedence over it.
     """
 
     constraints: tuple[Constraint, ...] = ()
@@ -55,6 +56,7 @@ class Partition(Setting, frozen=True, tag="partition"):
     tier: int = 0
     billing: dict[str, float] = msgspec.field(default_factory=dict)
     """The billing weights per core (`cpu`), GiB (`memory`) and unit of a custom resource."""
+    default_for_services: bool = False
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -213,8 +215,10 @@ S = TypeVar("S", bound=Setting)
 NO_PREEMPTION = Preemption()
 DEFAULT_RANKING = Ranking()
 RESOURCE_FIELDS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
-_ACCOUNTING_FIELDS = frozenset(
-    (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization")
+NEWEST_FIELDS = ("default_for_services",)
+"""The fields that need the current cluster version."""
+_LATER_FIELDS = frozenset(
+    (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization", *NEWEST_FIELDS)
 )
 
 
@@ -287,6 +291,8 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             default_s, maximum_s = value.time_limit_default_s or 0, value.time_limit_max_s
             expected = f"The value must not exceed time_limit_max_s, which is {maximum_s}."
             require(maximum_s is None or default_s <= maximum_s, "time_limit_default_s", default_s, expected)
+            expected = "Services run without a time limit. Remove time_limit_max, or choose another partition."
+            require(maximum_s is None or not value.default_for_services, "default_for_services", True, expected)
         case Reservation():
             require(1 <= len(value.nodes) <= NAMES_MAX, "nodes", len(value.nodes), f"List 1 to {NAMES_MAX} nodes.")
             require(
@@ -333,9 +339,9 @@ def _check_accounting(value: AnySetting) -> None:
         require(len(value.qos) <= NAMES_MAX, "qos", len(value.qos), f"List at most {NAMES_MAX} names.")
 
 
-def accounting_fields(value: Setting) -> dict[str, bool]:
+def later_fields(value: Setting) -> dict[str, bool]:
     """Map each field of a setting that the first three releases do not have to whether it differs from its default."""
     if not isinstance(value, Partition | Ranking | Account | User):
         return {}
-    default, fields = type(value)(), (each for each in value.__struct_fields__ if each in _ACCOUNTING_FIELDS)
+    default, fields = type(value)(), (each for each in value.__struct_fields__ if each in _LATER_FIELDS)
     return {field: getattr(value, field) != getattr(default, field) for field in fields}

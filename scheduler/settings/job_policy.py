@@ -73,7 +73,7 @@ class JobPolicy:
         spec = self.pin_to_volumes(owner, spec)
         queueing = spec.queueing
         account = self._account(owner, queueing.account, allow_label=spec.script is not None)
-        name, partition = self._partition(queueing.partition)
+        name, partition = self._partition(spec)
         qos = resolve_qos(self.settings, owner, charged_account(self.settings, owner, account), queueing.qos)
         if (account, name, qos) != (queueing.account, queueing.partition, queueing.qos):
             queueing = msgspec.structs.replace(queueing, account=account, partition=name, qos=qos)
@@ -185,10 +185,13 @@ class JobPolicy:
             f"Use one of your accounts: {known}." if known else "You do not belong to any account. Omit this option.",
         )
 
-    def _partition(self, requested: str) -> tuple[str, Partition | None]:
-        partitions = dict(self.settings.of_kind(Partition))
+    def _partition(self, spec: JobSpec) -> tuple[str, Partition | None]:
+        partitions, requested = dict(self.settings.of_kind(Partition)), spec.queueing.partition
         if not requested or (requested == ALL_NODES and not partitions):
-            return next(((name, each) for name, each in partitions.items() if each.default), ("", None))
+            is_service = spec.kind is JobKind.SERVICE
+            defaults = [name for name, each in partitions.items() if each.default_for_services and is_service]
+            defaults += [name for name, each in partitions.items() if each.default]
+            return (defaults[0], partitions[defaults[0]]) if defaults else ("", None)
         known = ", ".join(sorted(partitions))
         expected = (
             f"Use one of these partitions: {known}." if known else "This cluster has no partitions. Omit this option."
@@ -199,7 +202,7 @@ class JobPolicy:
     def partition_constraints(self, spec: JobSpec) -> tuple[Constraint, ...]:
         """Return the constraints of the partition that a stored spec would get, or none if it no longer exists."""
         name = spec.queueing.partition
-        return ((self.settings.get(Partition, name) if name else self._partition("")[1]) or _NO_PARTITION).constraints
+        return ((self.settings.get(Partition, name) if name else self._partition(spec)[1]) or _NO_PARTITION).constraints
 
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
@@ -209,7 +212,10 @@ class JobPolicy:
         if limit_s is None and spec.kind is JobKind.BATCH:
             limit_s = partition.time_limit_default_s or partition.time_limit_max_s
         if limit_s is None and partition.time_limit_max_s is not None:
-            expected = "A service runs without a time limit. Choose a partition that has no maximum time."
+            expected = (
+                "A service runs without a time limit. Choose a partition that has no maximum time. An operator can "
+                "make one the default with `fofoca settings set partition/NAME default_for_services=true`."
+            )
             raise InvalidSpec("queueing.partition", name, expected)
         _check_time_limit(limit_s, name, partition)
         return msgspec.structs.replace(
@@ -234,7 +240,7 @@ class JobPolicy:
         constraints = list(spec.constraints)
         for each in former.constraints:
             constraints.remove(each)
-        name, partition = self._partition(spec.queueing.partition)
+        name, partition = self._partition(spec)
         queueing, priority = msgspec.structs.replace(spec.queueing, partition=name), spec.priority - former.priority
         spec = msgspec.structs.replace(spec, queueing=queueing, priority=priority, constraints=tuple(constraints))
         spec = self._apply_partition(owner, queueing.account, spec, name, partition or Partition())

@@ -11,7 +11,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
-from scheduler.model.settings import AnySetting, Reservation, Safety, SettingEntry
+from scheduler.model.settings import NEWEST_FIELDS, AnySetting, Reservation, Safety, SettingEntry
 from scheduler.settings.associations import check_references
 from scheduler.settings.objects import ObjectTable, Proposal
 from scheduler.settings.shared import Shared
@@ -32,6 +32,8 @@ class SettingsTable(ObjectTable[SettingEntry]):
         check_references(self.settings, event.name, event.value)
         if isinstance(event.value, Safety):
             self._cluster_version.require(CURRENT, "the safety setting")
+        for field in (each for each in NEWEST_FIELDS if getattr(event.value, each, None)):
+            self._cluster_version.require(CURRENT, field)
         if event.value is None:
             fx.notify(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
         else:

@@ -45,10 +45,13 @@ def test_global_service_runs_once_on_each_eligible_node():
     assert sorted(each.node for each in cluster.show().instances) == ["n1", "n2", "n3"]
 
 
-def test_global_service_counts_only_the_nodes_of_its_partition():
+@pytest.mark.parametrize("field", ["default", "default_for_services"])
+def test_global_service_counts_only_the_nodes_of_its_partition(field: str):
     cluster = ServiceCluster()
-    partition = Partition(constraints=(Constraint("node", Operator.IN, ("n1", "n3")),), default=True)
+    partition = Partition(constraints=(Constraint("node", Operator.IN, ("n1", "n3")),), **{field: True})
     host = cluster.world.hosts["n1"]
+    if field == "default_for_services":
+        host.request(SetSetting("partition/batch", Partition(time_limit_max_s=60, default=True), host.unix()), id)
     host.request(SetSetting("partition/main", partition, host.unix()), id)
     cluster.advance(5)
     cluster.request(cluster.deploy_event(replace(version(1), deploy=Deploy(is_global=True)), 1))
