@@ -204,6 +204,22 @@ def test_project_is_kept_unless_its_volume_may_be_deleted(lab: CommandLine, tmp_
     lab.ok("cancel", job)
 
 
+def test_project_is_kept_while_another_job_uses_its_volume(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        "services: {a: {image: busybox, command: sleep 1000, cpus: 0.01, stop_grace_period: 0s, volumes: ['d:/d']}}\n"
+        "volumes: {d: {}}\n"
+    )
+    compose = "compose", "-p", "busy", "-f", str(tmp_path / "compose.yaml")
+    lab.ok(*compose, "up")
+    job = lab.submit("--image", "busybox", "--cpu", "10m", "--volume", "busy_d:/data", "--", "sleep", "1000")
+    eventually("both tasks run", lambda: len(volumes(lab)["busy_d"]["used_by"]) == 2)
+    code, err = run(lab, (*compose, "down", "-v", "--force"))
+    assert (code != 0, f"in use by {job}." in err, "busy-a" in replicas(lab)) == (True, True, True), err
+    lab.ok("cancel", job)
+    lab.ok(*compose, "down", "-v", "--force")
+    assert "busy_d" not in volumes(lab)
+
+
 def test_project_with_a_missing_volume_keeps_the_others_until_confirmed(lab: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(
         "x-s: &s {image: busybox, command: sleep 1000, cpus: 0.01, mem_limit: 16m, stop_grace_period: 0s}\n"

@@ -79,7 +79,7 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     OF_USER,
     Parameter("lost", ("no", "yes"), "forget a volume that is missing, or whose node is permanently gone"),
     Parameter("force", ("no", "yes"), "delete a volume that waiting or stored workloads mount"),
-    Parameter("dry_run", ("no", "yes"), "only check the risks, as if no task were using the volume"),
+    Parameter("dry_run", ("no", "yes"), "only check whether the volume can be deleted"),
     Parameter("without", "string", "ignore these services, which the caller removes too, separated by commas"),
 )
 async def remove(context: RequestContext) -> VolumeDocument:
@@ -110,10 +110,10 @@ async def remove(context: RequestContext) -> VolumeDocument:
                 "on an empty volume."
             )
             context.check_risks(Risk(RiskCode.MISSING_VOLUME, danger, "Mount or restore its disk.", "--lost"))
-        if document.used_by and not (document.missing or dry_run):
+        leaving = {*document.stopping, *_instances(context, known)} if dry_run else set()
+        if (users := [each for each in document.used_by if each not in leaving]) and not document.missing:
             raise Conflict(
-                f"Cannot delete volume {name}: it is in use by {abbreviate_list(document.used_by, 5)}. "
-                "Stop those tasks first."
+                f"Cannot delete volume {name}: it is in use by {abbreviate_list(users, 5)}. Stop those tasks first."
             )
         if not (context.flag("force") or document.missing):
             await _check_dependents(context, known)
@@ -123,6 +123,12 @@ async def remove(context: RequestContext) -> VolumeDocument:
 
     deleted: VolumeDocument = await at_node(context, delete, node)
     return deleted
+
+
+def _instances(context: RequestContext, volume: UserVolume) -> list[str]:
+    """Return the tasks that mount a volume and belong to the services that the caller removes too."""
+    services, tasks = context.text("without").split(","), context.services.volumes.users(volume.owner, volume.name)
+    return [str(each.id) for each in tasks if each.spec.service is not None and each.spec.service.name in services]
 
 
 async def _check_dependents(context: RequestContext, volume: UserVolume) -> None:
