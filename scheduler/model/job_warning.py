@@ -6,6 +6,8 @@ Most warnings are about jobs that would not start even with more free capacity.
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
+from typing import Any
 
 
 class WarningCode(enum.StrEnum):
@@ -50,3 +52,10 @@ class JobWarning(str):
 
 def warning_code(warning: str) -> str:
     return warning.code if isinstance(warning, JobWarning) else ""
+
+
+def warning_fields(warnings: Sequence[str]) -> dict[str, Any]:
+    """Return the fields of an API document that report warnings, or nothing if there are none."""
+    return (
+        {"warnings": list(map(str, warnings)), "warning_codes": list(map(warning_code, warnings))} if warnings else {}
+    )

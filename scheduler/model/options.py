@@ -379,7 +379,7 @@ FILES = (
     Option("free-disk", "files.free_bytes", SIZE,
         "Start a task only on a node with at least this much free disk space.",
            "Nodes with a smaller disk are excluded, and nodes whose disk is too full are retried later. "
-           "The space is not reserved. To reserve space, use `scratch`.",
+           "The space is not reserved.",
            needs=("files", "free-space"), since=2, slurm="tmp", fast=TEMPLATE),
     Option("read-only-root", "files.read_only_root", FLAG, "Make the root file system read-only.",
            "Mounts stay writable, including `/tmp` and `/dev/shm`.", needs=("files", "read-only-root"),

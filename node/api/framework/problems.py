@@ -54,7 +54,7 @@ from scheduler.model.errors import (
     UnknownSchedule,
     UnknownService,
 )
-from scheduler.model.job_warning import warning_code
+from scheduler.model.job_warning import warning_fields
 from scheduler.model.risk import ConfirmationRequired
 
 TYPE_PREFIX = "urn:fofoca:problem:"
@@ -176,7 +176,7 @@ def _members(error: Exception) -> dict[str, Any]:
     if isinstance(error, PeerRefused | PeerUnreachable):
         return {"node": error.node}
     if isinstance(error, WouldWait):
-        return {"warnings": list(map(str, error.warnings)), "warning_codes": list(map(warning_code, error.warnings))}
+        return warning_fields(error.warnings)
     if isinstance(error, ConfirmationRequired):
         return {"warnings": [each.danger for each in error.risks], "warning_codes": [each.code for each in error.risks]}
     return {}

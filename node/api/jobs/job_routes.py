@@ -37,7 +37,7 @@ from node.base.errors import InvalidValue, NotFound
 from node.containers.allocations.resources.host_grants import SCRIPT_CALL
 from scheduler.model.events import CancelJob, Event, HoldJob, ReleaseJob, RequeueJob
 from scheduler.model.job import MAX_TASKS_PER_JOB, JobSpec
-from scheduler.model.job_warning import warning_code
+from scheduler.model.job_warning import warning_fields
 
 TASKS_SHOWN_MAX = 10_000
 KEY_LENGTH_MAX = 200
@@ -75,13 +75,9 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
         job_id, warnings = await admit(
             context, Work.JOB, work, lambda specs: services.jobs.submit(owner, specs[0], key)
         )
-        return SubmittedDocument(id=job_id, home=services.node, **_warning_fields(warnings))
+        return SubmittedDocument(id=job_id, home=services.node, **warning_fields(warnings))
     ids, warnings = await admit(context, Work.JOB, work, lambda specs: services.jobs.submit_all(owner, specs, key))
-    return SubmittedListDocument(ids=ids, home=services.node, **_warning_fields(warnings))
-
-
-def _warning_fields(warnings: list[str]) -> dict[str, list[str]]:
-    return {"warnings": list(map(str, warnings)), "warning_codes": list(map(warning_code, warnings))}
+    return SubmittedListDocument(ids=ids, home=services.node, **warning_fields(warnings))
 
 
 def idempotency_key(context: RequestContext) -> str:

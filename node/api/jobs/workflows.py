@@ -23,6 +23,7 @@ from node.base.notation.task_ranges import parse_ranges
 from scheduler.home.workflows import Step, plan_rerun
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.job_warning import warning_fields
 from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
 from scheduler.settings.resubmission import as_submitted
 
@@ -57,6 +58,7 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     jobs: dict[str, int]
     home: str
     warnings: list[str] = []
+    warning_codes: list[str] = []
 
 
 @route("POST /v1/workflows", STRICT, HOME, KEY, at=at_requested_home, status=201)
@@ -74,8 +76,8 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
     except InvalidValue as error:
         field = re.sub(r"^\[(\d+)]", lambda match: f"jobs.{names[int(match[1])]}", error.field)
         raise error.for_field(field) from None
-    texts = [str(each) for each in warnings[:WARNINGS_MAX]]
-    return NamedJobsDocument(jobs=dict(zip(names, ids, strict=True)), home=services.node, warnings=texts)
+    jobs = dict(zip(names, ids, strict=True))
+    return NamedJobsDocument(jobs=jobs, home=services.node, **warning_fields(warnings[:WARNINGS_MAX]))
 
 
 def _dependency_order(steps: dict[str, StepBody]) -> list[str]:
@@ -134,4 +136,4 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
     jobs = {machine.spec(each).name: each for each in ids}
-    return NamedJobsDocument(jobs=jobs, home=services.node, warnings=list(map(str, warnings)))
+    return NamedJobsDocument(jobs=jobs, home=services.node, **warning_fields(warnings))

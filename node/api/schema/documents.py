@@ -610,6 +610,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
     - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.
     - `warnings`: possible mistakes in the deployment or in the placement of its instances.
+    - `warning_codes`: in the response to a deployment, a code for each warning ("" for none).
     """
 
     name: str
@@ -637,6 +638,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     changes: list[str] = []
     would_fail: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
+    warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeKeysDocument(msgspec.Struct, frozen=True):

@@ -20,6 +20,7 @@ from node.api.schema.job_schema import JobBody, job_spec
 from node.api.workloads.service_routes import owner_and_name
 from scheduler.model.events import ControlSchedule, ScheduleStep
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import warning_fields
 from scheduler.model.schedule import Missed, Overlap, Schedule, ScheduleView
 
 
@@ -56,6 +57,7 @@ class ScheduleDocument(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[RunDocument]
     source: str = ""
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
+    warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ScheduleBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -111,7 +113,7 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
         )
 
     view, warnings = await admit(context, Work.SCHEDULE, requested, commit, owner=owner, dry_run=test)
-    return replace(document(view), warnings=list(map(str, warnings)) or msgspec.UNSET)
+    return replace(document(view), **warning_fields(warnings))
 
 
 @route("DELETE /v1/schedules/{name}", OF_USER)

@@ -27,6 +27,7 @@ from node.base.errors import InvalidValue
 from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
+from scheduler.model.job_warning import warning_fields
 from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, service_key
 from scheduler.model.used_options import require_version
 from scheduler.services.projects import adoption_risks
@@ -131,12 +132,8 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             old = services.spec_of(key) if is_patch else None
             requested = changed_spec(old, spec, fields_of(content)) if old is not None else spec
             view, warnings = await admit(context, Work.SERVICE, requested, commit, owner=owner, previous=old)
-        warnings = [*view.warnings, *warnings]
-        return msgspec.structs.replace(
-            document(context, view),
-            warnings=list(map(str, warnings)) or msgspec.UNSET,
-            would_fail=view.would_fail or msgspec.UNSET,
-        )
+        fields = {"warnings": msgspec.UNSET} | warning_fields([*view.warnings, *warnings])
+        return msgspec.structs.replace(document(context, view), would_fail=view.would_fail or msgspec.UNSET, **fields)
 
     # The controller may run the previous release, which would reject a newer feature as an unknown field.
     require_version(msgspec.structs.replace(spec, kind=JobKind.SERVICE), context.services.cluster_version)

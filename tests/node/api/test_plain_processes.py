@@ -58,3 +58,10 @@ async def test_plain_process_instance_has_host_address() -> None:
         shown = (await client.get("/v1/services/web")).json()
     assert [each["addresses"] for each in shown["instances"]] == [["192.0.2.1"], []]
     assert shown["warnings"] == [IGNORED.format("n1 has")]
+
+
+async def test_workflow_warnings_have_codes(cluster: FakeCluster) -> None:
+    cluster["n1"].jobs.node_runtimes = ("process",)
+    async with cluster["n1"].client() as client:
+        accepted = (await client.post("/v1/workflows", json={"jobs": {"only": {"job": JOB}}})).json()
+    assert accepted["warning_codes"] == ["image-ignored"]
