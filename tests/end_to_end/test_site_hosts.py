@@ -152,3 +152,14 @@ def test_small_uploaded_files_do_not_raise_the_disk_limit(node):
     node.as_user("mkdir many && cd many && seq 2000 | split -l1 -a4")
     run = "fofoca run --quiet --cpu 100m --memory 64M --image busybox --root-size 16M --upload many"
     assert node.as_user(f"{run} -- sh -c 'head -c 17000000 /dev/zero 2>/dev/null >a || echo full'").out == "full\n"
+
+
+def test_nodes_disk_limit_covers_the_work_directory_beside_a_root_volume(node):
+    config = Path(f"/run/fofoca-lab-{node.lab.lab}/n1.toml")
+    config.write_text(config.read_text().replace("[files]\n", '[files]\nroot_bytes = "16M"\n'))
+    node.lab.ok("lab", "kill", "n1")
+    node.lab.ok("lab", "start", "n1")
+    write = "head -c 20000000 /dev/zero 2>/dev/null"
+    script = f"{write} >/in-volume && echo stored; {write} >in-work || echo full; rm in-work; echo >result"
+    options = "--image", "busybox", "--volume", "system:/", "--artifact", "result"
+    assert node.lab.ok("run", *SMALL.split(), *options, "--", "sh", "-c", script).out == "stored\nfull\n"

@@ -56,6 +56,7 @@ class Allowances(msgspec.Struct, frozen=True):
     def files(self, allocation: Allocation, secrets: Path | None) -> FileMounts:
         """Return a container's mounts other than its root file system. Raises NotAllowed for a forbidden volume."""
         requested, owner = allocation.spec.files, allocation.owner
+        writes_to_node = not requested.root_volume or requested.has_work_directory  # a volume has its own quota
         return FileMounts(
             volumes=tuple(
                 VolumeMount(
@@ -72,7 +73,7 @@ class Allowances(msgspec.Struct, frozen=True):
             scratch=requested.scratch,
             secrets=secrets,
             read_only_root=requested.read_only_root,
-            root_bytes=0 if requested.root_volume else requested.root_bytes or self.root_bytes,
+            root_bytes=(requested.root_bytes or self.root_bytes) if writes_to_node else 0,
             shm_bytes=requested.shm_bytes,
         )
 
