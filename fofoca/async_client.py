@@ -117,10 +117,18 @@ class AsyncClient:
         return await self._run(self._operations.nodes())
 
     async def deploy(
-        self, service: str, command: Command = (), *, replicas: int = 1, **options: Unpack[JobOptions]
+        self,
+        service: str,
+        command: Command = (),
+        *,
+        replicas: int = 1,
+        shared_volumes: bool = False,
+        **options: Unpack[JobOptions],
     ) -> Service:
         """See `Client.deploy`."""
-        return await self._run(self._operations.deploy(service, command, replicas, options))
+        return await self._run(
+            self._operations.deploy(service, command, replicas, options, shared_volumes=shared_volumes)
+        )
 
     async def services(self) -> list[Service]:
         """See `Client.services`."""
@@ -134,9 +142,9 @@ class AsyncClient:
         """See `Client.wait_for_service`."""
         return await self._run(self._operations.wait_for_service(name, timeout))
 
-    async def scale(self, name: str, replicas: int) -> Service:
+    async def scale(self, name: str, replicas: int, *, shared_volumes: bool = False) -> Service:
         """See `Client.scale`."""
-        return await self._run(self._operations.scale(name, replicas))
+        return await self._run(self._operations.scale(name, replicas, shared_volumes=shared_volumes))
 
     async def remove_service(self, name: str) -> None:
         """See `Client.remove_service`."""
@@ -146,9 +154,9 @@ class AsyncClient:
         """See `Client.volumes`."""
         return await self._run(self._operations.volumes())
 
-    async def remove_volume(self, name: str) -> None:
+    async def remove_volume(self, name: str, *, force: bool = False) -> None:
         """See `Client.remove_volume`."""
-        await self._run(self._operations.remove_volume(name))
+        await self._run(self._operations.remove_volume(name, force=force))
 
     async def request(self, method: str, path: str, body: Any = None) -> Any:
         """See `Client.request`."""

@@ -147,10 +147,16 @@ class Client:
         return self._run(self._operations.nodes())
 
     def deploy(
-        self, service: str, command: Command = (), *, replicas: int = 1, **options: Unpack[JobOptions]
+        self,
+        service: str,
+        command: Command = (),
+        *,
+        replicas: int = 1,
+        shared_volumes: bool = False,
+        **options: Unpack[JobOptions],
     ) -> Service:
         """Create or update a service, without waiting for the rollout."""
-        return self._run(self._operations.deploy(service, command, replicas, options))
+        return self._run(self._operations.deploy(service, command, replicas, options, shared_volumes=shared_volumes))
 
     def services(self) -> list[Service]:
         """List the services that the user may see."""
@@ -164,9 +170,9 @@ class Client:
         """Wait until a service is healthy or has failed. Raises WaitTimeout after `timeout` seconds."""
         return self._run(self._operations.wait_for_service(name, timeout))
 
-    def scale(self, name: str, replicas: int) -> Service:
-        """Change the number of a service's instances."""
-        return self._run(self._operations.scale(name, replicas))
+    def scale(self, name: str, replicas: int, *, shared_volumes: bool = False) -> Service:
+        """Change the number of a service's instances. `shared_volumes` lets several of them write to one volume."""
+        return self._run(self._operations.scale(name, replicas, shared_volumes=shared_volumes))
 
     def remove_service(self, name: str) -> None:
         """Stop a service's instances and remove it."""
@@ -176,9 +182,9 @@ class Client:
         """List the user volumes. A job creates a volume when it first mounts it."""
         return self._run(self._operations.volumes())
 
-    def remove_volume(self, name: str) -> None:
-        """Delete a volume and its contents."""
-        self._run(self._operations.remove_volume(name))
+    def remove_volume(self, name: str, *, force: bool = False) -> None:
+        """Delete a volume and its contents. `force` accepts that waiting or stored workloads mount it."""
+        self._run(self._operations.remove_volume(name, force=force))
 
     def request(self, method: str, path: str, body: Any = None) -> Any:
         """Send any request of the HTTP API, and return its JSON or bytes. Only GET and PUT are ever sent twice."""

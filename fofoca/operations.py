@@ -260,14 +260,16 @@ class Operations:
     def service(self, name: str) -> Operation[Service]:
         return Service.from_json((yield from self._get(API.get_service(name))).json())
 
-    def deploy(self, name: str, command: Command, replicas: int, options: Mapping[str, Any]) -> Operation[Service]:
+    def deploy(
+        self, name: str, command: Command, replicas: int, options: Mapping[str, Any], *, shared_volumes: bool = False
+    ) -> Operation[Service]:
         body = self._body(command, {"name": name, **options})
-        request = API.deploy_service(name, {**body, "replicas": replicas})
+        request = API.deploy_service(name, {**body, "replicas": replicas}, shared=1 if shared_volumes else None)
         response = yield from naming_keywords(self._change(request))
         return Service.from_json(response.json())
 
-    def scale(self, name: str, replicas: int) -> Operation[Service]:
-        response = yield from self._change(API.scale_service(name, replicas))
+    def scale(self, name: str, replicas: int, *, shared_volumes: bool = False) -> Operation[Service]:
+        response = yield from self._change(API.scale_service(name, replicas, shared=1 if shared_volumes else None))
         return Service.from_json(response.json())
 
     def wait_for_service(self, name: str, timeout: float | None) -> Operation[Service]:
@@ -287,8 +289,8 @@ class Operations:
     def volumes(self) -> Operation[list[Volume]]:
         return [Volume.from_json(raw) for raw in (yield from self._list(API.list_volumes())).json()]
 
-    def remove_volume(self, name: str) -> Operation[None]:
-        yield from self._change(API.remove_volume(name), repeatable=False)
+    def remove_volume(self, name: str, *, force: bool = False) -> Operation[None]:
+        yield from self._change(API.remove_volume(name, force="yes" if force else None), repeatable=False)
 
 
 def event_position(job: int | None, kinds: Iterable[str], since: float | None) -> EventPosition:
