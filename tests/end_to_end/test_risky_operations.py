@@ -9,6 +9,7 @@ import io
 import os
 import shutil
 import subprocess
+import sys
 import tarfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -98,6 +99,9 @@ def test_scaling_a_service_with_a_writable_volume(lab: CommandLine) -> None:
     lab.ok("service", "scale", "one", 1)
     lab.ok("settings", "set", "safety/default", "refuse_risky=true")
     assert "warning" not in lab.ok(*scale, "--shared-volumes").err
+    lab.ok("service", "scale", "one", 1)
+    python = "import fofoca; print(fofoca.Client().scale('one', 2, shared_volumes=True).replicas)"
+    assert subprocess.check_output([sys.executable, "-c", python], env=lab.full_environment()) == b"2\n"
     lab.ok("settings", "remove", "safety/default")
     lab.ok("service", "rm", "one")
 
@@ -172,6 +176,17 @@ def test_mounting_a_missing_subdirectory_read_only(lab: CommandLine) -> None:
     check_all_modes(
         lab, *words, danger="has no directory typo", has_effect=lambda: "typo" in shell(lab, "tree", "ls /data")
     )
+
+
+def test_extra_run_of_a_schedule_whose_subdirectory_is_gone_asks(lab: CommandLine) -> None:
+    shell(lab, "saved", "mkdir /data/sub")
+    lab.ok(
+        "submit", "--every", "day", "--name", "save", "--image", "busybox", "--volume", "saved/sub:/v:ro", "--", "true"
+    )
+    shell(lab, "saved", "rmdir /data/sub")
+    code, err = run(lab, ("schedule", "run", "save"), answer="n")
+    assert (code, "has no directory sub" in err, QUESTION in err) == (2, True, True), err
+    lab.ok("schedule", "rm", "save")
 
 
 def test_workflow_that_cannot_create_a_missing_subdirectory_asks(lab: CommandLine, tmp_path: Path) -> None:

@@ -50,7 +50,9 @@ class Work(enum.Enum):
     SITE = enum.auto()
     """The definition of a site."""
     STORED = enum.auto()
-    """More work from a spec that was admitted earlier, such as a restart, a rollback or an extra scheduled run."""
+    """More work from a spec that was admitted earlier, such as a restart or a rollback."""
+    EXTRA_RUN = enum.auto()
+    """A run of a schedule on request. Its spec was admitted earlier, but its volumes may have changed since."""
 
 
 async def admit(
@@ -74,7 +76,7 @@ async def admit(
     services, owner = context.services, owner or context.principal.name
     specs = [work] if isinstance(work, JobSpec) else list(work)
     warnings: dict[str, None] = {}
-    for index, requested in enumerate(specs if kind is not Work.STORED else ()):
+    for index, requested in enumerate(specs if kind not in (Work.STORED, Work.EXTRA_RUN) else ()):
         spec, group_warnings = requested, list[JobWarning]()
         if kind in (Work.JOB, Work.SCHEDULE):
             spec, group_warnings = _with_allowed_groups(context, _with_defaults(context, spec))
@@ -89,7 +91,7 @@ async def admit(
         waits = await warnings_of(context, owner, specs[0] if isinstance(work, JobSpec) else specs)
     elif kind is Work.SERVICE:
         waits = await dependency_warnings(context, specs)
-    if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE, Work.SERVICE):
+    if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE, Work.SERVICE, Work.EXTRA_RUN):
         waits += await _check_subdirectories(context, owner, specs, dry_run=dry_run)
         warnings |= dict.fromkeys(image_warnings(services, specs))
     try:

@@ -143,8 +143,9 @@ async def run(context: RequestContext) -> ScheduleDocument:
 async def _start(context: RequestContext, step: ScheduleStep) -> ScheduleDocument:
     """Apply a step that makes a schedule submit its job."""
     requests = context.services.jobs.machine.parts.schedule_requests
-    spec = requests.view("/".join(owner_and_name(context)), time.time()).schedule.spec
-    started, _ = await admit(context, Work.STORED, spec, lambda _: _apply_step(context, step))
+    schedule = requests.view("/".join(owner_and_name(context)), time.time()).schedule
+    kind = Work.EXTRA_RUN if step is ScheduleStep.RUN else Work.STORED
+    started, _ = await admit(context, kind, schedule.spec, lambda _: _apply_step(context, step), owner=schedule.owner)
     return started
 
 
