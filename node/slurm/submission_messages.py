@@ -81,6 +81,9 @@ def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> Submission
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
     if reason := limit_reason(str(problem)):
         return SubmissionRejected(f"{reason}: {str(problem).rpartition(' [')[0]}\n{failed}: {VIOLATES_POLICY}")
+    if (problem.document.get("field"), problem.document.get("value")) == ("script.stdout", "/dev/null"):
+        reason = "srun, salloc and --output need a local account. Submit on a node as a regular user, without a token."
+        return SubmissionRejected(f"{failed}: {reason}")
     sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
     if sentence is None:
         return SubmissionRejected(f"{failed}: {problem}")
