@@ -370,7 +370,8 @@ FILES = (
     Option("root-size", "files.root_bytes", SIZE,
         "Maximum amount of data that a task can write to its root file system and its work directory together.",
            "The minimum is 8 MiB. Uploads, inputs and logs do not count. "
-           "Like scratch space, the writable layer is a separate file system, whose metadata takes up to a tenth.",
+           "Like scratch space, the writable layer is a separate file system, whose metadata takes up to a tenth. "
+           "It holds one file per 4 KiB of the limit, or per 16 KiB from 512 MiB on.",
            default="the node's `files.root_bytes`",
            needs=("files", "root-size")),
     Option("shm-size", "files.shm_bytes", SIZE, "Size of /dev/shm. Its files count toward the task's memory.",
