@@ -40,6 +40,8 @@ class ServiceVersion(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The spec that the instances run. Its published ports are opened on every node."""
     well: bool = False
     """Whether the version has ever been healthy."""
+    ran_alone: bool = False
+    """Whether the service had at most one instance when another version replaced this one."""
 
 
 class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -48,6 +48,7 @@ from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global
 from scheduler.services.instance_spec import fits_in_place_of, instance_spec, share_files, spread_over
 from scheduler.services.instances import InstanceTable
 from scheduler.services.observation import ServiceObserver
+from scheduler.services.shared_volumes import rolled_back
 from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
@@ -359,7 +360,7 @@ class ServiceController(Component):
             progress.reached, progress.reached_s = reached, fx.now
         goal = RolloutGoal(
             version=service.version,
-            replicas=service.replicas if service.version else 0,
+            replicas=_replicas_now(service, in_place=in_place),
             at_once=service.at_once,
             proven=service.version == service.proven,
             served=progress.ready_peak,
@@ -373,7 +374,7 @@ class ServiceController(Component):
         if step.abort_reason:
             reason = progress.failure_reason or step.abort_reason
             self.definitions.write(
-                fx, key, replace(service, version=service.proven, failed=service.version, why=reason), status_only=True
+                fx, key, replace(rolled_back(service), failed=service.version, why=reason), status_only=True
             )
             rollback = f"; rolling back to version {service.proven}" if service.proven else ""
             failed = f"deployment of version {service.version} failed: {reason}{rollback}"
@@ -539,6 +540,16 @@ class ServiceController(Component):
             version = job.spec.service.version
             progress.failures[version] = progress.failures.get(version, 0) + FAILURES_MAX
             progress.failure_reason = job.task(0).reason
+
+
+def _replicas_now(service: Service, *, in_place: bool) -> int:
+    """Return the number of instances to aim for in the next step of a rollout.
+
+    A user volume is on one node. Further instances can start there only after the old one has released the volume.
+    """
+    if (spec := service.spec_of(service.version)) is None:
+        return 0
+    return min(service.replicas, 1) if in_place and spec.files.personal_volumes else service.replicas
 
 
 def _has_powered_off(job: Job) -> bool:

@@ -53,7 +53,7 @@ from scheduler.services.projects import (
     resolve_in_project,
     untagged,
 )
-from scheduler.services.shared_volumes import check_other_writers, check_writers
+from scheduler.services.shared_volumes import check_other_writers, check_writers, noting_replicas
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.objects import Proposal
 from scheduler.settings.shared import Component, Shared
@@ -98,7 +98,7 @@ class ServiceRequests(Component):
                 "Use another project name."
             )
         self._check_ports(key, event)
-        new = self._with_spec(fx, old, event, replicas, at_once)
+        new = noting_replicas(old, self._with_spec(fx, old, event, replicas, at_once))
         check_writers(old, new, allowed=event.shared_volumes)
         if not event.shared_volumes:
             check_other_writers(old, new, self._definitions.all(new.owner))

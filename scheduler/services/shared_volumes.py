@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.service import Service
@@ -48,6 +50,22 @@ def check_other_writers(old: Service | None, new: Service, services: Iterable[Se
     """
     for risk in _other_writers(old, new, services):
         raise SharedVolume(risk)
+
+
+def noting_replicas(old: Service | None, new: Service) -> Service:
+    """Return a changed service that records how its proven version ran, if the change begins to replace it."""
+    if old is None or old.version != old.proven or new.version == old.version:
+        return new
+    alone = old.replicas <= 1
+    versions = (replace(each, ran_alone=alone) if each.number == old.version else each for each in new.versions)
+    return replace(new, versions=tuple(versions))
+
+
+def rolled_back(service: Service) -> Service:
+    """Return a service at its proven version. No user is present to accept a second writer, so it gets none."""
+    back = replace(service, version=service.proven)
+    ran_alone = any(each.ran_alone for each in service.versions if each.number == service.proven)
+    return replace(back, replicas=1) if ran_alone and _shared(back) - _shared(service) else back
 
 
 def _own_writers(old: Service | None, new: Service) -> Iterator[Risk]:

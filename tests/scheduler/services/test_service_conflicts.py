@@ -6,8 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model.errors import OperationNotAllowed
-from scheduler.model.events import PinServiceAddress
-from scheduler.model.spec.files import Files, Volume
+from scheduler.model.events import PinServiceAddress, ResourcesMeasured
+from scheduler.model.resources import Resources
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Volume
 from scheduler.model.spec.networking import Networking, Publish
 from tests.scheduler.services.test_services import KEY, ServiceCluster, running, version
 
@@ -52,3 +53,41 @@ def test_update_to_one_instance_starts_after_all_old_writers_on_the_node_have_st
     cluster.request(cluster.deploy_event(replace(version(2), files=files), 1))
     cluster.until(is_updated)
     assert not any(overlaps)
+
+
+def with_own_volume(number: int, *, read_only: bool):
+    mount = Volume(name=PERSONAL_VOLUMES_ROOT, target="/data", folder="db", read_only=read_only)
+    return replace(version(number), files=Files(volumes=(mount,)))
+
+
+def cluster_with_a_writer(replicas: int = 1) -> ServiceCluster:
+    cluster = ServiceCluster(1)
+    host = cluster.world.hosts["n1"]
+    host.labels = tuple({**dict(host.labels), "volumes": "own", "volumes-writable": "own"}.items())
+    host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+    cluster.request(replace(cluster.deploy_event(with_own_volume(1, read_only=False), replicas), shared_volumes=True))
+    cluster.until(lambda: cluster.healthy(1))
+    return cluster
+
+
+@pytest.mark.parametrize("before", [1, 3])
+def test_automatic_rollback_adds_no_writer(before: int) -> None:
+    cluster = cluster_with_a_writer(before)
+    cluster.bad.add("2")
+    cluster.request(cluster.deploy_event(with_own_volume(2, read_only=True), 3))
+    cluster.until(lambda: cluster.show().service.failed == 2)
+    cluster.advance(60)
+    assert [each.version for each in cluster.show().instances] == [1] * before
+
+
+def test_update_that_adds_readers_submits_them_after_the_writer_has_stopped() -> None:
+    cluster, overlaps = cluster_with_a_writer(), []
+
+    def is_updated() -> bool:
+        overlaps.append(any(each.version == 2 for each in cluster.show().instances) and "1" in running(cluster))
+        return cluster.healthy(2)
+
+    cluster.request(cluster.deploy_event(with_own_volume(2, read_only=True), 3))
+    cluster.until(is_updated)
+    assert not any(overlaps)
+    assert len(cluster.show().instances) == 3
