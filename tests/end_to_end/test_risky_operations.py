@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -146,6 +147,25 @@ def test_setting_that_strands_a_service_names_it(lab: CommandLine) -> None:
     assert "can no longer start or replace instances: " in changed.err
     assert "/stranded" in changed.err
     lab.ok("service", "rm", "stranded")
+
+
+def test_simultaneous_deployments_of_two_writers(lab: CommandLine) -> None:
+    lab.ok("settings", "set", "safety/default", "refuse_risky=true")
+    try:
+        with ThreadPoolExecutor() as pool:
+            results = list(pool.map(lambda name: run(lab, deploy(name, "raced")), ("racer1", "racer2")))
+    finally:
+        lab.ok("settings", "remove", "safety/default")
+    (winner,) = {"racer1", "racer2"} & set(replicas(lab))
+    assert sum("both write to the volume raced" in err for _, err in results) == 1
+    lab.ok("service", "rm", winner)
+
+
+def test_one_writer_can_become_three_readers(lab: CommandLine) -> None:
+    lab.ok(*deploy("readers", "readers", "--stop-grace", "10"))
+    lab.ok("service", "deploy", "readers", "--replicas", "3", "--volume", "readers:/data:ro")
+    assert lab.ok("service", "show", "readers", "--json").json["ready"] == 3
+    lab.ok("service", "rm", "readers")
 
 
 def test_deploying_a_second_writer(lab: CommandLine) -> None:

@@ -7,6 +7,7 @@ has the current plan. Users manage their own services. Operators select another 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,7 @@ from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_warning import warning_fields
 from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, service_key
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.used_options import require_version
 from scheduler.services.projects import adoption_risks
 from scheduler.services.shared_volumes import SharedVolume, shared_volume_risks
@@ -125,7 +127,9 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
         deploy_spec = partial(
             services.deploy, owner, name, specs[0], body.replicas, body.at_once, plan=plan, operator=caller.operator
         )
-        return await _with_consent(context, lambda shared: deploy_spec(by=caller.name, shared_volumes=shared))
+        return await _with_consent(
+            context, key, specs[0], lambda shared: deploy_spec(by=caller.name, shared_volumes=shared)
+        )
 
     async def handle_locally() -> ServiceDocument:
         async with context.services.merge_locks.setdefault(f"service {key}", trio.Lock()):
@@ -184,7 +188,9 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
     async def commit(key: str) -> ServiceView:
         if (spec := context.services.services.spec_of(key)) is not None:
             await jobs.check_service_limits((key, spec, body.replicas))
-        return await _with_consent(context, lambda shared: jobs.request(ScaleService(key, body.replicas, by, shared)))
+        return await _with_consent(
+            context, key, spec, lambda shared: jobs.request(ScaleService(key, body.replicas, by, shared))
+        )
 
     return await _change(context, commit)
 
@@ -284,13 +290,31 @@ async def _change(context: RequestContext, commit: Callable[[str], Awaitable[Ser
     return await at_controller(context, key, handle_locally)
 
 
-async def _with_consent(context: RequestContext, change: Callable[[bool], Awaitable[ServiceView]]) -> ServiceView:
-    """Make a change, whose argument allows shared volumes. If it needs that, check the risk and repeat the change."""
-    try:
-        return await change(context.flag("shared"))
-    except SharedVolume as error:
-        context.check_risks(error.risk)
-    return await change(True)
+async def _with_consent(
+    context: RequestContext, key: str, spec: JobSpec | None, change: Callable[[bool], Awaitable[ServiceView]]
+) -> ServiceView:
+    """Make a change, whose argument allows shared volumes. If it needs that, check the risk and repeat the change.
+
+    A transaction covers only one service. Changes that mount the same volume therefore take turns on this node. A
+    change that was made on another node at the same time can be reported only afterwards.
+    """
+    services, owner = context.services.services, key.rpartition("/")[0]
+    mounts = spec.files.volumes if spec is not None else ()
+    # A request's volume names are not resolved yet, and those of a stored spec are.
+    names = {each.folder.partition("/")[0] if each.name == PERSONAL_VOLUMES_ROOT else each.name for each in mounts}
+    async with AsyncExitStack() as locks:
+        for volume in sorted(names):
+            lock = context.services.merge_locks.setdefault(f"volume {owner}/{volume}", trio.Lock())
+            await locks.enter_async_context(lock)
+        old = services.show(key).service if services.spec_of(key) is not None else None
+        try:
+            view = await change(context.flag("shared"))
+        except SharedVolume as error:
+            context.check_risks(error.risk)
+            return await change(True)
+    if mounts and not context.flag("shared"):
+        context.risks += shared_volume_risks(old, view.service, (each.service for each in services.all_of(owner)))
+    return view
 
 
 def _key(context: RequestContext, image: str = "") -> str:
