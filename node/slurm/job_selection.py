@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from node.base.notation.host_lists import expand_hosts
 from node.slurm.jobs import JobRow
@@ -11,6 +11,7 @@ from node.slurm.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges
 
 JobSelector = tuple[int, Ranges]
+Selector = TypeVar("Selector", JobSelector, tuple[int, Ranges, str])
 """A job ID and the selected array elements, or () for all elements."""
 
 FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
@@ -42,10 +43,18 @@ def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, l
     return {names: each for names, each in words.items() if each or empty_counts}
 
 
-def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Sequence[JobSelector]) -> bool:
+def by_job(named: Iterable[Selector]) -> dict[int, list[Selector]]:
+    """Group selectors by their job ID, so that the cost of matching a row does not grow with their number."""
+    groups: dict[int, list[Selector]] = {}
+    for each in named:
+        groups.setdefault(each[0], []).append(each)
+    return groups
+
+
+def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Mapping[int, list[JobSelector]]) -> bool:
     """Return whether a row passes all filters and, if any jobs were named, belongs to one of them."""
     return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
-        not named or any(matches_selector(line, *each) for each in named)
+        not named or any(matches_selector(line, *each) for each in named.get(line.job["id"], ()))
     )
 
 

@@ -35,6 +35,8 @@ HOME_UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 MISSING = "x-fofoca-missing"
 REPEATABLE = ("GET", "DELETE")
 RESPONSE_BYTES_MAX = 256 << 20
+IDS_PER_REQUEST = 300
+"""The number of job IDs, with up to 19 digits each, that fits in the 8 KiB of a request line."""
 UNFINISHED = ("pending", "running")
 FINAL = ("succeeded", "failed", "cancelled", "lost")
 
@@ -117,7 +119,7 @@ class AgentClient(Api[Any]):
 
         Slurm's clients assume that an unlisted job has finished, so this requests either a complete list or an error.
         """
-        listed: list[dict[str, Any]] = self.list_jobs(**{"whole": 1, **query})
+        listed = self._list_whole(query)
         missing = self.missing
         if missing:
             print(f"{os.path.basename(sys.argv[0])}: {missing_jobs_warning(missing)}", file=sys.stderr)
@@ -134,6 +136,20 @@ class AgentClient(Api[Any]):
                 ]
         self.missing = missing
         return listed
+
+    def _list_whole(self, query: Mapping[str, object]) -> list[dict[str, Any]]:
+        """Return the jobs that match a query. A long list of `ids` takes several requests."""
+        ids = list(dict.fromkeys(str(query.get("ids", "")).split(",")))
+        if len(ids) <= IDS_PER_REQUEST:
+            return list(self.list_jobs(**{"whole": 1, **query, **({"ids": ",".join(ids)} if "ids" in query else {})}))
+        found: dict[int, dict[str, Any]] = {}
+        missing: set[str] = set()
+        for start in range(0, len(ids), IDS_PER_REQUEST):
+            part = self._list_whole({**query, "ids": ",".join(ids[start : start + IDS_PER_REQUEST])})
+            found |= {job["id"]: job for job in part}  # the ids of an array's elements all select the array
+            missing.update(filter(None, self.missing.split(",")))
+        self.missing = ",".join(sorted(missing))
+        return sorted(found.values(), key=lambda job: (job["submitted_unix_s"], job["id"]))
 
     def add_expected_starts(self, jobs: Iterable[dict[str, Any]]) -> None:
         """Add the queue leader's estimated start times to pending jobs, where available."""

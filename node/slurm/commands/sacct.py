@@ -18,7 +18,7 @@ from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, Accounti
 from node.slurm.columns import record_table
 from node.slurm.commands.agent_client import AgentClient, current_user
 from node.slurm.job_columns import group_name
-from node.slurm.job_selection import filters, is_selected, matches_selector, resolve_element_ids
+from node.slurm.job_selection import by_job, filters, is_selected, matches_selector, resolve_element_ids
 from node.slurm.jobs import JobRow, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from scheduler.model.ranges import Ranges
@@ -98,7 +98,7 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
     steps_of = step_fetcher(agent) if needs_steps else None
     jobs = agent.jobs(**query)
     named = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
-    wanted = [(*each, step) for each, (_, _, step) in zip(named, wanted, strict=True)]
+    selectors = by_job((*each, step) for each, (_, _, step) in zip(named, wanted, strict=True))
     given = filters(parsed)
     if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
         given["user uid"] = [current_user()]
@@ -107,8 +107,11 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
             continue
         if (
             record.line.job["submitted_unix_s"] <= until_s
-            and is_selected(record.line, given, ())
-            and _passes_filters(parsed, wanted, record)
+            and is_selected(record.line, given, {})
+            and _passes_filters(parsed, record)
+            and (
+                not wanted or any(_matches_selector(each, record) for each in selectors.get(record.line.job["id"], ()))
+            )
             and _was_in_state(parsed, record.line, since_s, until_s)
         ):
             yield record
@@ -179,13 +182,12 @@ def _parse_selector(word: str) -> tuple[int, Ranges, str]:
         raise OptionError(f"fatal: Bad job/step specified: {word}") from None
 
 
-def _passes_filters(parsed: ParsedOptions, wanted: Sequence[tuple[int, Ranges, str]], record: AccountingRecord) -> bool:
+def _passes_filters(parsed: ParsedOptions, record: AccountingRecord) -> bool:
     line = record.line
     return (
         _within(parsed.get("nnodes"), line.node_count)
         and _within(parsed.get("ncpus"), line.cpus)
         and _has_group(parsed.each("group") + parsed.each("gid"), line.asked.get("gid") or 0)
-        and (not wanted or any(_matches_selector(each, record) for each in wanted))
     )
 
 

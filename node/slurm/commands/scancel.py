@@ -12,7 +12,7 @@ from typing import Any
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.slurm.commands.agent_client import AgentClient, current_user, unknown_users
-from node.slurm.job_selection import filters, is_selected, resolve_element_ids
+from node.slurm.job_selection import by_job, filters, is_selected, resolve_element_ids
 from node.slurm.jobs import UNFINISHED, lines, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.steps import PROGRAM
@@ -53,15 +53,16 @@ def main(arguments: Sequence[str]) -> int:
     code = int(bool(agent.missing))  # jobs on unreachable nodes were not cancelled
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
-    ids, given, in_states = resolve_element_ids(jobs, ids), filters(parsed, empty_counts=True), _states(parsed)
+    selectors = by_job(resolve_element_ids(jobs, ids))
+    given, in_states = filters(parsed, empty_counts=True), _states(parsed)
     if "me" in parsed:
         given["user uid"] = [current_user()]
     for job in jobs:
-        chosen_lines = [line for line in lines(job) if line.state in in_states and is_selected(line, given, ids)]
+        chosen_lines = [line for line in lines(job) if line.state in in_states and is_selected(line, given, selectors)]
         if chosen_lines:
             whole = len(chosen_lines) == len(list(lines(job)))
             chosen = () if whole else union_ranges(*(line.elements for line in chosen_lines))
-            named = union_ranges(*(ranges for each, ranges in ids if each == job["id"]))
+            named = union_ranges(*(ranges for _, ranges in selectors.get(job["id"], ())))
             code |= _cancel(
                 agent, parsed, job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named
             )
