@@ -20,6 +20,7 @@ from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, FreezeTotals
 from scheduler.model.job import PendingReason, State
+from scheduler.model.job_warning import WarningCode
 from scheduler.model.resources import format_amount
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import Failure
@@ -209,6 +210,9 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     if job.ranges:
         nodes = ", ".join(sorted({each.node for each in job.ranges.values()}))
         return (PendingReason("turn", f"the tasks are assigned to {nodes}, where they run one after another"),)
+    if job.waits_per_task and _counterparts_have_finished(job):
+        text = f"a dependency can never be satisfied: the same tasks of job {_corresponding(job)} did not succeed"
+        return (PendingReason("dependency", text, WarningCode.NEVER_MET),)
     if job.waits_per_task:
         return (
             PendingReason(
@@ -388,6 +392,12 @@ def _describe_needed_nodes(job: Job) -> str:
     gang = job.spec.gang
     count, rule = _format_node_count(gang.nodes if gang else 1), rule_in(topology_constraints(gang))
     return f"{count} {rule.describe()}" if rule.domains_max else count
+
+
+def _counterparts_have_finished(job: Job) -> bool:
+    """Return whether the job of an `aftercorr` dependency has finished, so that it releases no further tasks."""
+    after, dependency = job.spec.queueing.after, job.spec.queueing.corresponding
+    return dependency is not None and bool(job.never_released) and after.index(dependency) in job.record.met
 
 
 def _corresponding(job: Job) -> int:
