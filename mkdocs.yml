@@ -66,6 +66,7 @@ nav:
       - operations/install.md
       - operations/network.md
       - operations/security.md
+      - operations/local-accounts.md
       - operations/devices.md
       - operations/compute-nodes.md
       - operations/scheduling-policy.md

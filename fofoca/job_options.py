@@ -77,6 +77,7 @@ class JobOptions(TypedDict, total=False):
     cap_add: Sequence[str]
     cap_drop: Sequence[str]
     mask: Sequence[str]
+    sandbox: bool
     restart: str
     restart_backoff: float | str
     restart_backoff_max: float | str
@@ -199,6 +200,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "cap_add": ("security.capabilities_add", "capability", True),
     "cap_drop": ("security.capabilities_drop", "capability", True),
     "mask": ("security.masked_paths", "text", True),
+    "sandbox": ("security.sandbox", "flag", False),
     "restart": ("life.restart", "choice", False),
     "restart_backoff": ("life.backoff_s", "time", False),
     "restart_backoff_max": ("life.backoff_max_s", "time", False),

@@ -72,7 +72,7 @@ def services(
         volume_transfers=base.volume_transfers,
         peers=base.peers,
         address=address,
-        host_network=config.host.network,
+        host_network=config.host.allows_network,
         admin_account=account_of(config.host.admin_uid) if config.host.admin_uid else None,
         homes_by_owner=any(
             root.is_per_owner for name, root in read_roots(config.files.volumes).items() if name == HOMES
@@ -183,6 +183,7 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | No
         local_pool=config.runtime.address_pool,
         routed=config.network.mode == "routed",
         dedicated_cores=bool(config.limits.dedicated_cores),
+        login_profile=config.host.is_login,
         api_port=config.api.port,
     )
     return Invitations(facts)

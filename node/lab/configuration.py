@@ -158,7 +158,7 @@ def write(
         layout.public_sockets_directory().mkdir(exist_ok=True)
         layout.public_sockets_directory().chmod(0o755)
         sections["host"] = {"socket": str(layout.users_socket(node.name)), "network": bool(node.netns)}
-        sections["host"]["admin_uid"] = NOBODY
+        sections["host"] |= {"admin_uid": NOBODY, "isolation": "login"}
         homes = layout.homes_directory()
         homes.mkdir(mode=0o700, parents=True, exist_ok=True)
         sections["files"] = {"own_volumes_bytes": OWN_VOLUMES_BYTES}

@@ -93,8 +93,7 @@ def job_body(
     body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
     if submission.line:
         body["env"][SUBMIT_LINE] = submission.line[:SUBMIT_LINE_LENGTH_MAX]
-    if limits := ulimits.encode_limits(submission.limits, options.get("propagate")):
-        body["env"][ulimits.VARIABLE] = limits
+    body["env"] |= ulimits.variables(submission.limits, options.get("propagate"))
     if body["queueing"].get("exclusive") and "exclusive" not in options:  # --mem=0 does not add cores
         body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
     if others:

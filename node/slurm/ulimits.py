@@ -11,11 +11,13 @@ from collections.abc import Mapping
 from node.base.errors import InvalidValue
 
 VARIABLE = "FOFOCA_ULIMITS"
+LOGIN_VARIABLE = "FOFOCA_LOGIN_ULIMITS"
+"""The further limits that a job inherits if its node uses the login profile."""
 NAMES = ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "RSS", "STACK")
 _LOGIN_DEFAULTS = {"CORE": (0,), "MEMLOCK": (64 << 10, 8 << 20), "NOFILE": (1024,), "STACK": (8 << 20,)}
 """The limits that a job inherits without --propagate, unless they have one of these default values.
 
-The other limits usually protect a login host, and would only obstruct the job.
+Only jobs with the login profile inherit the other limits too, as Slurm's jobs do.
 """
 
 
@@ -34,3 +36,10 @@ def encode_limits(limits: Mapping[str, int], propagate: str | None) -> str:
             raise InvalidValue("propagate", propagate, f"Use ALL, NONE, or some of {', '.join(NAMES)}.")
     selected = (name for name in limits if name in names or "ALL" in names)
     return ",".join(f"{getattr(resource, f'RLIMIT_{name}')}:{limits[name]}" for name in selected)
+
+
+def variables(limits: Mapping[str, int], propagate: str | None) -> dict[str, str]:
+    """Return the variables that pass limits to a job. Raises InvalidValue for an unknown name in --propagate."""
+    others = {name: value for name, value in limits.items() if name not in _LOGIN_DEFAULTS and propagate is None}
+    encoded = {VARIABLE: encode_limits(limits, propagate), LOGIN_VARIABLE: encode_limits(others, "ALL")}
+    return {name: text for name, text in encoded.items() if text}

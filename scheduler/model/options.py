@@ -410,6 +410,9 @@ SECURITY = (
            "setpcap, setuid and sys_chroot.", needs=("security", "capabilities"), compose="cap_drop", fast=TEMPLATE),
     Option("mask", "security.masked_paths", many("PATH"), "Hide a path under /proc or /sys.",
            "The path appears empty. A job can mask up to 32 paths.", needs=("security", "masks"), fast=TEMPLATE),
+    Option("sandbox", "security.sandbox", FLAG, "Confine a job on the host's file system like a job in an image.",
+           "Otherwise the node's `host.isolation` decides. See [Isolation profiles](../operations/local-accounts.md).",
+           since=5, fast=TEMPLATE),
 )  # fmt: skip
 
 SIGNALS = (

@@ -57,6 +57,8 @@ class Partition(Setting, frozen=True, tag="partition"):
     billing: dict[str, float] = msgspec.field(default_factory=dict)
     """The billing weights per core (`cpu`), GiB (`memory`) and unit of a custom resource."""
     default_for_services: bool = False
+    sandbox: bool = False
+    """Whether jobs on the host's file system get the sandbox, even on nodes that offer the login profile."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -215,7 +217,7 @@ S = TypeVar("S", bound=Setting)
 NO_PREEMPTION = Preemption()
 DEFAULT_RANKING = Ranking()
 RESOURCE_FIELDS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
-NEWEST_FIELDS = ("default_for_services",)
+NEWEST_FIELDS = ("default_for_services", "sandbox")
 """The fields that need the current cluster version."""
 _LATER_FIELDS = frozenset(
     (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization", *NEWEST_FIELDS)

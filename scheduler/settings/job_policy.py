@@ -218,6 +218,8 @@ class JobPolicy:
             )
             raise InvalidSpec("queueing.partition", name, expected)
         _check_time_limit(limit_s, name, partition)
+        if partition.sandbox and spec.user is not None:
+            spec = msgspec.structs.replace(spec, security=msgspec.structs.replace(spec.security, sandbox=True))
         return msgspec.structs.replace(
             spec,
             time_limit_s=limit_s,

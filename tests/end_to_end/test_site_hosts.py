@@ -54,14 +54,17 @@ class Node:
         return ran.out
 
 
-@pytest.fixture(scope="module")
-def node():
+@pytest.fixture(scope="module", params=["login", "sandbox"])
+def node(request):
     lab = CommandLine(f"tsh{os.getpid() % 100_000}")
     try:
         lab.ok("lab", "up", "--nodes", 1)
         eventually("users have programs", Path(f"/run/fofoca-lab-{lab.lab}.users/n1/bin/srun").exists)
         node = Node(lab)
         node.as_root(SET_UP)
+        node.profile = request.param
+        if node.profile == "sandbox":
+            lab.ok("settings", "set", "partition/all", "default=true", "sandbox=true")
         yield node
         node.as_root("umount -l /etc /home")
     finally:
@@ -113,12 +116,18 @@ def test_hanging_mount_affects_only_the_jobs_that_use_it(node):
         assert node.run("echo unaffected") == "unaffected\n"
         node.lab.ok("release", waiting, refused)
         eventually("it reads", lambda: "reading" in node.lab("logs", waiting).out)
-        eventually("it has a reason", lambda: "/mnt: it has not responded" in node.lab.ok("explain", refused).out)
+        if node.profile == "sandbox":
+            eventually("it has a reason", lambda: "/mnt: it has not responded" in node.lab.ok("explain", refused).out)
+        else:
+            eventually("it waits for the server", lambda: node.lab.job(refused)["state"] == "running")
         node.lab.ok("cancel", waiting, refused)
-        eventually("it is cancelled", lambda: node.lab.job(waiting)["state"] == "cancelled")
+        eventually(
+            "it is cancelled", lambda: {node.lab.job(each)["state"] for each in (waiting, refused)} == {"cancelled"}
+        )
     finally:
         node.as_root("kill $(cat /home/server)")
-    assert node.run("echo stale; ls /mnt 2>&1 | grep -o denied") == "stale\ndenied\n"
+    error = "denied" if node.profile == "sandbox" else "not connected"
+    assert node.run(f"echo stale; ls /mnt 2>&1 | grep -o '{error}'") == f"stale\n{error}\n"
     node.as_root("umount -l -c /mnt /home/share")
 
 

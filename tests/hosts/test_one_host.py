@@ -6,6 +6,7 @@ A boot takes minutes, so the tests share the host and run in the order of this f
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.hosts.own_state import changes, mount_home
 from tests.hosts.usage import deploy_web, final_states, output_of, sbatch, type_from_guide, wait_for_web
 
 SMALL = "--image busybox --cpu 100m --memory 32M"
+EVERYDAY = Path(__file__).parents[1] / "end_to_end/slurm"
 MIB = 1 << 20
 LIMIT_OPTIONS = (
     "--image busybox --cpu 100m --limit-cpu 200m --cpu-period 50000 --cpu-weight 300 --cores 1 --memory-nodes 0 "
@@ -176,6 +178,17 @@ def test_batch_script_has_dedicated_core_and_runs_steps(host: Host) -> None:
     )
     assert output_of(host, "steps", job).split() == ["1", "unlimited", "0", "1"]
     assert host.run("srun --quiet --mem=100M pwd", user=USER) == "/home/ana\n"
+
+
+def test_everyday_commands_give_the_same_results_as_in_an_ssh_session(host: Host) -> None:
+    host.run("mkdir /root/everyday")
+    for name in ("everyday.sh", "everyday_commands.txt"):
+        host.run(f"cat >/root/everyday/{name}", stdin=(EVERYDAY / name).read_bytes())
+    host.run("bash /root/everyday/everyday.sh prepare /opt/site $(stat -c %g /export/data/project300)")
+    command = "/opt/site/everyday.sh run /opt/site"
+    expected = host.run(command, user=USER)
+    assert expected.count("\nexit code 0\n") >= 40
+    assert output_of(host, "everyday", sbatch(host, "everyday", "", command)) == expected
 
 
 def test_concurrent_jobs_leave_host_unchanged(host: Host) -> None:

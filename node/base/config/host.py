@@ -9,6 +9,7 @@ from node.base.errors import InvalidConfig
 from node.base.host.mounts.host_files import PRIVATE_DIRECTORIES, SAFE_NAME
 
 HOME_DIRECTORIES = ("/home",)
+LOGIN, SANDBOX = "login", "sandbox"
 USERS_SOCKET = "/run/fofoca/api.sock"
 
 
@@ -40,6 +41,15 @@ class HostSection(
         "Whether jobs of local accounts can run on this host's file system (`--image host`), with the same read access "
         "as a login session.",
     )
+    isolation: str | None = setting(
+        None,
+        "The isolation profile for jobs of local accounts on this host's file system. With `login`, a job can do what "
+        "its account can do in an SSH session. With `sandbox`, it has the confinement of a job in an image. New "
+        "installations set `login`.",
+        unset=f"`{SANDBOX}`",
+        trade_off="With `login`, users can run the host's set-user-id programs and reach all of its kernel's features.",
+        choices=(LOGIN, SANDBOX),
+    )
     admin_uid: int | None = setting(
         None,
         "The local account under which an administrator's commands run on the host's file system (`--image host`), if "
@@ -50,15 +60,16 @@ class HostSection(
         low=1,
         high=2**32 - 2,
     )
-    network: bool = setting(
-        False,
+    network: bool | None = setting(
+        None,
         "Whether jobs of local accounts can use this host's network (`--network host`), for example for MPI or "
         "InfiniBand.",
+        unset="true if `isolation` is `login`",
         trade_off="Such jobs are not isolated from each other or from services on this host's loopback interface.",
     )
     writable: tuple[str, ...] | None = setting(
         None,
-        "Host directories that jobs of local accounts can write to with their own permissions, such as shared home "
+        "Host directories that sandboxed jobs of local accounts can write to with their own permissions, such as home "
         "directories and scratch space. Automounts work only below these directories.",
         unset="/home and every network file system, FUSE mount and autofs directory. A job in an image gets /home and "
         "the mounts that hold its working directory, input and output",
@@ -69,7 +80,7 @@ class HostSection(
 
     devices: tuple[str, ...] | None = setting(
         None,
-        'Device files, or directories of them, that all jobs of local accounts get, such as ["/dev/infiniband", '
+        'Device files, or directories of them, that sandboxed jobs of local accounts get, such as ["/dev/infiniband", '
         '"/dev/xpmem"]. A job can open them as its user can on the host. No job starts while one is missing.',
         unset="/dev/infiniband, if it exists, for jobs on the host's network",
         trade_off="A device exposes the host's kernel.",
@@ -83,6 +94,14 @@ class HostSection(
         pattern=r"[A-Za-z_][A-Za-z0-9_]*=[^\x00]*",
         expected="NAME=VALUE",
     )
+
+    @property
+    def is_login(self) -> bool:
+        return self.isolation == LOGIN
+
+    @property
+    def allows_network(self) -> bool:
+        return self.is_login if self.network is None else self.network
 
     def __post_init__(self) -> None:
         super().__post_init__()

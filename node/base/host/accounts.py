@@ -43,7 +43,7 @@ class Accounts:
         self._is_container = is_container
         self._first_regular_uid = _first_regular_uid() if allowed is None else 0
         self._cache: OrderedDict[int, tuple[float, HostUser | None]] = OrderedDict()
-        self._verified_at: dict[tuple[str, int], float] = {}
+        self._verified: dict[tuple[str, int], tuple[float, HostUser]] = {}
 
     def find(self, uid: int) -> HostUser | None:
         """Return the account for a uid, or None if it does not exist or may not use this node."""
@@ -57,21 +57,24 @@ class Accounts:
             self._cache.popitem(last=False)
         return entry[1]
 
-    def verify(self, user: HostUser) -> None:
-        """Raise AccountMismatch unless an account from another host has the same name and uid on this host."""
+    def verify(self, user: HostUser) -> HostUser:
+        """Return this host's account for one from another host. Raises AccountMismatch unless name and uid match."""
         try:
             local = pwd.getpwnam(user.name)
         except KeyError:
             raise AccountMismatch(f"account {user.name} does not exist on this host") from None
         if local.pw_uid != user.uid:
             raise AccountMismatch(f"account {user.name} has uid {local.pw_uid} on this host instead of {user.uid}")
-        if len(self._verified_at) >= CACHE_SIZE_MAX:
-            self._verified_at.clear()
-        self._verified_at[user.name, user.uid] = time.monotonic()
+        if len(self._verified) >= CACHE_SIZE_MAX:
+            self._verified.clear()
+        account = _account(local)
+        self._verified[user.name, user.uid] = time.monotonic(), account
+        return account
 
-    def is_recently_verified(self, user: HostUser) -> bool:
-        """Return whether `verify` recently succeeded for this user. This call does not block."""
-        return time.monotonic() - self._verified_at.get((user.name, user.uid), -CACHE_TTL_S) < CACHE_TTL_S
+    def recently_verified(self, user: HostUser) -> HostUser | None:
+        """Return the result of a recent call to `verify` for this user, or None. This call does not block."""
+        verified_s, account = self._verified.get((user.name, user.uid), (0.0, None))
+        return account if time.monotonic() - verified_s < CACHE_TTL_S else None
 
     def _look_up(self, uid: int) -> HostUser | None:
         account = account_of(uid) if not self._is_container(uid) else None
@@ -89,13 +92,16 @@ class Accounts:
 def account_of(uid: int) -> HostUser | None:
     """Return the account with this uid, or None if there is none."""
     try:
-        entry = pwd.getpwuid(uid)
+        return _account(pwd.getpwuid(uid))
     except KeyError:
         return None
+
+
+def _account(entry: pwd.struct_passwd) -> HostUser:
     groups = os.getgrouplist(entry.pw_name, entry.pw_gid)[:GROUPS_MAX]
     return HostUser(
         name=entry.pw_name,
-        uid=uid,
+        uid=entry.pw_uid,
         gid=entry.pw_gid,
         groups=tuple(groups),
         home=entry.pw_dir or "/",

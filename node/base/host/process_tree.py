@@ -107,11 +107,16 @@ def only_child(pid: int | None) -> int | None:
 
 
 def find_init_process(pids: Iterable[int]) -> int | None:
-    """Return the process among a container's `pids` that is PID 1 of its pid namespace, or None."""
-    return next((pid for pid in sorted(pids) if _is_init(pid)), None)
+    """Return the process among a container's `pids` that is PID 1 of its pid namespace, or None.
+
+    The init processes of nested namespaces, such as Apptainer's, are ignored.
+    """
+    inits = [(depth, pid) for pid in pids if (depth := _depth_as_init(pid))]
+    return min(inits)[1] if inits else None
 
 
-def _is_init(pid: int) -> bool:
+def _depth_as_init(pid: int) -> int:
+    """Return the nesting depth of the pid namespace in which a process is PID 1, or 0 if there is none."""
     lines = read_text_or_empty(Path(f"/proc/{pid}/status")).split("\n")
     numbers = next((line.split()[1:] for line in lines if line.startswith("NSpid:")), [])
-    return len(numbers) > 1 and numbers[-1] == "1"
+    return len(numbers) - 1 if numbers[-1:] == ["1"] else 0

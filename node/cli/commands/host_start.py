@@ -119,5 +119,6 @@ def configure_first_host(
     pool = network or previous.runtime.address_pool
     if pool == (default_pool := AgentConfig().runtime.address_pool):
         pool = free_pool(default_pool, host_setup.networks())
-    host_setup.write(path, previous, name, address, Welcome(cluster, keys, (), *ports, pool, routed, is_new))
+    welcome = Welcome(cluster, keys, (), *ports, pool, routed, is_new, login_profile=previous.host.is_login)
+    host_setup.write(path, previous, name, address, welcome)
     return pool

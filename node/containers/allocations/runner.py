@@ -484,7 +484,8 @@ class AllocationRunner:
         spec = services.limiter.announce_cores(await services.host.add(spec, allocation), allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
         spec = services.work.add(spec) if allocation.spec.files.has_work_directory else spec
-        return without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
+        spec = without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
+        return await services.host.isolate(spec, allocation, services.devices.assignable())
 
     async def _user_base(self, allocation: Allocation) -> int:
         """Return the first host id for a container, from its owner's range.

@@ -56,6 +56,8 @@ def _session_fields(spec: ContainerSpec, session: Session) -> Iterator[str]:
     yield f"e{session.stderr}"
     if session.append:
         yield "a"
+    if spec.login is not None:
+        yield "L"
     yield from (f"V{name}={value}" for name, value in spec.env)
     yield from (f"W{argument}" for argument in spec.argv)
 

@@ -128,6 +128,14 @@ class Session:
         return self.stderr not in ("", self.stdout)
 
 
+@dataclass(frozen=True, slots=True)
+class Login:
+    """The login profile, in which a host user's command has the access of a login session (see login_profile.py)."""
+
+    device_rules: tuple[str, ...] = ()
+    """The cgroup rules for the host's devices that all such containers share."""
+
+
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -225,6 +233,8 @@ class ContainerSpec:
     host_files: tuple[HostFile, ...] = ()
     session: Session | None = None
     """The host user to run as. If it is None, the command runs as `user` in the container's id range."""
+    login: Login | None = None
+    """The settings of the login profile, or None for the sandbox."""
     host_network: bool = False
     """Whether the container uses the host's network. `network` is None in that case."""
     script: str = ""

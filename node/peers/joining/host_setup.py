@@ -15,6 +15,7 @@ from pathlib import Path
 
 from node.base.config import agent, reference
 from node.base.config.agent import AgentConfig
+from node.base.config.host import LOGIN, SANDBOX
 from node.base.errors import InvalidValue, NodeError
 from node.base.host.durable_file import write_durably
 from node.peers.joining.invitation import Welcome
@@ -94,9 +95,10 @@ def existing_config(path: Path) -> AgentConfig:
 
 
 def _initial_config() -> AgentConfig:
-    """Return the default configuration, with container ids above the subordinate ids of local users."""
+    """Return the configuration of a new host. Its container ids are above the subordinate ids of local users."""
     config = AgentConfig()
-    return replace(config, runtime=replace(config.runtime, first_user_id=FIRST_USER_ID))
+    runtime, host = replace(config.runtime, first_user_id=FIRST_USER_ID), replace(config.host, isolation=LOGIN)
+    return replace(config, runtime=runtime, host=host)
 
 
 def write(path: Path, existing: AgentConfig, name: str | None, address: str, welcome: Welcome) -> None:
@@ -114,6 +116,8 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
     )
     if welcome.dedicated_cores and existing.limits.dedicated_cores is None:
         config = replace(config, limits=replace(existing.limits, dedicated_cores=True))
+    if existing.host.isolation != SANDBOX:  # a new installation follows its cluster, which may be older
+        config = replace(config, host=replace(existing.host, isolation=LOGIN if welcome.login_profile else None))
     write_key(key_file, welcome.keys)
     _save_former(path)
     write_durably(path, (HEADER + reference.to_toml(config)).encode(), mode=0o644)

@@ -46,6 +46,7 @@ class Welcome(msgspec.Struct, frozen=True):
     address_pool: str
     routed: bool
     dedicated_cores: bool = False
+    login_profile: bool = False
 
 
 Message = TypeVar("Message", Newcomer, Welcome)

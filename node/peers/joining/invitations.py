@@ -40,6 +40,7 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
     local_pool: str
     routed: bool
     dedicated_cores: bool = False
+    login_profile: bool = False
     api_port: int
 
 
@@ -117,7 +118,8 @@ class Invitations:
         pool = self._free_pool(newcomer.networks)
         port = int(members[0]["port"])
         facts = self._facts
-        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, facts.routed, facts.dedicated_cores)
+        features = facts.routed, facts.dedicated_cores, facts.login_profile
+        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, *features)
 
     def _free_pool(self, networks: Iterable[str]) -> str:
         """Return a pool near this node's and of the same size that overlaps no other pool and none of `networks`."""

@@ -19,8 +19,6 @@ PATH_LENGTH_MAX = 4096
 TITLE_LENGTH_MAX = 1024
 COMMENT_LENGTH_MAX = 16 << 10
 TASKS_MAX = 1_000_000
-ULIMITS_VARIABLE = "FOFOCA_ULIMITS"
-"""The variable with the soft resource limits that a script inherits (see node/slurm/ulimits.py)."""
 WIDTH_MAX = 10
 PLACEHOLDERS = "%AaJjNnstux"
 """The characters that can follow % in a file name. See "filename pattern" in sbatch(1)."""

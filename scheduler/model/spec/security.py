@@ -52,6 +52,7 @@ class Security(Part, frozen=True):
     masked_paths: tuple[str, ...] = ()
     user: str = ""
     groups: tuple[str, ...] = ()
+    sandbox: bool = False
 
 
 def check(security: Security) -> None:

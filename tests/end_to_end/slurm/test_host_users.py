@@ -121,13 +121,13 @@ def test_environment_variables_do_not_change_script_user(ana: User, ben: User) -
     assert set((ana.home / "who").read_text().split()) == {str(ana.uid)}
 
 
-def test_setuid_programs_grant_no_privileges(ana: User, ben: User) -> None:
+def test_setuid_programs_grant_no_privileges_in_the_sandbox(ana: User, ben: User) -> None:
     for owner in (ben.name, "root"):
         program = ana.home / f"as-{owner}"
         shutil.copy("/usr/bin/id", program)
         shutil.chown(program, owner)
         program.chmod(0o4755)
-        assert ana.run(f"./{program.name} -u").out == f"{ana.uid}\n"
+        assert ana.run(f"./{program.name} -u", "--sandbox").out == f"{ana.uid}\n"
 
 
 def test_user_cannot_access_other_users_jobs(ana: User, ben: User) -> None:
@@ -162,10 +162,11 @@ def test_lab_owner_runs_host_script_as_nobody_with_uploads(ana: User, tmp_path: 
     assert (tmp_path / "out").read_text() == "65534 input\n"
 
 
-def test_host_files_are_read_only_and_host_network_is_visible(ana: User) -> None:
+@pytest.mark.parametrize("profile", [(), ("--sandbox",)], ids=["login", "sandbox"])
+def test_host_files_are_read_only_and_host_network_is_visible(ana: User, profile: tuple[str, ...]) -> None:
     tries = "touch /usr/x /sys/x /x 2>/dev/null || echo no"
     script_text = f"hostname; stat -c '%U %a' /etc/passwd /usr/bin/env; ls /sys/class/net; {tries}"
-    node, *rest = ana.run(script_text).out.splitlines()
+    node, *rest = ana.run(script_text, *profile).out.splitlines()
     assert node in ("n1", "n2", "n3")
     assert rest == ["root 644", "root 755", "br0", "lo", "up0", "no"]
-    assert ana.run("ls /sys/class/net", "--network", "bridge").out == "eth0\nlo\n"
+    assert ana.run("ls /sys/class/net", "--network", "bridge", *profile).out == "eth0\nlo\n"

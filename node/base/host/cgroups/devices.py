@@ -30,6 +30,11 @@ def restrict_root(path: Path, grantable: Sequence[str]) -> None:
         write(path / "devices.allow", rule)
 
 
+def granted_in_root(path: Path) -> list[str]:
+    """Return the rules of a restricted root group other than the defaults, which an earlier agent may have added."""
+    return sorted(set(read(path / "devices.list").splitlines()) - {f"{device} rwm" for device in DEVICES})
+
+
 def merge_rules(rules: Iterable[str]) -> set[str]:
     """Merge rules into one for each device, as the kernel stores them. A grant may repeat a default device."""
     letters: dict[str, str] = {}

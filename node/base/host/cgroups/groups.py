@@ -30,7 +30,7 @@ from node.base.host.cgroups.control_files import (
     diff_writes,
     order_memory_writes,
 )
-from node.base.host.cgroups.devices import restrict, restrict_root
+from node.base.host.cgroups.devices import granted_in_root, restrict, restrict_root
 from node.base.host.cgroups.files import CgroupError, read, remove_tree, write
 from node.base.host.cgroups.layouts import Hierarchy, Layout, detect, groups_by_controller
 from node.base.host.cgroups.limits import Limits
@@ -160,12 +160,15 @@ class Cgroups:
                     limit_total_pids(path)
                 if "devices" in hierarchy.controllers and not hierarchy.unified:
                     restrict_root(path, self._devices)
+                    self._devices = self._devices or tuple(granted_in_root(path))  # groups would inherit them
                 _make_group(path / PIVOT)
         except OSError as error:
             raise CgroupError(f"cannot create cgroup {self.root}: {error}") from error
 
     def allow_devices(self, rules: Sequence[str]) -> None:
         """Add device rules that containers may be granted, after `ensure`. Raises CgroupError."""
+        if set(rules) <= set(self._devices):
+            return
         self._devices = tuple(dict.fromkeys((*self._devices, *rules)))
         self._plan.cache_clear()
         hierarchy = self._hierarchy_for("devices")

@@ -46,6 +46,11 @@ class Device(msgspec.Struct, frozen=True):
     open: bool = False
     """Whether all users in the container can access the device, regardless of its mode on the host."""
 
+    @property
+    def file_name(self) -> str:
+        """A name for a copy of the device file that is unique among a container's devices."""
+        return str(self.path).strip("/").replace("/", "-")
+
 
 class HostFile(msgspec.Struct, frozen=True):
     """A host file or directory that is mounted read-only in the container."""

@@ -146,6 +146,11 @@ class StagedMounts:
         mount_calls.allow_execution(mount_point := self.read_only(container, directory))
         return mount_point
 
+    def executable(self, container: str, directory: Path) -> Path:
+        """Mount a directory for writing so that its programs can run, even if its file system has noexec."""
+        mount_calls.allow_execution(mount_point := self.host_directory(container, str(directory)))
+        return mount_point
+
     def host_files(
         self, container: str, agent: Path, mounts: HostMounts, ids: IdMapping | None, *, remote_writable: bool = False
     ) -> Path:

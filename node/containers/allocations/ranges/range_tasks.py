@@ -65,7 +65,10 @@ def task_spec(common: ContainerSpec, allocation: Allocation, network: NetworkSpe
 
 def full_spec(spec: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
     """Return the full spec of a long-running task, given the result of `task_spec`."""
-    return replace(spec, session=host.session(allocation), labels=labels_of(allocation), within=within)
+    session = host.session(allocation)
+    if session is not None and spec.session is not None:  # the container has the groups from the time of its setup
+        session = replace(session, gid=spec.session.gid, groups=spec.session.groups)
+    return replace(spec, session=session, labels=labels_of(allocation), within=within)
 
 
 def _has_own_hostname(spec: ContainerSpec) -> bool:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.devices.cdi import Edits, HostFile, is_library
+from node.base.host.devices.cdi import Device, Edits, HostFile, is_library
 from node.base.host.devices.device_instances import GPU, DeviceInstance, DevicePool, DevicesUnavailable, Instances
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.resources import Resources
@@ -68,7 +68,7 @@ class DeviceGrants:
         files = edits.files
         if spec.host_folders is not None and spec.host_folders.system:
             # the host's file system has the others
-            files = tuple(each for each in files if each.target.startswith("/run/"))
+            files = tuple(each for each in files if each.target.startswith("/run/") and spec.login is None)
         elif libraries := [HostFile(each.path, DRIVER_ROOT + each.target) for each in files if is_library(each.target)]:
             directories = dict.fromkeys(os.path.dirname(each.target) for each in libraries)
             env[LIBRARY_PATH] = ":".join(filter(None, (env.get(LIBRARY_PATH), *directories)))
@@ -85,6 +85,11 @@ class DeviceGrants:
             return {}
         async with self._lock:
             return await trio.to_thread.run_sync(self._pool.acquire, container, requested)
+
+    def assignable(self) -> list[Device]:
+        """Return the device files of all instances, whether or not they are assigned."""
+        instances = (each for of_resource in self._pool.instances.values() for each in of_resource)
+        return [file for each in instances for file in each.edits.devices]
 
     def gpu_numbers(self, container: str) -> str:
         """Return the host's numbers of a container's GPUs, such as "0,3"."""

@@ -14,22 +14,26 @@ from dataclasses import replace
 import msgspec
 import trio
 
-from node.base.config.host import HOME_DIRECTORIES, HostSection
+from node.base.config.host import HOME_DIRECTORIES, LOGIN, SANDBOX, HostSection
 from node.base.host.accounts import Accounts
+from node.base.host.devices.cdi import Device
+from node.base.host.devices.login_devices import EVERY_DEVICE, rules_without
 from node.base.host.devices.shared_devices import shared_devices
 from node.base.host.public_programs import PROGRAMS_DIRECTORY
 from node.containers.allocations.container_spec import runs_script
 from node.containers.allocations.resources.allowances import NotAllowed
 from node.containers.allocations.slurm_variables import default_output, file_values
+from node.containers.runtime import login_profile
 from node.containers.runtime.launcher import AGENT_DIRECTORY
-from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Session
-from scheduler.model.spec.networking import HOST_NETWORK
+from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Login, Session
+from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking
 from scheduler.model.spec.script import Script, expand_file_pattern
-from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS
+from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS, HostUser
 from scheduler.model.task import Allocation
 
 UNLIMITED_S = 365 * 86_400
 """The time limit that is reported to a job without one, as in Slurm."""
+ISOLATION_VARIABLE = "FOFOCA_ISOLATION"
 SCRIPT_CALL = "job.script"
 """The RPC that fetches a job's script from its home node, by job id."""
 
@@ -63,12 +67,11 @@ class HostGrants(msgspec.Struct, frozen=True):
             if text and not allocation.spec.image:  # a plain process, which can use the submitter's directory
                 return replace(spec, script=text, workdir=script.directory or spec.workdir)
             return replace(spec, script=text) if text else spec
-        if not self.accounts.is_recently_verified(user):
-            await trio.to_thread.run_sync(self.accounts.verify, user)
+        await self._local_account(user)
         if system and not self.settings.files:
             raise NotAllowed("this node does not allow jobs to use the host's file system (host.files)")
         network = allocation.spec.network == HOST_NETWORK
-        if network and not self.settings.network:
+        if network and not self.settings.allows_network:
             raise NotAllowed("this node does not allow jobs to use the host's network (host.network)")
         writable = self.settings.writable
         if devices := shared_devices(self.settings.devices, user, host_network=network):
@@ -90,6 +93,35 @@ class HostGrants(msgspec.Struct, frozen=True):
             limits=replace(spec.limits, devices=devices),
         )
 
+    async def _local_account(self, user: HostUser) -> HostUser:
+        if (account := self.accounts.recently_verified(user)) is not None:
+            return account
+        return await trio.to_thread.run_sync(self.accounts.verify, user)
+
+    async def isolate(self, spec: ContainerSpec, allocation: Allocation, assignable: Sequence[Device]) -> ContainerSpec:
+        """Return a complete spec with the login profile, if the node and the job allow that.
+
+        `assignable` lists the devices that only the jobs which request them may use. Raises AccountMismatch or OSError.
+        """
+        job, user = allocation.spec, allocation.spec.user
+        if not self.settings.is_login or user is None or spec.session is None:
+            return spec
+        # An administrator's token can borrow an account. The network is attached later, so the spec does not show it.
+        is_own_account = user.name == allocation.owner
+        has_plain_network = job.networking == Networking() and job.network != SHARED
+        if job.security.sandbox or not (is_own_account and has_plain_network and login_profile.is_eligible(spec)):
+            return spec
+        account = await self._local_account(user)
+        rules = await trio.to_thread.run_sync(rules_without, assignable) if assignable else EVERY_DEVICE
+        self.allow_devices(rules)
+        return replace(
+            spec,
+            login=Login(rules),
+            user_base=0,
+            session=replace(spec.session, gid=account.gid, groups=account.groups),
+            env=tuple({**dict(spec.env), ISOLATION_VARIABLE: LOGIN}.items()),
+        )
+
     def _environment(self, spec: ContainerSpec, allocation: Allocation) -> tuple[tuple[str, str], ...]:
         """Return the job's environment with this node's additions.
 
@@ -97,6 +129,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         Fofoca's commands.
         """
         variables = {**dict(each.split("=", 1) for each in self.settings.environment), **dict(spec.env)}
+        variables[ISOLATION_VARIABLE] = SANDBOX
         if allocation.spec.script is not None:
             start_s, limit_s = int(time.time()), allocation.spec.time_limit_s or UNLIMITED_S
             variables |= {"SLURM_JOB_START_TIME": str(start_s), "SLURM_JOB_END_TIME": str(start_s + int(limit_s))}
@@ -135,7 +168,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         users = "session" in features and self.settings.users != ()
         supported = {
             "files": users and self.settings.files,
-            "network": users and self.settings.network,
+            "network": users and self.settings.allows_network,
             SCRIPTS: "script" in features and "rootfs" in features,
             PLAIN_SCRIPTS: "script" in features and "rootfs" not in features,
             "users": users,

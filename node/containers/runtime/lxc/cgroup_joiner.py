@@ -14,7 +14,7 @@ from pathlib import Path
 from node.base.host.cgroups import PAYLOAD, PIVOT, Cgroups
 from node.base.host.cgroups.layouts import Hierarchy
 from node.containers.runtime import compiler
-from node.containers.runtime.lxc.limits import group_limits
+from node.containers.runtime.lxc.limits import device_rules, group_limits
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.spec import ContainerSpec
 
@@ -101,9 +101,7 @@ class CgroupJoiner:
         ]
 
     def _planned_writes(self, spec: ContainerSpec) -> list[tuple[str, str]] | None:
-        return (
-            None if spec.limits.devices else self._cgroups.plan_writes(spec.name, group_limits(spec), CONTAINER_GROUP)
-        )
+        return None if device_rules(spec) else self._cgroups.plan_writes(spec.name, group_limits(spec), CONTAINER_GROUP)
 
     def _inner_writes(self, spec: ContainerSpec) -> Iterator[tuple[str, str]]:
         """Yield the (file, value) writes for the container's own group."""

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from node.base.host.cgroups import PAYLOAD
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import SpecError
-from node.containers.runtime.lxc import apparmor, limits, network, rootfs_config, security, systemd
+from node.containers.runtime.lxc import apparmor, limits, login_mounts, network, rootfs_config, security, systemd
 from node.containers.runtime.lxc.exec_failure import FIRST_SYSCTL
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, HostFacts, Line, LxcPaths
 from node.containers.runtime.lxc.warm_containers import PREFIX
@@ -32,7 +32,8 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
     lines = [
         *_identity(spec, host),
         *systemd.lines(spec, paths, host),
-        *rootfs_config.lines(spec, paths),
+        *(rootfs_config if spec.login is None else login_mounts).lines(spec, paths),
+        *_ready_hook(paths),
         *network.lines(spec.network, paths.cgroup, paths.network_up, paths.network_of, host=spec.host_network),
         *_sysctls(spec),
         *_cgroups(paths),
@@ -73,9 +74,10 @@ def arguments(spec: ContainerSpec) -> list[str]:
     A host user's environment is set by the launcher instead, so that it never reaches a process that runs as another
     user.
     """
+    # LXC would create a console in the host's /dev. In the file, this key would also disable lxc-attach's terminal.
+    options = [] if spec.login is None else ["-s", "lxc.console.path=none"]
     if spec.session is not None and not spec.name.startswith(PREFIX):
-        return ["--", launcher.PROGRAM, "run", launcher.SESSION_FILE]
-    options = []
+        return [*options, "--", launcher.PROGRAM, "run", launcher.SESSION_FILE]
     for key, value in spec.env:
         if "\n" in key + value:
             options += ["-s", f"lxc.environment={key}={value}"]
@@ -86,12 +88,20 @@ def _hostname(spec: ContainerSpec) -> Line:
     return "lxc.uts.name", spec.hostname or spec.name.replace(".", "-")
 
 
+def _ready_hook(paths: LxcPaths) -> Iterator[Line]:
+    yield "lxc.hook.version", 1
+    if not paths.joins:
+        yield "lxc.hook.start-host", f">{paths.ready}"
+
+
 def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
-    yield _hostname(spec)
+    if spec.login is None or not spec.host_network:  # otherwise it has the host's name
+        yield _hostname(spec)
     if spec.user_base:
         yield from _id_maps(spec)
     if host.apparmor_profile is not None:
-        yield "lxc.apparmor.profile", apparmor.select_profile(host.apparmor_profile, systemd=spec.systemd)
+        profile = apparmor.select_profile(host.apparmor_profile, systemd=spec.systemd)
+        yield "lxc.apparmor.profile", profile if spec.login is None else "unconfined"
         yield "lxc.apparmor.allow_incomplete", 1  # AppArmor features differ between kernels
     yield "lxc.init.cwd", spec.workdir if spec.session is None else "/"
     yield "lxc.proc.oom_score_adj", spec.oom_score

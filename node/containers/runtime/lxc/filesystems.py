@@ -24,7 +24,7 @@ from node.containers.network import rates
 from node.containers.network.interface import host_end
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
-from node.containers.runtime.lxc import host_user, layer_usage, mounts, name_service, network
+from node.containers.runtime.lxc import host_user, layer_usage, login_mounts, mounts, name_service, network
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.masked_paths import MaskedPaths
 from node.containers.runtime.lxc.mounts import MountPlan
@@ -188,6 +188,20 @@ class ContainerFilesystems:
             name_service.add_account(paths.delta, (spec.rootfs, *spec.bases), spec.session, spec.user_base)
         if requested is None:
             return paths
+        agent_mounts = []
+        if requested.agent:
+            programs = self.staging.programs(_host_tree(spec.name), Path(requested.agent).resolve())
+            agent_mounts.append((programs, launcher.AGENT_DIRECTORY))
+        if spec.login is not None and spec.session is not None:
+            shutil.rmtree(paths.delta / "etc")
+            login_mounts.make_directories(paths.delta, spec.session, host_network=spec.host_network)
+            return replace(
+                paths,
+                host_folders=tuple(agent_mounts),
+                mounts=tuple(login_mounts.etc_mounts(self._root / spec.name / "etc", spec)),
+                staged_layer=self.staging.executable(_host_tree(spec.name), paths.delta).resolve(),
+                data=self._root.parent.resolve(),
+            )
         host = HostMounts(_writable_directories(spec, requested), system=requested.system)
         staged = _host_tree(spec.name)
         host.require(_known_paths(spec))
@@ -207,10 +221,7 @@ class ContainerFilesystems:
             host_mounts = [(self.staging.host_directory(staged, real), each) for each, real in host.writable.items()]
         if spec.host_network:
             host_mounts.append((self.staging.read_only(staged, Path("/sys")), "/sys"))
-        if requested.agent:
-            host_mounts.append(
-                (self.staging.programs(staged, Path(requested.agent).resolve()), launcher.AGENT_DIRECTORY)
-            )
+        host_mounts += agent_mounts
         targets = [target for _, target in host_mounts]
         make_mount_points(paths.delta, paths.lowers, targets, spec.user_base)
         return replace(paths, host_folders=tuple(host_mounts), mounts=tuple(etc_mounts))

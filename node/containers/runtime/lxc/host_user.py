@@ -27,7 +27,7 @@ def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
         os.symlink(target, delta / path[1:])
         os.chown(delta / path[1:], owner, owner, follow_symlinks=False)
     for name, mode in (("tmp", 0o1777), ("run", 0o755)):
-        _make_directory(delta / name, mode, owner)
+        make_directory(delta / name, mode, owner)
     return tuple(directories)
 
 
@@ -35,12 +35,12 @@ def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> N
     """Write the job's script and the launcher's files to the job directory, which must exist."""
     directory, owner = delta / launcher.JOB_DIRECTORY[1:], spec.user_base
     if spec.script:
-        _write(directory / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
+        write_file(directory / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
         os.symlink(Path(launcher.SCRIPT).name, directory / launcher.SCRIPT_ALIAS)
     if spec.session is None or program is None:
         return
-    _write(directory / Path(launcher.SESSION_FILE).name, launcher.encode_session(spec, spec.session), 0o400, owner)
-    _write(directory / steps.STEPS, b"", 0o600, owner)
+    write_file(directory / Path(launcher.SESSION_FILE).name, launcher.encode_session(spec, spec.session), 0o400, owner)
+    write_file(directory / steps.STEPS, b"", 0o600, owner)
     os.chown(directory / steps.STEPS, spec.session.uid, spec.session.gid)
     target = directory / Path(launcher.PROGRAM).name
     try:
@@ -57,22 +57,26 @@ def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[
     directory.mkdir(mode=0o755)
     directory.chmod(0o755)
     mounts = []
-    overrides = {} if spec.host_network else etc_files(spec)
-    overrides |= _profile() if spec.host_folders is not None and spec.host_folders.agent else {}
-    overrides |= name_service.host_passwd(spec.session) if spec.session is not None else {}
-    if "hosts" in overrides:
-        overrides["hosts"] += _other_hosts(spec)
+    overrides = etc_overrides(spec) | (name_service.host_passwd(spec.session) if spec.session is not None else {})
     for name, text in {**_files_linked_into_run(), **overrides}.items():
         target = f"/etc/{name}"
         with suppress(OSError):
             target = os.path.normpath(os.path.join("/etc", os.readlink(target)))
         if target.startswith("/run/"):
             _make_parents(delta, target, spec.user_base)
-            _write(delta / target[1:], text.encode(), 0o644, spec.user_base)
+            write_file(delta / target[1:], text.encode(), 0o644, spec.user_base)
         elif os.path.exists(target):  # /etc is read-only, so a file that the host lacks has no mount point
-            _write(directory / name, text.encode(errors="surrogateescape"), 0o644, 0)
+            write_file(directory / name, text.encode(errors="surrogateescape"), 0o644, 0)
             mounts.append((directory / name, target))
     return mounts
+
+
+def etc_overrides(spec: ContainerSpec) -> dict[str, str]:
+    """Return the files in /etc that the container's network and Fofoca's commands need, by name."""
+    overrides = {} if spec.host_network else etc_files(spec)
+    if "hosts" in overrides:
+        overrides["hosts"] += _other_hosts(spec)
+    return overrides | (_profile() if spec.host_folders is not None and spec.host_folders.agent else {})
 
 
 def _profile() -> dict[str, str]:
@@ -104,16 +108,16 @@ def _other_hosts(spec: ContainerSpec) -> str:
 def _make_parents(delta: Path, target: str, owner: int) -> None:
     for parent in reversed(Path(target[1:]).parents):
         if not (delta / parent).exists():
-            _make_directory(delta / parent, 0o755, owner)
+            make_directory(delta / parent, 0o755, owner)
 
 
-def _make_directory(path: Path, mode: int, owner: int) -> None:
+def make_directory(path: Path, mode: int, owner: int) -> None:
     path.mkdir(exist_ok=True)
     path.chmod(mode)  # override the umask
     os.chown(path, owner, owner)
 
 
-def _write(path: Path, content: bytes, mode: int, owner: int) -> None:
+def write_file(path: Path, content: bytes, mode: int, owner: int) -> None:
     path.write_bytes(content)
     path.chmod(mode)
     os.chown(path, owner, owner)

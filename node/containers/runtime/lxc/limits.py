@@ -6,6 +6,7 @@ The cgroup limits are applied by node/base/host/cgroups, on the parent of LXC's 
 from __future__ import annotations
 
 import os
+import resource
 import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import fields
@@ -39,9 +40,15 @@ def _limits(
 
 
 def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
-    """Return the requested rlimits plus the defaults: no core dumps and a limit on open files."""
-    hard = min(OPEN_FILES_HARD, open_files_max)
-    defaults = (Rlimit(name="core", soft=0), Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
+    """Return the requested rlimits plus the defaults: no core dumps and a limit on open files.
+
+    With the login profile, the user can raise both up to the agent's hard limits.
+    """
+    hard, core = min(OPEN_FILES_HARD, open_files_max), Rlimit(name="core", soft=0)
+    if spec.login is not None:
+        hard, core_max = open_files_max, resource.getrlimit(resource.RLIMIT_CORE)[1]
+        core = Rlimit(name="core", soft=0, hard=UNLIMITED if core_max == resource.RLIM_INFINITY else core_max)
+    defaults = (core, Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
     requested = {each.name for each in spec.limits.rlimits}
     return (*(each for each in defaults if each.name not in requested), *spec.limits.rlimits)
 
@@ -50,12 +57,17 @@ def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
     """Yield the keys for rlimits and devices. `nodes` is the directory that `make_nodes` created."""
     for each in rlimits(spec, host.open_files_max):
         yield f"lxc.prlimit.{each.name}", f"{_format_rlimit(each.soft)}:{_format_rlimit(each.ceiling)}"
-    for device in spec.limits.devices:
-        yield "lxc.mount.entry", f"{nodes / _name(device)} {_target(device)} none bind,create=file 0 0"
+    for device in spec.limits.devices if spec.login is None else ():
+        yield "lxc.mount.entry", f"{nodes / device.file_name} {_target(device)} none bind,create=file 0 0"
     if host.devices_v2:
         yield "lxc.cgroup2.devices.deny", "a"
         yield from (("lxc.cgroup2.devices.allow", f"{device} rwm") for device in host.devices_v2)
-        yield from (("lxc.cgroup2.devices.allow", device.rule) for device in spec.limits.devices)
+        yield from (("lxc.cgroup2.devices.allow", rule) for rule in device_rules(spec))
+
+
+def device_rules(spec: ContainerSpec) -> list[str]:
+    """Return the cgroup rules for the devices that a container has in addition to the default ones."""
+    return [*(device.rule for device in spec.limits.devices), *(spec.login.device_rules if spec.login else ())]
 
 
 def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base: int) -> None:
@@ -71,14 +83,10 @@ def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base:
             status = device.path.stat()
         except OSError as error:
             raise StartError(name, f"cannot access device {device.path}: {error.strerror}") from error
-        node = directory / _name(device)
+        node = directory / device.file_name
         os.mknod(node, stat.S_IFMT(status.st_mode) | 0o600, status.st_rdev)
         node.chmod(stat.S_IMODE(status.st_mode) | (0o666 if device.open else 0))
         os.chown(node, user_base, user_base)
-
-
-def _name(device: Device) -> str:
-    return str(device.path).strip("/").replace("/", "-")
 
 
 def _target(device: Device) -> str:

@@ -73,7 +73,7 @@ def plan(spec: ContainerSpec) -> MountPlan:
     root_only = {resolve(target) for target in systemd.ROOT_ONLY_TMPFS if spec.systemd}
     if tmp_bytes(spec) and not any(_is_in(target, TEMPORARY) for target in (*memory, *staged)):
         memory[TEMPORARY] = tmp_bytes(spec)
-    memory[SHARED_MEMORY] = spec.files.shm_bytes or spec.memory_bytes // 2 or SHM_BYTES
+    memory[SHARED_MEMORY] = spec.files.shm_bytes or spec.memory_bytes // (1 if spec.login else 2) or SHM_BYTES
     workdir, taken = resolve(spec.workdir), (*KERNEL_MOUNTS, *staged, *memory)
     workdir_exists = spec.session is not None or spec.host_folders is not None
     new_workdir = [] if workdir_exists or any(_is_in(workdir, target) for target in taken) else [workdir]

@@ -61,6 +61,10 @@ class LxcPaths:
     """The writable layer in the container's root volume. If it is set, `delta` is the topmost read-only layer."""
     network_up: Path | None = None
     """A script that LXC runs for the host end of eth0 before the container starts."""
+    staged_layer: Path = Path("/nowhere")
+    """For the login profile, a mount of `delta` on which programs can run."""
+    data: Path = Path("/nowhere")
+    """For the login profile, the agent's directory, which is hidden."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from node.containers.runtime.lxc.paths import PROGRAM, QUEUES, Line, LxcPaths
 from node.containers.runtime.spec import ContainerSpec
 from scheduler.model.spec.files import SECRETS_TARGET
 
+CGROUPS = "/sys/fs/cgroup"
 _TMPFS = "rw,nosuid,nodev,mode=1777"
 
 
@@ -30,15 +31,12 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, layers))}"
     if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", paths.overlay_options))):
         yield "lxc.rootfs.options", options
-    yield "lxc.hook.version", 1
-    if not paths.joins:
-        yield "lxc.hook.start-host", f">{paths.ready}"
     # The kernel refuses to mount /sys for a network that another user namespace owns. With the host's network, /sys is
     # therefore bind-mounted as a host directory.
     yield "lxc.mount.auto", "proc:mixed" if spec.host_network else "proc:mixed sys:ro"
     for source, target in paths.host_folders:
-        yield _entry(source, target, "none", "rbind")
-    yield from _control_groups(paths, writable=spec.systemd)
+        yield mount_entry(source, target, "none", "rbind")
+    yield from control_groups(paths, writable=spec.systemd)
     yield "lxc.mount.entry", f"mqueue {QUEUES[1:]} mqueue rw,nosuid,nodev,noexec,create=dir,optional 0 0"
     for target, size_bytes in paths.in_memory:
         yield _entry("tmpfs", target, "tmpfs", f"{_TMPFS},size={size_bytes}")
@@ -51,18 +49,22 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     yield "lxc.pty.max", 16
 
 
-def _control_groups(paths: LxcPaths, *, writable: bool) -> Iterator[Line]:
+def control_groups(paths: LxcPaths, *, writable: bool, target: str = CGROUPS) -> Iterator[Line]:
     """Yield the cgroup mounts in which the JVM, Go, Node and other programs look up their limits.
 
     The `cgroup` option of lxc.mount.auto is not used, because it needs twice as many mounts on v1.
     """
     options = f"bind,{'rw' if writable else 'ro'},nosuid,nodev,noexec"
     if any(name for _, name in paths.own_groups):
-        yield _entry(paths.group_points, "/sys/fs/cgroup", "none", options)
+        yield mount_entry(paths.group_points, target, "none", options)
     for group, name in paths.own_groups:
-        yield _entry(group, f"/sys/fs/cgroup/{name}", "none", options)
+        yield mount_entry(group, f"{target}/{name}", "none", options)
 
 
 def _entry(source: Path | str, target: str, kind: str, options: str) -> Line:
-    options += ",create=dir" if target.startswith("/dev/") else ""
+    return mount_entry(source, target, kind, f"{options},create=dir" if target.startswith("/dev/") else options)
+
+
+def mount_entry(source: Path | str, target: str, kind: str, options: str) -> Line:
+    """Return the key for one mount. Without a root file system, LXC resolves the target from the host's root."""
     return "lxc.mount.entry", f"{source} {target.lstrip('/')} {kind} {options} 0 0"

@@ -40,7 +40,7 @@ from node.containers.runtime.lxc import cgroup_joiner as joining
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.filesystems import ContainerFilesystems
 from node.containers.runtime.lxc.host_facts import host_facts
-from node.containers.runtime.lxc.limits import group_limits, make_nodes, rlimits
+from node.containers.runtime.lxc.limits import device_rules, group_limits, make_nodes, rlimits
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, LXC_LOCKS
 from node.containers.runtime.lxc.shared_files import SharedFiles
 from node.containers.runtime.lxc.shared_network import SharedNetworks
@@ -171,7 +171,7 @@ class LxcRuntime(Runtime):
             raise StartError(spec.name, str(error)) from error
 
     def _make_groups(self, spec: ContainerSpec) -> None:
-        self._cgroups.create(spec.name, group_limits(spec), [device.rule for device in spec.limits.devices])
+        self._cgroups.create(spec.name, group_limits(spec), device_rules(spec))
 
     async def prepare(self, spec: ContainerSpec) -> None:
         if not spec.reuse or not await self._warm.enter(spec):
@@ -316,6 +316,10 @@ class LxcRuntime(Runtime):
         """
         command = [self._lxc_execute, "-q", "-P", str(self._root), "-n", spec.name]
         command += ["-f", f"{directory.path}/config", "-o", f"{directory.path}/lxc.log", "-l", "ERROR"]
+        if spec.login is not None:
+            # Without a root file system, lxc-execute stops the propagation of all mounts in the namespace that it
+            # starts in. That must not be the host's.
+            command = [str(self._files.launcher), "apart", *command]
         if spec.session is not None and spec.session.stdout and self._files.launcher is not None:
             join = f"{self._supervisors}/cgroup.procs" if self._supervisors is not None else ""
             command = [*launcher.writer_prefix(self._files.launcher, spec.session, join), *command]
@@ -343,6 +347,8 @@ class LxcRuntime(Runtime):
         if expected in self._verified_rlimits:
             return None
         pids = self._cgroups.payload_processes(spec.name)
+        if spec.session is not None:  # the command may already have applied the limits of the submitting shell
+            pids = {pid for pid in pids if not _is_command(pid)}
         problem = next(filter(None, (find_rlimit_mismatch(expected, pid) for pid in pids)), None)
         if pids and not problem and len(self._verified_rlimits) < VERIFIED_RLIMITS_MAX:
             self._verified_rlimits.add(expected)
@@ -362,7 +368,8 @@ class LxcRuntime(Runtime):
         except CgroupError as error:
             raise UpdateError(old.name, str(error)) from error
         try:
-            self._change_rlimits(new)
+            if new.limits.rlimits != old.limits.rlimits:  # otherwise processes keep the limits that they have set
+                self._change_rlimits(new)
             self._change_score(old, new)
         except (OSError, ValueError) as error:
             self._change_rlimits(old)
@@ -487,7 +494,8 @@ class LxcRuntime(Runtime):
         spec = spec if other is None else _as_user(spec, other)
         self._warm.retire(name)
         prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
-        variables = self._joiner.environment(container, spec.workdir, spec.command_host_ids[0])
+        workdir = spec.workdir if spec.session is None else "/"  # the launcher changes directory as the user
+        variables = self._joiner.environment(container, workdir, spec.command_host_ids[0])
         command = [*self._program, "--native"] if _is_native(spec) else [*self._program, "--with"] if variables else []
         command += [*variables, *self._attach, "-n", container]
         command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]

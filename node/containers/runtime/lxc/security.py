@@ -20,14 +20,16 @@ LXCFS_NAMES = (
 
 
 def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Line]:
+    yield "lxc.monitor.signal.pdeath", "SIGKILL"
+    if spec.privileges.selinux_context is not None:
+        yield "lxc.selinux.context", spec.privileges.selinux_context
+    if spec.login is not None:  # the launcher loses all capabilities when it switches to the user
+        return
     yield "lxc.seccomp.profile", spec.privileges.seccomp or paths.seccomp
     yield "lxc.seccomp.allow_nesting", 1  # otherwise LXC silently skips its filter if one exists
     capabilities = spec.privileges.capabilities if spec.session is None else LAUNCHER_CAPABILITIES
     yield "lxc.cap.keep", " ".join(capabilities) or "none"
     yield "lxc.no_new_privs", 1
-    yield "lxc.monitor.signal.pdeath", "SIGKILL"
-    if spec.privileges.selinux_context is not None:
-        yield "lxc.selinux.context", spec.privileges.selinux_context
     for path in paths.masked_files:
         yield "lxc.mount.entry", f"/dev/null {path[1:]} none bind,optional 0 0"
     for path in paths.masked_directories:

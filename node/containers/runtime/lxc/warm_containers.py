@@ -26,6 +26,7 @@ from node.base.host.process_tree import only_child
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import mounts
+from node.containers.runtime.lxc.login_mounts import OWN_QUEUES
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
 from node.containers.runtime.protocol import RecoveredContainer
 from node.containers.runtime.spec import LOG_BYTES_MIN, ContainerSpec, Session
@@ -204,7 +205,8 @@ class WarmContainers:
             _wake_waiters(group)
 
     async def _set_up(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer:
-        argv, pids_max = (PROGRAM, "keep", *_cleanup_arguments(spec)), spec.pids_max and spec.pids_max + 1
+        program = PROGRAM if spec.login is None else launcher.PROGRAM
+        argv, pids_max = (program, "keep", *_cleanup_arguments(spec)), spec.pids_max and spec.pids_max + 1
         # NOBODYS clears `reuse`, on which the default for /tmp depends.
         neutral = {**NEUTRAL_TASK_FIELDS, "session": _user_session(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
         warm_spec = replace(spec, name=f"{PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **neutral)
@@ -368,7 +370,7 @@ def can_share(spec: ContainerSpec) -> bool:
 
 def _cleanup_arguments(spec: ContainerSpec) -> tuple[str, ...]:
     """Return the arguments that the command runner needs to clean up after each task."""
-    directories = [QUEUES, *(target for target, _ in mounts.plan(spec).in_memory)]
+    directories = [QUEUES if spec.login is None else OWN_QUEUES, *(target for target, _ in mounts.plan(spec).in_memory)]
     if spec.session is None:
         return "0", "", *directories
     return str(spec.session.uid), launcher.SESSION_FILE, mounts.TEMPORARY, *directories

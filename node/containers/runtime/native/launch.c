@@ -10,6 +10,8 @@
  *       Execute COMMAND with its output piped through a writer process.
  *   launch listen PATH COMMAND...
  *       Execute COMMAND with a socket that listens at PATH.
+ *   launch apart COMMAND...
+ *       Execute COMMAND in a copy of the mount namespace.
  *   launch keep UID FILE DIRECTORY...
  *       Run the command server of a warm container. It executes the commands from that socket one at a time. After
  *       each command, it kills all processes, empties the DIRECTORYs and removes System V IPC objects. If UID is 0,
@@ -25,6 +27,7 @@
  * strings, and the first letter of each identifies the field. */
 
 #include <fcntl.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdlib.h>
 #include <string.h>
@@ -90,6 +93,15 @@ static int with_writer(char **arguments) {
     return NOT_EXECUTED;
 }
 
+static int run_apart(char **command) {
+    if (unshare(CLONE_NEWNS) < 0) {
+        die(NOT_EXECUTED, "cannot create a mount namespace");
+    }
+    execvp(*command, command);
+    die(NOT_EXECUTED, *command);
+    return NOT_EXECUTED;
+}
+
 int main(int count, char **arguments) {
     if (count == 3 && !strcmp(arguments[1], "run")) {
         return run(arguments[2], NULL);
@@ -105,6 +117,9 @@ int main(int count, char **arguments) {
     }
     if (count > 3 && !strcmp(arguments[1], "listen")) {
         return listen_at(arguments[2], arguments + 3);
+    }
+    if (count > 2 && !strcmp(arguments[1], "apart")) {
+        return run_apart(arguments + 2);
     }
     if (count > 4 && !strcmp(arguments[1], "keep")) {
         return serve(arguments + 2);

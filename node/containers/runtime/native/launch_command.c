@@ -21,7 +21,7 @@
 static struct {
     uid_t uid;
     gid_t gid, groups[GROUPS_MAX];
-    int group_count, umask, append;
+    int group_count, umask, append, login;
     const char *directory, *input, *output, *errors;
     char **environment, **command;
 } self = {.umask = 022, .directory = "/", .input = "", .output = "", .errors = ""};
@@ -98,6 +98,9 @@ static void read_file(const char *path) {
                 break;
             case 'a':
                 self.append = 1;
+                break;
+            case 'L':
+                self.login = 1;
                 break;
             case 'V':
                 self.environment[variables++] = at + 1;
@@ -197,18 +200,19 @@ static void update_times(char **environment) {
 }
 
 /* Apply the submitter's soft limits, which node/slurm/ulimits.py encodes as "RESOURCE:VALUE,...". */
-static void inherit_limits(void) {
-    static const char name[] = "FOFOCA_ULIMITS=";
-    for (char **each = self.environment; *each; each++) {
-        if (!strncmp(*each, name, sizeof name - 1)) {
-            set_soft_limits(*each + sizeof name - 1);
-        }
+static void inherit_limits(const char *variable) {
+    char *limits = getenv(variable);
+    if (limits) {
+        set_soft_limits(limits);
     }
 }
 
 int run(const char *file, char **command) {
     read_file(file);
-    prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
+    if (!self.login) {
+        prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
+    } else if (command && isatty(0) && fchown(0, self.uid, -1) < 0) { /* it works, but cannot be reopened */
+    }
     become(self.uid, self.gid, self.groups, self.group_count);
     umask(self.umask);
     if (!command) {
@@ -227,7 +231,10 @@ int run(const char *file, char **command) {
     }
     environ = self.environment;
     syscall(SYS_close_range, 3, ~0U, 0);
-    inherit_limits();
+    inherit_limits("FOFOCA_ULIMITS");
+    if (self.login) {
+        inherit_limits("FOFOCA_LOGIN_ULIMITS");
+    }
     if (*command) {
         execvp(*command, command);
     }

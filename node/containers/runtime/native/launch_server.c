@@ -45,7 +45,7 @@ static char texts[TEXTS_MAX], *found[WORDS_MAX + 2], start_directory[PATH_MAX];
 static struct {
     uid_t uid;
     const char *file;
-    int file_fd, removed;
+    int file_fd, mounts_fd, removed;
 } host_user;
 
 int listen_at(const char *path, char **command) {
@@ -141,6 +141,12 @@ static int reset_container(char **directories) {
     return ok && remove_ipc_objects(MEMORY) && remove_ipc_objects(SEMAPHORES) && remove_ipc_objects(QUEUES);
 }
 
+/* Return whether the mount table has changed since the last call. A host user's command can leave a FUSE mount. */
+static int mounts_have_changed(void) {
+    struct pollfd table = {host_user.mounts_fd, POLLPRI, 0};
+    return host_user.uid && poll(&table, 1, 0) > 0;
+}
+
 /* The container's root cannot access the user's files. */
 static int act_as(uid_t uid) {
     return !host_user.uid || setresuid(-1, uid, -1) == 0;
@@ -207,6 +213,7 @@ static int serve_request(int link, int children, char **directories) {
     if (host_user.uid && !write_session_file(files[SESSION])) {
         return 0;
     }
+    mounts_have_changed();
     pid_t child = fork();
     if (child == 0) {
         execute_request(files);
@@ -232,7 +239,7 @@ static int serve_request(int link, int children, char **directories) {
     }
     code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
     /* Clean up first, because the next command follows the reply immediately. */
-    next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0;
+    next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !mounts_have_changed();
     if (!next) {
         code |= NOT_REUSABLE;
     }
@@ -256,6 +263,7 @@ int serve(char **arguments) {
     if (host_user.uid) {
         unlink(host_user.file);
         host_user.file_fd = open(host_user.file, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0400);
+        host_user.mounts_fd = open("/proc/self/mounts", O_RDONLY | O_CLOEXEC);
     }
     if (!getcwd(start_directory, sizeof start_directory)) {
         return NOT_EXECUTED;

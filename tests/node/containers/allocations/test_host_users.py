@@ -115,12 +115,12 @@ def test_account_from_another_host_must_match_local_account() -> None:
 
 def test_only_successful_account_checks_are_cached() -> None:
     accounts, user = Accounts(), HostUser(name="root", uid=0, gid=0)
-    assert not accounts.is_recently_verified(user)
+    assert not accounts.recently_verified(user)
     accounts.verify(user)
     with pytest.raises(AccountMismatch):
         accounts.verify(msgspec.structs.replace(user, uid=1))
-    assert accounts.is_recently_verified(user)
-    assert not accounts.is_recently_verified(msgspec.structs.replace(user, uid=1))
+    assert accounts.recently_verified(user)
+    assert not accounts.recently_verified(msgspec.structs.replace(user, uid=1))
 
 
 def test_local_caller_is_identified_by_kernel_credentials() -> None:
