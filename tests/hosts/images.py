@@ -17,6 +17,8 @@ from pathlib import Path
 CHECKOUT = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("FOFOCA_HOSTS_CACHE") or Path.home() / ".cache/fofoca/hosts")
 RELEASES = {"12": "bookworm", "13": "trixie"}
+PACKAGES_KEPT = 3
+"""The number of earlier builds that stay cached, because a run from another checkout may still need its own."""
 CONFIGURE = Path(__file__).with_name("configure.sh")
 INSTALLED = (
     "linux-image-cloud-amd64,systemd-sysv,udev,dbus,libpam-systemd,apparmor,kmod,openssh-server,sudo,procps,iproute2,"
@@ -93,8 +95,9 @@ class Image:
         with self._locked("builder"):
             if not (packages / digest).exists():
                 self._make("deb", commit)
-                shutil.rmtree(packages, ignore_errors=True)
-                packages.mkdir(parents=True)
+                packages.mkdir(parents=True, exist_ok=True)
+                for older in sorted(packages.iterdir(), key=os.path.getmtime)[:-PACKAGES_KEPT]:
+                    shutil.rmtree(older)
                 (self._clone / "dist").rename(packages / digest)
         return next((packages / digest).glob("*.deb"))
 
