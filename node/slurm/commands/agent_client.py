@@ -142,14 +142,14 @@ class AgentClient(Api[Any]):
         ids = list(dict.fromkeys(str(query.get("ids", "")).split(",")))
         if len(ids) <= IDS_PER_REQUEST:
             return list(self.list_jobs(**{"whole": 1, **query, **({"ids": ",".join(ids)} if "ids" in query else {})}))
-        found: dict[int, dict[str, Any]] = {}
+        jobs: dict[int, dict[str, Any]] = {}
         missing: set[str] = set()
         for start in range(0, len(ids), IDS_PER_REQUEST):
             part = self._list_whole({**query, "ids": ",".join(ids[start : start + IDS_PER_REQUEST])})
-            found |= {job["id"]: job for job in part}  # the ids of an array's elements all select the array
+            jobs |= {job["id"]: job for job in part}  # the ids of an array's elements all select the array
             missing.update(filter(None, self.missing.split(",")))
         self.missing = ",".join(sorted(missing))
-        return sorted(found.values(), key=lambda job: (job["submitted_unix_s"], job["id"]))
+        return sorted(jobs.values(), key=lambda job: (job["submitted_unix_s"], job["id"]))
 
     def add_expected_starts(self, jobs: Iterable[dict[str, Any]]) -> None:
         """Add the queue leader's estimated start times to pending jobs, where available."""
