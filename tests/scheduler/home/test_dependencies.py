@@ -175,7 +175,7 @@ def test_task_without_corresponding_task_stays_pending_with_reason() -> None:
     cut = cluster.submit("n2", depending(After.CORRESPONDING, first, spec=longer, unmet=Unmet.CANCEL))
     cluster.run(60)
     assert cluster.agent("n2").job(second).counts[State.SUCCEEDED] == 4
-    assert f"waiting for the task with the same index of job {first}" in summary(cluster, second)
+    assert f"the same tasks of job {first} did not succeed" in summary(cluster, second)
     assert cluster.agent("n2").job(cut).counts[State.CANCELLED] == 2
 
 
