@@ -11,8 +11,8 @@ from node.slurm.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges
 
 JobSelector = tuple[int, Ranges]
-Selector = TypeVar("Selector", JobSelector, tuple[int, Ranges, str])
 """A job ID and the selected array elements, or () for all elements."""
+Selector = TypeVar("Selector", JobSelector, tuple[int, Ranges, str])
 
 FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "user uid": lambda line, users: line.job["owner"] in users or str(line.asked.get("uid")) in users,

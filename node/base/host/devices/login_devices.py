@@ -17,14 +17,14 @@ from node.base.host.devices.cdi import Device
 EVERY_DEVICE = ("c *:* rwm", "b *:* rwm")
 
 
-def rules_without(withheld: Iterable[Device], root: Path = Path("/")) -> tuple[str, ...]:
+def rules_without(withheld: Iterable[Device]) -> tuple[str, ...]:
     """Return the cgroup rules that allow all devices except `withheld`. Raises OSError if /proc is unreadable."""
     denied = {each.rule.rpartition(" ")[0] for each in withheld}
     if not denied:
         return EVERY_DEVICE
     mixed = {each.partition(":")[0] for each in denied}
-    whole = (f"{driver}:*" for driver in _drivers(root / "proc/devices") if driver not in mixed)
-    single = (each for each in _device_files(root / "dev") if each.partition(":")[0] in mixed and each not in denied)
+    whole = (f"{driver}:*" for driver in _drivers(Path("/proc/devices")) if driver not in mixed)
+    single = (each for each in _device_files(Path("/dev")) if each.partition(":")[0] in mixed and each not in denied)
     return tuple(f"{each} rwm" for each in sorted({*whole, *single}))
 
 

@@ -188,9 +188,10 @@ class ContainerFilesystems:
             name_service.add_account(paths.delta, (spec.rootfs, *spec.bases), spec.session, spec.user_base)
         if requested is None:
             return paths
+        staged = _host_tree(spec.name)
         agent_mounts = []
         if requested.agent:
-            programs = self.staging.programs(_host_tree(spec.name), Path(requested.agent).resolve())
+            programs = self.staging.programs(staged, Path(requested.agent).resolve())
             agent_mounts.append((programs, launcher.AGENT_DIRECTORY))
         if spec.login is not None and spec.session is not None:
             shutil.rmtree(paths.delta / "etc")
@@ -199,11 +200,10 @@ class ContainerFilesystems:
                 paths,
                 host_folders=tuple(agent_mounts),
                 mounts=tuple(login_mounts.etc_mounts(self._root / spec.name / "etc", spec)),
-                staged_layer=self.staging.executable(_host_tree(spec.name), paths.delta).resolve(),
+                staged_layer=self.staging.executable(staged, paths.delta).resolve(),
                 data=self._root.parent.resolve(),
             )
         host = HostMounts(_writable_directories(spec, requested), system=requested.system)
-        staged = _host_tree(spec.name)
         host.require(_known_paths(spec))
         etc_mounts: list[tuple[Path, str]] = []
         if requested.system:

@@ -17,7 +17,7 @@ from node.containers.runtime import launcher
 from node.containers.runtime.lxc import host_user, name_service
 from node.containers.runtime.lxc.mounts import TEMPORARY
 from node.containers.runtime.lxc.paths import QUEUES, Line, LxcPaths
-from node.containers.runtime.lxc.rootfs_config import CGROUPS, control_groups, mount_entry
+from node.containers.runtime.lxc.rootfs_config import CGROUPS, TMPFS_OPTIONS, control_groups, mount_entry
 from node.containers.runtime.spec import ContainerSpec, Session
 
 RUN, HOST_RUN = "/run", "/run/.host"
@@ -63,7 +63,7 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     for device in (each for each in spec.limits.devices if each.open):
         yield mount_entry(paths.devices / device.file_name, os.path.realpath(device.path), "none", "bind")
     for target, size_bytes in paths.in_memory:
-        yield mount_entry("tmpfs", target, "tmpfs", f"rw,nosuid,nodev,mode=1777,size={size_bytes}")
+        yield mount_entry("tmpfs", target, "tmpfs", f"{TMPFS_OPTIONS},size={size_bytes}")
     for target in (f"{layer}{OWN_QUEUES}", *filter(os.path.isdir, [QUEUES])):
         yield mount_entry("mqueue", target, "mqueue", "rw,nosuid,nodev,noexec")
     for source, target in paths.mounts:

@@ -14,7 +14,7 @@ from node.containers.runtime.spec import ContainerSpec
 from scheduler.model.spec.files import SECRETS_TARGET
 
 CGROUPS = "/sys/fs/cgroup"
-_TMPFS = "rw,nosuid,nodev,mode=1777"
+TMPFS_OPTIONS = "rw,nosuid,nodev,mode=1777"
 
 
 def staged_targets(spec: ContainerSpec) -> list[str]:
@@ -39,7 +39,7 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     yield from control_groups(paths, writable=spec.systemd)
     yield "lxc.mount.entry", f"mqueue {QUEUES[1:]} mqueue rw,nosuid,nodev,noexec,create=dir,optional 0 0"
     for target, size_bytes in paths.in_memory:
-        yield _entry("tmpfs", target, "tmpfs", f"{_TMPFS},size={size_bytes}")
+        yield _entry("tmpfs", target, "tmpfs", f"{TMPFS_OPTIONS},size={size_bytes}")
     for source, target in paths.mounts:
         yield _entry(source, target, "none", "bind")
     for path, target in paths.files:
