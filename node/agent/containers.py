@@ -27,7 +27,7 @@ from node.base.host.inventory import (
     swap_bytes,
     take_inventory,
 )
-from node.base.host.public_programs import PROGRAMS_DIRECTORY
+from node.base.host.public_programs import MODULES_DIRECTORY, PROGRAMS_DIRECTORY
 from node.base.host.user_ranges import UserRanges
 from node.base.version import version
 from node.containers.allocations.container_spec import OfferedResources
@@ -205,7 +205,7 @@ class NodeContainers:
         """Install the client commands for the host's users, regardless of where Fofoca itself is installed."""
         if self.users_socket is None:
             return
-        directory, library = self.users_socket.parent / PROGRAMS_DIRECTORY, self._directory.root / "programs"
+        directory, library = self.users_socket.parent / PROGRAMS_DIRECTORY, self._directory.root / MODULES_DIRECTORY
         try:
             await trio.to_thread.run_sync(user_programs.install, directory, library)
         except (NodeError, OSError) as error:

@@ -24,6 +24,8 @@ DISK_RESERVE_BYTES = 1 << 30
 """The disk space that must remain free for jobs. The modules are not copied if less would remain."""
 PROGRAMS_DIRECTORY = "bin"
 """The name of the launchers' directory, next to the users' socket."""
+MODULES_DIRECTORY = "programs"
+"""The name of the directory for the copied modules, in the agent's data directory."""
 SLURM = "node.slurm.commands.program:main"
 PROGRAMS = {"fofoca": "node.cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
 """The programs that an agent provides to the host's users and their jobs, as MODULE:FUNCTION by name.

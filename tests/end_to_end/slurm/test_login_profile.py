@@ -45,12 +45,19 @@ def test_everyday_commands_give_the_same_results_as_in_a_login_shell(ana: User, 
 
 def test_job_cannot_see_the_agents_data_or_leave_its_cgroup(ana: User) -> None:
     script = f"""
-        ls -A /var/lib/fofoca-lab-{ana.fofoca.lab}/$FOFOCA_NODE /run/.host/user 2>/dev/null | grep -v -e : -e '^$'
+        ls -A /var/lib/fofoca-lab-{ana.fofoca.lab}/$FOFOCA_NODE /run/.host/user 2>/dev/null | grep -v -e : -e '^$' -e '^programs$'
         find /sys/fs/cgroup -type f -writable
         cat /proc/1/environ /run/job/session 2>&1 | grep -c 'Permission denied'
         grep -c 'Cap\\(Prm\\|Eff\\):.0*$' /proc/self/status
     """
     assert ana.run(script).out == "2\n2\n"
+
+
+def test_job_can_read_the_copied_modules(ana: User) -> None:
+    """The commands import a copy in the data directory if only root can read the installation."""
+    copy = Path(f"/var/lib/fofoca-lab-{ana.fofoca.lab}/n1/programs/copy")
+    on_node(ana, f"umask 022; mkdir -p {copy}; echo module >{copy}/file")
+    assert ana.run(f"cat {copy}/file", "--constraint", "node=n1").out == "module\n"
 
 
 def test_tmp_is_private(ana: User) -> None:

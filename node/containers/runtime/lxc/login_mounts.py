@@ -13,6 +13,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from node.base.host.public_programs import MODULES_DIRECTORY
 from node.containers.runtime import launcher
 from node.containers.runtime.lxc import host_user, name_service
 from node.containers.runtime.lxc.mounts import TEMPORARY
@@ -25,13 +26,16 @@ SESSIONS = "/run/user"
 """This directory is private, because the socket of a user's systemd would start processes outside the job."""
 OWN_QUEUES = "/run/.mqueue"
 """A mount of the container's message queues that exists even if the host has no /dev/mqueue."""
+_DATA = "/data"
+"""The part of the layer that covers the agent's directory. It shows only the modules of the users' commands."""
+_MODULES = f"{_DATA}/{MODULES_DIRECTORY}"
 _EMPTY = "ro,nosuid,nodev,noexec,size=4k,mode=755"
 
 
 def make_directories(delta: Path, session: Session, *, host_network: bool) -> None:
     """Create the container's /tmp and /run in its layer. Raises OSError on failure."""
     private = (RUN, HOST_RUN, SESSIONS, OWN_QUEUES, launcher.JOB_DIRECTORY, launcher.AGENT_DIRECTORY)
-    for path in private:
+    for path in (*private, _DATA, _MODULES):
         host_user.make_directory(delta / path[1:], 0o755, 0)
     host_user.make_directory(delta / TEMPORARY[1:], 0o1777, 0)
     host_user.make_directory(runtime := delta / SESSIONS[1:] / str(session.uid), 0o700, 0)
@@ -77,4 +81,5 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     for target in sorted((RUN, TEMPORARY), key=paths.data.is_relative_to):
         yield mount_entry(f"{layer}{target}", target, "none", "rbind")
     if not any(map(paths.data.is_relative_to, (RUN, TEMPORARY))):
-        yield mount_entry("tmpfs", str(paths.data), "tmpfs", _EMPTY)
+        yield mount_entry(paths.data / MODULES_DIRECTORY, f"{layer}{_MODULES}", "none", "bind,ro,optional")
+        yield mount_entry(f"{layer}{_DATA}", str(paths.data), "none", "rbind")
