@@ -45,7 +45,7 @@ def test_everyday_commands_give_the_same_results_as_in_a_login_shell(ana: User, 
 
 def test_job_cannot_see_the_agents_data_or_leave_its_cgroup(ana: User) -> None:
     script = f"""
-        ls -A /var/lib/fofoca-lab-{ana.fofoca.lab}/$FOFOCA_NODE /run/.host/user 2>/dev/null | grep -v -e : -e '^$' -e '^programs$'
+        ls -A /var/lib/fofoca-lab-{ana.fofoca.lab}/$FOFOCA_NODE /run/.host/user 2>/dev/null | grep -Ev ':|^(programs)?$'
         find /sys/fs/cgroup -type f -writable
         cat /proc/1/environ /run/job/session 2>&1 | grep -c 'Permission denied'
         grep -c 'Cap\\(Prm\\|Eff\\):.0*$' /proc/self/status
