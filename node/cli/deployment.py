@@ -123,6 +123,9 @@ class Deployment:
             return
         with self.errors():
             status = self.send()
+        if not self.project and status["name"] != self.name:
+            text = f"{self.name} is short for {status['name']}, so this updates that service of a Compose project"
+            output.print_warnings({"warnings": [f"{text}. To create a separate service, use another name."]})
         output.print_warnings(status)
         agents, detach = connect.agents(), self.context.params["detach"]
         wait = partial(wait_and_report, agents, status["name"], self.owner, status, as_json=self.as_json)

@@ -49,8 +49,9 @@ def wait_until_started(
         _report_result(status, target_version)
 
 
-def report_plan(name: str, plan: dict[str, Any], *, as_json: bool) -> None:
+def report_plan(plan: dict[str, Any], *, as_json: bool) -> None:
     """Print a deployment plan. Raises CommandError if the deployment would fail."""
+    name = plan["name"]
     output.print_json(plan) if as_json else print(plan_text(name, plan))
     if reason := plan.get("would_fail"):
         raise CommandError(

@@ -75,6 +75,9 @@ def test_project_goes_through_its_life_cycle(lab: CommandLine, tmp_path: Path) -
     lab.ok(*compose, "start")
     assert lab.ok(*compose, "exec", "backup", "cat", "/d/rows").out == "row\nrow\n"
 
+    assert lab.ok("service", "deploy", "app", "--image", "busybox", "--plan").out.startswith("shop-app:")
+    assert "app is short for shop-app" in lab.ok("service", "deploy", "app", "--image", "busybox", "--detach").err
+
     lab.ok(*compose, "down", "--volumes")
     assert (lab.ok("service", "ls", "--json").json, volumes()) == ([], {})
 

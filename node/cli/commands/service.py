@@ -216,7 +216,7 @@ def deploy(plan: bool, **_options: Any) -> None:
             TERMINAL.changes_nothing = True
             response = deployment.send(plan=True)
         output.print_warnings(response)
-        report_plan(deployment.name, response, as_json=deployment.as_json)
+        report_plan(response, as_json=deployment.as_json)
     else:
         deployment.copy_folders({}, validate=True)
         deployment.apply(None)
