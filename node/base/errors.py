@@ -63,17 +63,15 @@ class InvalidValue(CallerError):
 
     error_code = "invalid-value"
 
-    def __init__(self, field: str, value: object, expected: str) -> None:
-        super().__init__(f"{field}: {shorten(value)} is not valid. {expected}")
+    def __init__(self, field: str, value: object, expected: str, *, code: str = "") -> None:
+        super().__init__(f"{field}: {shorten(value)} is not valid. {expected}", code=code)
         self.field = field
         self.value = value
         self.expected = expected
 
     def for_field(self, field: str) -> InvalidValue:
         """Return this error with another name for its field, and with the same error code."""
-        error = InvalidValue(field, self.value, self.expected)
-        error.error_code = self.error_code
-        return error
+        return InvalidValue(field, self.value, self.expected, code=self.error_code)
 
 
 class InvalidConfig(InvalidValue):

@@ -25,8 +25,8 @@ class InvalidSpec(SchedulerError):
 
     error_code = "invalid-value"
 
-    def __init__(self, field: str, value: object, expected: str) -> None:
-        super().__init__(f"{field}: {value!r} is not valid. {expected}")
+    def __init__(self, field: str, value: object, expected: str, *, code: str = "") -> None:
+        super().__init__(f"{field}: {value!r} is not valid. {expected}", code=code)
         self.field = field
         self.value = value
         self.expected = expected

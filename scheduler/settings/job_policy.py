@@ -39,6 +39,8 @@ from scheduler.settings.store import ClusterSettings
 NODE = "node"
 PRIORITY_MAX = 1_000_000
 OWNER_SUSPENDED = "an operator has suspended its owner"
+NOT_A_MEMBER = "not-a-member"
+"""The error code for an account, partition or reservation that exists and does not admit the user."""
 _NO_PARTITION = Partition()
 RESERVED_AS = "reserved as"
 """The prefix of the refusal cause of a node that is reserved for other users. Earlier releases use the same text."""
@@ -183,6 +185,7 @@ class JobPolicy:
             "queueing.account",
             name,
             f"Use one of your accounts: {known}." if known else "You do not belong to any account. Omit this option.",
+            code=NOT_A_MEMBER if name in accounts else "",
         )
 
     def _partition(self, spec: JobSpec) -> tuple[str, Partition | None]:
@@ -207,7 +210,8 @@ class JobPolicy:
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
         if (partition.users or partition.accounts) and not self._admits(partition, owner, account):
-            raise InvalidSpec("queueing.partition", name, "Neither you nor your account may use this partition.")
+            expected = "Neither you nor your account may use this partition."
+            raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
         limit_s = spec.time_limit_s
         if limit_s is None and spec.kind is JobKind.BATCH:
             limit_s = partition.time_limit_default_s or partition.time_limit_max_s
@@ -262,7 +266,8 @@ class JobPolicy:
         account = charged_account(self.settings, owner, account)
         if value is None or not self._admits(value, owner, account) or value.end_unix_s <= unix_s:
             expected = "Use a reservation that is for you or your account and has not expired."
-            raise InvalidSpec("queueing.reservation", name, expected)
+            is_foreign = value is not None and value.end_unix_s > unix_s
+            raise InvalidSpec("queueing.reservation", name, expected, code=NOT_A_MEMBER if is_foreign else "")
         return msgspec.structs.replace(
             spec, constraints=(*spec.constraints, Constraint(NODE, Operator.IN, value.nodes))
         )

@@ -152,6 +152,13 @@ def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
     assert set(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \| .+ \|$", text)) == api_errors
 
 
+def test_every_error_code_is_in_api_reference() -> None:
+    sources = (path.read_text() for package in ("node", "scheduler") for path in (ROOT / package).rglob("*.py"))
+    codes = {code for text in sources for code in re.findall(r'(?:error_code = |code=)"([a-z-]+)"', text)}
+    documented = set(re.findall(r"`([a-z-]+)`", (ROOT / "docs/reference/http-api.md").read_text()))
+    assert codes - documented == {"not-confirmed"}, "only the command line raises that one"
+
+
 def test_commands_on_front_pages_are_in_transcripts() -> None:
     """Transcripts are run by tests (tests/end_to_end/transcript.py). The README's `make` commands are checked above."""
     for page in FRONT:

@@ -97,7 +97,7 @@ async def admit(
     try:
         return await commit(specs), [*waits[:WARNINGS_MAX], *list(warnings)[:WARNINGS_MAX]]
     except InvalidSpec as error:
-        raise InvalidValue(body_field(error.field), error.value, error.expected) from None
+        raise InvalidValue(body_field(error.field), error.value, error.expected, code=error.error_code) from None
 
 
 # --- Defaults

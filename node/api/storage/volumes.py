@@ -145,7 +145,7 @@ def require_volume(context: RequestContext, owner: str, name: str) -> UserVolume
     registry = context.services.volumes.registry
     if (entry := registry.get(owner, name)) is None:
         suggestion = did_you_mean(name, (each.name for each in registry.of(owner)))
-        raise NotFound(f'User {owner} has no volume "{name}".{suggestion}')
+        raise NotFound(f'User {owner} has no volume "{name}".{suggestion}', code="unknown-volume")
     return entry
 
 
