@@ -286,6 +286,14 @@ class Queries:
         """
         return [held.allocation for held in self.parts.executor.allocations().values() if held.result is None]
 
+    def running_allocations(self) -> list[Allocation]:
+        """Return the local allocations that have started and are neither frozen nor stopping, oldest first."""
+        local = self.parts.executor.allocations().values()
+        running = (
+            each for each in local if each.running and each.live and not (each.frozen_for or each.condition.frozen)
+        )
+        return [each.allocation for each in sorted(running, key=lambda each: each.started_unix_s)]
+
     def stranded_services(self, now: float) -> list[Allocation]:
         """Return the local service tasks that would have to wait if they were evicted, because no other node has
         capacity.

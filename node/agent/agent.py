@@ -36,6 +36,7 @@ from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previ
 from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host
 from node.agent.network import join_cluster
 from node.agent.parts import BaseParts, SchedulerParts
+from node.agent.ssh_logins import SshLogins
 from node.agent.systemd import ServiceManager
 from node.agent.waiting_gossip import WaitingGossip
 from node.api.framework.auth import Authenticator
@@ -523,6 +524,9 @@ class Agent:
             await serving.start(serve, api_setup.application(services), partial(serve_calls, services), listening)
             await serving.start(parts.sites.serve, services.authenticator.verify)
             serving.start_soon(services.authenticator.watch)
+            if listening.users_socket is not None:
+                logins = SshLogins(base.runtime, parts.driver.machine.running_allocations, base.peers.address_of)
+                serving.start_soon(logins.run, listening.users_socket.parent)
             base.members.publish(parts.number, base.gossip.boot_epoch, settled=True)
             log.info("ready", number=parts.number, api=self._assembly.api_address, runtime=base.runtime.name)
             self._ready = True

@@ -69,7 +69,7 @@ async def serve(
     """
     tcp = await _open_tcp(config.host, config.port)
     local = [open_local_socket(config.socket_path)]
-    if config.users_socket is not None and not _is_served(config.users_socket):
+    if config.users_socket is not None and not is_served(config.users_socket):
         local.append(open_local_socket(config.users_socket, for_all=True))
     socket_inodes = {
         path: path.stat().st_ino for path in (config.socket_path, config.users_socket)[: len(local)] if path
@@ -97,7 +97,7 @@ async def _open_tcp(host: str, port: int) -> list[trio.SocketListener]:
         raise OSError(error.errno, f"The API cannot listen on {host}:{port}: {reason}.") from None
 
 
-def _is_served(path: Path) -> bool:
+def is_served(path: Path) -> bool:
     """Return whether another agent is listening on the users' socket.
 
     Replacing the socket would disconnect its users.

@@ -36,7 +36,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         per_node = [max(1, cpus // _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")))] * len(nodes)
     rank = allocation.id.index if spec.gang is not None else 0
     node_index = nodes.index(node)
-    number = _slurm_job_id(allocation)
+    number = slurm_job_id(allocation)
     values = {
         "JOB_ID": number,
         "JOBID": number,
@@ -116,7 +116,7 @@ def file_values(allocation: Allocation, node: str) -> dict[str, str]:
     rank = index if allocation.spec.gang is not None else "0"
     nodes = _nodes(allocation, node)
     title = allocation.spec.script.title if allocation.spec.script is not None else ""
-    job_id = str(_slurm_job_id(allocation))
+    job_id = str(slurm_job_id(allocation))
     return {
         "A": job,
         "a": index if in_array else "4294967294",  # Slurm's value for a job that is not an array
@@ -136,7 +136,7 @@ def default_output(allocation: Allocation) -> str:
     return "slurm-%A_%a.out" if allocation.spec.array is not None else "slurm-%j.out"
 
 
-def _slurm_job_id(allocation: Allocation) -> int:
+def slurm_job_id(allocation: Allocation) -> int:
     """Return the job's id, or the unique id of the array element."""
     job, array = allocation.id.job, allocation.spec.array
     return id_of_element(job, allocation.id.index, array) if array is not None else job

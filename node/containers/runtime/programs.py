@@ -18,12 +18,19 @@ from node.containers.runtime import compiler, launcher, steps, supervisor
 from node.containers.runtime.lxc import cgroup_joiner
 
 EXECUTABLES = (supervisor.SUPERVISOR, launcher.LAUNCHER, steps.SRUN)
+PAM_MODULE = compiler.Program(
+    "pam_fofoca",
+    shared=("sockets.c",),
+    compilers=cgroup_joiner.LIBRARY.compilers,
+    flag_sets=tuple((*flags, "-fvisibility=hidden") for flags in cgroup_joiner.LIBRARY.flag_sets),
+)
 WARNINGS = ("-Wall", "-Wextra", "-Wformat=2", "-Wshadow", "-Wmissing-prototypes", "-Wstrict-prototypes", "-Wvla")
 
 
 def build() -> None:
     directory = compiler.PREBUILT_DIRECTORY
     built = {program: compiler.ensure_compiled(program, directory) for program in EXECUTABLES}
+    built[PAM_MODULE] = compiler.ensure_compiled(PAM_MODULE, directory, Path.exists)
     if lxc_execute := shutil.which("lxc-execute"):  # needed to test the library
         built[cgroup_joiner.LIBRARY] = cgroup_joiner.build(directory, lxc_execute)
     for program, binary in built.items():
@@ -42,7 +49,7 @@ def check() -> int:
     with tempfile.TemporaryDirectory() as directory:
         commands = (
             program.command("cc", (*program.flag_sets[0], *WARNINGS, "-Werror"), Path(directory, program.name))
-            for program in (*EXECUTABLES, cgroup_joiner.LIBRARY)
+            for program in (*EXECUTABLES, cgroup_joiner.LIBRARY, PAM_MODULE)
         )
         return max(subprocess.run(command, check=False).returncode != 0 for command in commands)
 

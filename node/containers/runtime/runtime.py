@@ -372,6 +372,14 @@ class Runtime(ABC):
         """
         raise UnsupportedError(self.name, ("enter",))
 
+    def adopt_process(self, name: str, pid: int) -> int | None:
+        """Move a process of the host into a container's cgroups, so that it has its limits and ends with it.
+
+        Return a pidfd for the container's namespaces if the process may enter them. It may not enter a sandbox, whose
+        mounts its user has chosen. Raises UnknownContainerError, UnsupportedError, EnterError or OSError.
+        """
+        raise UnsupportedError(self.name, ("enter",))
+
     def image_roots(self, name: str) -> tuple[Path, ...]:
         """Return the root directories of the images whose users `attach_command_as` accepts for a container.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pwd
 import shutil
 import subprocess
@@ -57,3 +58,9 @@ class User:
         """Run a script as a job, and return its output and exit code."""
         self.write("job.sh", f"#!/bin/bash\n{script}\n")
         return self("run", "--quiet", *SMALL, *options, "job.sh")
+
+
+def enter_node(user: User) -> list[str]:
+    """Return the prefix that runs a command as root in the mount and PID namespaces of n1's agent."""
+    record = json.loads(Path(f"/run/fofoca-lab-{user.fofoca.lab}/lab.json").read_text())["nodes"][0]
+    return ["nsenter", "-t", str(record["keeper_pid"]), "-m", "-p"]

@@ -21,7 +21,7 @@ from typing import get_args
 
 import trio
 
-from node.base.host.cgroups import CgroupError, Cgroups, Demand, read_demand
+from node.base.host.cgroups import PAYLOAD, CgroupError, Cgroups, Demand, read_demand
 from node.base.host.cgroups.memory_pool import MemoryPool
 from node.base.host.errors import HostError
 from node.base.host.inventory import Pressure, read_pressure
@@ -483,7 +483,16 @@ class LxcRuntime(Runtime):
     def attach_command_as(self, name: str, user: AttachUser, *, tty: bool = False) -> AttachCommand:
         return self._attach_command(name, user, tty=tty)
 
-    def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
+    def adopt_process(self, name: str, pid: int) -> int | None:
+        directory, spec, first = self._open_for_entry(name)
+        if not pid:  # writing 0 would move the agent
+            raise EnterError(name, "the process is outside the agent's PID namespace")
+        for group in self._cgroups.directories(directory.name):
+            (group / PAYLOAD / CONTAINER_GROUP / "cgroup.procs").write_text(str(pid))
+        return None if spec.login is None else os.pidfd_open(first)
+
+    def _open_for_entry(self, name: str) -> tuple[ContainerDirectory, ContainerSpec, int]:
+        """Return the directory of the container that runs a task, the task's spec and the container's first process."""
         container = self._warm.container_of(name)
         directory, spec = self._existing_directory(container), self._existing_directory(name).spec()
         first = self.first_process(container)
@@ -491,9 +500,13 @@ class LxcRuntime(Runtime):
             raise EnterError(name, "it is not running")
         if self.is_frozen(name):
             raise EnterError(name, "it is frozen. Run `fofoca thaw` to resume it")
-        spec = spec if other is None else _as_user(spec, other)
         self._warm.retire(name)
         prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
+        return directory, spec, first
+
+    def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
+        directory, spec, first = self._open_for_entry(name)
+        container, spec = directory.name, spec if other is None else _as_user(spec, other)
         workdir = spec.workdir if spec.session is None else "/"  # the launcher changes directory as the user
         variables = self._joiner.environment(container, workdir, spec.command_host_ids[0])
         command = [*self._program, "--native"] if _is_native(spec) else [*self._program, "--with"] if variables else []
