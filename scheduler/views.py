@@ -41,6 +41,7 @@ class TaskView(msgspec.Struct, frozen=True):
     previous: tuple[PreviousAttempt, ...] = ()
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     """The task's time limit, if it differs from the job's."""
+    preempted_unix_s: float = 0.0
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -343,6 +344,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         since_unix_s,
         record.previous,
         msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
+        record.preempted_unix_s,
     )
 
 

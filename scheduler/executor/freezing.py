@@ -132,14 +132,14 @@ class PreemptionFreezer(NodePart):
         """
         return {self._tier(task) for id_, task in self._frozen.items() if self._has_cpu(id_, task)}
 
-    def grace_s(self, local: LocalAllocation) -> float:
+    def grace_s(self, local: LocalAllocation, min_s: float = 0.0) -> float:
         """Return the grace period for stopping a task.
 
         It is 0 for a frozen task, which has to thaw in order to exit and would then use CPU that is lent out.
         """
         task = self._frozen.get(local.allocation.id)
         lent = local.frozen_for is not None and (task is None or task.stage is not FreezeStage.THAWING)
-        return 0.0 if lent else local.allocation.spec.stop_grace_s
+        return 0.0 if lent else max(min_s, local.allocation.spec.stop_grace_s)
 
     def condition(self, local: LocalAllocation) -> Condition:
         """Return the status to report for a task, with its freezes by preemption filled in.

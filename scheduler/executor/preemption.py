@@ -86,6 +86,11 @@ class NodePreemption(NodePart):
         return self._job_policy.settings.preemption.mode is not PreemptMode.OFF
 
     @property
+    def grace_s(self) -> float:
+        """The minimum grace period of a preempted task."""
+        return self._job_policy.settings.preemption.grace_s
+
+    @property
     def _freezes(self) -> bool:
         return self._job_policy.settings.preemption.mode is PreemptMode.FREEZE
 
@@ -128,7 +133,8 @@ class NodePreemption(NodePart):
         else:
             self._request(fx, victims, item)
         self.refresh()
-        grace_s = max((self._freezer.grace_s(self._allocations[id_]) for id_ in self._stopping_ids()), default=0.0)
+        stopping = (self._allocations[id_] for id_ in self._stopping_ids())
+        grace_s = max((self._freezer.grace_s(each, self.grace_s) for each in stopping), default=0.0)
         fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, True, grace_s))
 
     def on_preempt_declined(self, fx: Effects, home: str, item: PreemptDeclined) -> None:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from scheduler.core.effects import Effects
 from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.job_ids import JobIds
-from scheduler.home.jobs import Job
+from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.allocated import task_request, task_spec
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
@@ -235,8 +235,8 @@ class Attempts(Component):
     def _send_stops(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         for id_ in ids:
             job = self._jobs.get(id_.job)
-            leaving = job.task(id_.index).leaving if job is not None and job.is_current(id_, node) else ""
-            fx.send(node, Stop(id_, leaving or "cancelled"))
+            record = job.task(id_.index) if job is not None and job.is_current(id_, node) else UNATTEMPTED
+            fx.send(node, Stop(id_, record.leaving or "cancelled", record.preempted_unix_s > 0))
 
 
 def _as_sent(spec: JobSpec) -> JobSpec:

@@ -91,17 +91,19 @@ def advance(
     reason: str = "",
     result: Result | None = None,
     follows_first_rank: bool = False,
+    may_have_run: bool = False,
 ) -> TaskRecord:
     """Return a task's record after a step. Raises IllegalTransition if the step is not allowed.
 
     `node` and `boot_epoch` apply to REQUEST, and `result` applies to the steps that finish an attempt.
-    `follows_first_rank` is true for the members of a gang other than rank 0.
+    `follows_first_rank` is true for the members of a gang other than rank 0. `may_have_run` is true for a lost
+    attempt that was requested before the home restarted, because the ledger does not record starts.
     """
     phase = TRANSITIONS[phase_of(record)].get(step)
     if phase is None:
         raise IllegalTransition(f"The step '{step}' is not allowed for a task that is {phase_of(record)}.")
     finished = phase not in LIVE
-    is_retry = step is Transition.RETRY
+    is_recorded = phase is Phase.WAITING and (may_have_run or _has_run(record, result, follows_first_rank))
     return msgspec.structs.replace(
         record,
         state=_STATE_OF_PHASE[phase],
@@ -114,24 +116,23 @@ def advance(
         tries=record.tries + (finished and step in _TRIES and not record.leaving),
         leaving="" if finished else record.leaving,
         again=record.again and not finished,
-        previous=_extend_history(record, reason, result, follows_first_rank) if is_retry else record.previous,
+        previous=_extend_history(record, reason, result) if is_recorded else record.previous,
+        preempted_unix_s=0.0 if phase is Phase.WAITING else record.preempted_unix_s,
     )
 
 
-def _extend_history(
-    record: TaskRecord, reason: str, result: Result | None, follows_first_rank: bool
-) -> tuple[PreviousAttempt, ...]:
-    """Return the attempt history including the current attempt.
+def _has_run(record: TaskRecord, result: Result | None, follows_first_rank: bool) -> bool:
+    """Return whether the current attempt belongs in the attempt history.
 
     Attempts that never ran are omitted, to leave room for others. The exception is a gang member whose node had a
     fault while rank 0 records the attempt. Without that member, the attempt would list only the healthy nodes.
     """
     if result is None:
-        is_omitted = phase_of(record) is Phase.REQUESTED
-    else:
-        is_omitted = result.unfit and not result.started_unix_s and not follows_first_rank
-    if is_omitted:
-        return record.previous
+        return phase_of(record) is not Phase.REQUESTED
+    return not result.unfit or result.started_unix_s > 0 or follows_first_rank
+
+
+def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> tuple[PreviousAttempt, ...]:
     attempt = PreviousAttempt(record.attempt, record.node, reason, result)
     return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]
 

@@ -103,7 +103,7 @@ class NodeResponses(HomeComponent):
                 # does not count toward `attempts_max`.
                 job.note_failure(index, reason, self._wall.unix_s(fx.now))
                 notify_lost(fx, job, index, reason)
-            self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason)
+            self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason, is_lost=has_restarted)
             job.refusals += 1
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
             self._queue_client.resend(job)

@@ -124,5 +124,6 @@ class Requeues(HomeComponent):
     def _preempt(self, fx: Effects, job: Job, index: int, reason: str) -> None:
         record = job.tasks[index]
         if not record.leaving:
-            job.put(index, msgspec.structs.replace(record, preempted=record.preempted + 1))
+            unix_s = self._wall.unix_s(fx.now)
+            job.put(index, msgspec.structs.replace(record, preempted=record.preempted + 1, preempted_unix_s=unix_s))
             self.requeue(fx, job, index, reason, again=job.spec.on_lost is not OnLost.FAIL)

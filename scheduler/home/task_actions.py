@@ -167,14 +167,19 @@ class TaskActions(Component):
         node: str = "",
         reason: str = "",
         result: Result | None = None,
+        is_lost: bool = False,
     ) -> None:
-        """Apply a lifecycle step to a task, and write the record if the step must be durable."""
+        """Apply a lifecycle step to a task, and write the record if the step must be durable.
+
+        `is_lost` marks a refusal by a node that has lost its attempts.
+        """
         old = job.task(index)
         boot_epoch = self._view.boot_epoch(node)
         follows = job.spec.gang is not None and index > 0
         new = advance(
-            old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result, follows_first_rank=follows
-        )
+            old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result, follows_first_rank=follows,
+            may_have_run=index in job.resumed and result is None and (is_lost or step is Transition.RETRY),
+        )  # fmt: skip
         if step in COUNTED:
             fx.count(COUNTED[step])
         job.put(index, new)

@@ -139,6 +139,7 @@ class Stop(Item, frozen=True, tag="stop"):
 
     id: AllocationId
     reason: Text
+    is_preempted: bool = False
 
 
 class Reconcile(Item, frozen=True, tag="census"):

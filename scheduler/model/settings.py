@@ -199,6 +199,8 @@ class Preemption(Setting, frozen=True, tag="preemption"):
     """
     times_max: int = 3
     """The maximum number of times that one task can be preempted."""
+    grace_s: float = 0.0
+    """The minimum time between the stop signal and SIGKILL for a preempted task."""
 
 
 class Safety(Setting, frozen=True, tag="safety"):
@@ -217,7 +219,7 @@ S = TypeVar("S", bound=Setting)
 NO_PREEMPTION = Preemption()
 DEFAULT_RANKING = Ranking()
 RESOURCE_FIELDS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
-NEWEST_FIELDS = ("default_for_services", "sandbox")
+NEWEST_FIELDS = ("default_for_services", "sandbox", "grace_s")
 """The fields that need the current cluster version."""
 _LATER_FIELDS = frozenset(
     (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization", *NEWEST_FIELDS)
@@ -249,7 +251,8 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "user_submitted_jobs_max": COUNT, "job_time_max_s": TIME_LIMIT,
     "usage_reset_unix_s": (0, 1e11, "Use a Unix timestamp in seconds."),
     "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "Use at least 60 seconds."),
-    "run_min_s": SECONDS, "patience_s": SECONDS, "times_max": (0, 1_000_000, "Use a number from 0 to 1000000."),
+    "run_min_s": SECONDS, "patience_s": SECONDS, "grace_s": (0, 3600, "Use 0 to 3600 seconds."),
+    "times_max": (0, 1_000_000, "Use a number from 0 to 1000000."),
 }  # fmt: skip
 """The (minimum, maximum, error hint) of each numeric field, for every kind of setting that has the field."""
 
@@ -343,7 +346,7 @@ def _check_accounting(value: AnySetting) -> None:
 
 def later_fields(value: Setting) -> dict[str, bool]:
     """Map each field of a setting that the first three releases do not have to whether it differs from its default."""
-    if not isinstance(value, Partition | Ranking | Account | User):
+    if not isinstance(value, Partition | Ranking | Account | User | Preemption):
         return {}
     default, fields = type(value)(), (each for each in value.__struct_fields__ if each in _LATER_FIELDS)
     return {field: getattr(value, field) != getattr(default, field) for field in fields}

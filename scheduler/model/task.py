@@ -208,3 +208,5 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The most recent earlier attempts."""
     retried: int = 0
     """How many of `tries` were failed commands that used one of the job's `retries`."""
+    preempted_unix_s: float = 0.0
+    """The time at which the latest attempt was preempted, or 0."""

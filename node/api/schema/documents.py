@@ -175,6 +175,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `frozen`: whether the running task is suspended.
     - `frozen_for`: the job that the task was frozen for by preemption.
     - `frozen_times`, `frozen_s`: the number and total duration of earlier freezes by preemption.
+    - `preempted_unix_s`: present if preemption is stopping the latest attempt, or has ended the task.
     - `previous`: the most recent earlier attempts, oldest first.
     - `time_limit_s`: present if the task's time limit differs from the job's.
     """
@@ -195,6 +196,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     frozen_times: int = 0
     frozen_s: float = 0.0
     started_unix_s: float = 0.0
+    preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()

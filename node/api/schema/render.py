@@ -170,6 +170,7 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
         frozen_for=task.condition.frozen_for.job if task.condition.frozen_for is not None else None,
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
+        preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
         result=_result(task.result),
         previous=tuple(
             to_document(PreviousAttemptDocument, each, result=_result(each.result)) for each in task.previous

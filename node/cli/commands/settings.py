@@ -26,7 +26,7 @@ from scheduler.text_encoding import BadText, parse_json
 
 LISTS = {"users": ",", "accounts": ",", "nodes": ",", "qos": ",", "constraints": ";"}
 """The separator for each field that holds a list."""
-DURATIONS = ("time_limit_max", "time_limit_default", "half_life", "run_min", "patience", "job_time_max")
+DURATIONS = ("time_limit_max", "time_limit_default", "half_life", "run_min", "patience", "grace", "job_time_max")
 RESOURCE_LISTS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
 """The fields that hold an amount for each resource."""
 FILE_BYTES_MAX = 16 << 20

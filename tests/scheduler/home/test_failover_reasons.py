@@ -49,6 +49,8 @@ def test_requeued_task_of_failed_home_has_an_event_and_a_last_failure():
     home.boot()
     assert refuse(home, "n9", job) == [(NoticeKind.TASK_LOST, "n9", "lost: node n9 failed")]
     assert home.machine.explain(job).last_failure.reason == "node n9 failed"
+    (task,) = home.machine.job(job).tasks
+    assert [each.reason for each in task.previous] == ["node n9 failed"], "the next attempt counts as a restart"
 
 
 @pytest.mark.parametrize(("failed", "text"), [(True, "failed"), (False, "restarted and does not have the task")])

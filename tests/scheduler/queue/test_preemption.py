@@ -10,6 +10,7 @@ from math import inf
 import msgspec
 import pytest
 
+from scheduler.model.actions import StopContainer
 from scheduler.model.events import ContainerStarted, MemberDown, MemberUp, SetSetting
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.messages import Item, Preempt, PreemptResponse, PreemptTasks
@@ -265,3 +266,22 @@ def test_gang_restarts_after_a_member_failed_to_start_only_if_it_may_rerun(on_lo
     host._end_container(AllocationId(gang, 1, 1), Result(error="no space left", unfit=True))
     cluster.run(60)
     assert task(cluster, gang).attempt == attempts
+
+
+def test_preempted_gang_gets_the_sites_grace_time_on_every_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    graces: list[float] = []
+
+    def record(id_: AllocationId, grace_s: float, reason: str) -> StopContainer:
+        graces.append(grace_s)
+        return StopContainer(id_, grace_s, reason)
+
+    monkeypatch.setattr("scheduler.executor.executor.StopContainer", record)
+    cluster = tiered_cluster(grace_s=120.0)
+    low = cluster.submit("n1", spec(gang=Gang(2), on_lost=OnLost.FAIL))
+    cluster.run(5)
+    assert task(cluster, low).preempted_unix_s == 0
+    cluster.submit("n1", spec("high"))
+    cluster.run(150)
+    assert len(graces) >= 2
+    assert set(graces) == {120.0}
+    assert task(cluster, low).preempted_unix_s > 0
