@@ -108,6 +108,8 @@ def _restore_attributes(path: str, member: ArchiveMember) -> None:
     A setuid or setgid bit is restored only if the file has the owner or group that the archive specifies.
     """
     mode = member.mode & 0o755
+    if member.kind is EntryKind.DIRECTORY:  # in a project directory, later files must get the project's group
+        mode |= os.lstat(path).st_mode & stat.S_ISGID
     if os.geteuid() == 0:
         with _unless_unchangeable():
             os.lchown(path, member.uid, member.gid)
