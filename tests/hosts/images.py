@@ -24,7 +24,7 @@ INSTALLED = (
     "linux-image-cloud-amd64,systemd-sysv,udev,dbus,libpam-systemd,apparmor,kmod,openssh-server,sudo,procps,iproute2,"
     "curl,ca-certificates,nfs-kernel-server,autofs,slapd,ldap-utils,sssd-ldap,libnss-sss,libpam-sss,openmpi-bin,"
     "libopenmpi-dev,lxc,lxcfs,dnsmasq-base,iptables,nftables,uidmap,e2fsprogs,busybox-static,mmdebstrap,python3,"
-    "python3-venv,make,git,gcc,libc6-dev,zstd,squashfs-tools"
+    "python3-venv,make,git,gcc,libc6-dev,zstd,squashfs-tools,acl,attr,fuse3,bindfs,gdb,strace,linux-perf,bubblewrap"
 )
 """LXC and lxcfs are preinstalled, so that the mounts and firewall rules of their services count as the host's own."""
 DOWNLOADED = "etcd-server"

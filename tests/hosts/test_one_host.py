@@ -6,11 +6,12 @@ A boot takes minutes, so the tests share the host and run in the order of this f
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.hosts.images import SYSTEM_IMAGE
+from tests.hosts.images import CHECKOUT, SYSTEM_IMAGE
 from tests.hosts.machines import USER, Host
 from tests.hosts.own_state import changes, mount_home
 from tests.hosts.usage import deploy_web, final_states, output_of, sbatch, type_from_guide, wait_for_web
@@ -189,6 +190,37 @@ def test_everyday_commands_give_the_same_results_as_in_an_ssh_session(host: Host
     expected = host.run(command, user=USER)
     assert expected.count("\nexit code 0\n") >= 40
     assert output_of(host, "everyday", sbatch(host, "everyday", "", command)) == expected
+
+
+def test_ssh_session_needs_a_job_and_joins_it(host: Host) -> None:
+    """This uses the manual's lines, beside pam_systemd and with a directory account."""
+    rules = re.findall(r"(?m)^\w+ \[.*pam_fofoca.so\n", (CHECKOUT / "docs/operations/compute-nodes.md").read_text())
+    key = "mkdir .ssh; cd .ssh; ssh-keygen -q -t ed25519 -N '' -f id_ed25519 && cp id_ed25519.pub authorized_keys"
+    host.run(key, user=USER)
+    job = sbatch(host, "adopt", "", "echo $SLURM_JOB_ID >/tmp/mine; sleep 600")
+    host.run("cp /etc/pam.d/sshd /root/pam && cat >>/etc/pam.d/sshd", stdin="".join(rules).encode())
+    try:
+        login = "ssh -tt -o StrictHostKeyChecking=no -o BatchMode=yes localhost 'cat /tmp/mine /proc/self/cgroup'"
+        assert host.wait_until(login, user=USER).split()[-2:] == [job, "0::/"]
+        host.run(f"fofoca cancel {job}")
+        host.wait_until(f"{login} 2>&1 | grep 'no running job'", user=USER)
+    finally:
+        host.run("cp /root/pam /etc/pam.d/sshd")
+
+
+def test_login_job_can_open_only_its_own_gpus(host: Host) -> None:
+    """Two devices that have no effect when opened act as GPUs. A reboot removes them."""
+    extra, config = 'extra = { gpu = ["/dev/gpu0", "/dev/gpu1"] }', "/etc/fofoca/agent.toml"
+    host.run(f"mknod -m 666 /dev/gpu0 c 10 200 && mknod -m 666 /dev/gpu1 c 10 237 && cp {config} /root")
+    host.run(f"grep -qx '.resources.' {config} || echo '[resources]' >>{config}")
+    host.run(f"sed -i '/^.resources.$/a {extra}' {config} && systemctl restart fofoca")
+    try:
+        count = "echo $FOFOCA_ISOLATION $(for each in /dev/gpu?; do (: <$each) 2>/dev/null && echo; done | wc -l)"
+        for gpus in (0, 1):
+            name = f"gpus{gpus}"
+            assert output_of(host, name, sbatch(host, name, f"--gres=gpu:{gpus}", count)) == f"login {gpus}\n"
+    finally:
+        host.run(f"cp /root/agent.toml {config} && systemctl restart fofoca")
 
 
 def test_concurrent_jobs_leave_host_unchanged(host: Host) -> None:
