@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from node.base.notation.quantities import format_elapsed
+from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, Field, by_widths, normalize_name
 from node.slurm.job_columns import allocated, format_timestamp, group_name, requested, sort_tres
 from node.slurm.jobs import JobRow, earlier_attempts, lines
@@ -244,7 +245,7 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("Reason", 22, _job_only(lambda line: line.reason)),
     ("Reservation", 20, _job_only(lambda line: line.asked.get("reservation", ""))),
     ("QOS", 10, _job_only(lambda line: line.qos)),
-    ("Cluster", 10, _of_line(lambda _: "fofoca")),
+    ("Cluster", 10, _of_line(lambda _: cluster_name())),
     ("Comment", 14, _job_only(lambda line: line.asked.get("comment", ""))),
     ("AdminComment", 14, _job_only(lambda _: "")),
     ("Constraints", 14, _job_only(lambda line: line.features)),

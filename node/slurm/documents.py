@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
+from node.slurm.cluster_name import cluster_name
 from node.slurm.job_columns import allocated, file_name
 from node.slurm.jobs import JobRow
 
@@ -81,7 +82,7 @@ def job_document(line: JobRow) -> dict[str, Any]:
         "standard_error": file_name(line, "stderr"),
         "dependency": ("?" if spec.get("after_any") else ",").join(spec.get("after", ())),
         "features": line.features,
-        "cluster": "fofoca",
+        "cluster": cluster_name(),
         "qos": line.qos,
     }
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, normalize_name
 from node.slurm.jobs import COMPACT, JobRow
 from node.slurm.syntax import format_extras, format_time
@@ -220,11 +221,12 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("", "cpuspertask", "CPUS_PER_TASK", lambda line: str(max(1, line.cpus // line.tasks))),
     ("", "exitcode", "EXIT_CODE", lambda line: str(line.result.get("exit_code") or 0)),
     ("", "restartcnt", "RESTART_COUNT", lambda line: str(line.restarts)),
+    ("", "preempttime", "PREEMPT_TIME", lambda line: format_timestamp(line.task.get("preempted_unix_s", 0.0))),
     ("", "stdout", "STDOUT", lambda line: file_name(line, "stdout")),
     ("", "stderr", "STDERR", lambda line: file_name(line, "stderr")),
     ("", "stdin", "STDIN", lambda line: file_name(line, "stdin")),
     ("", "tresalloc", "TRES_ALLOC", allocated),
-    ("", "cluster", "CLUSTER", lambda _: "fofoca"),
+    ("", "cluster", "CLUSTER", lambda _: cluster_name()),
     ("", "eligibletime", "ELIGIBLE_TIME", lambda line: format_timestamp(line.job["submitted_unix_s"])),
     ("", "batchflag", "BATCH_FLAG", lambda line: str(int(bool(line.asked.get("directory"))))),
     ("", "maxcpus", "MAX_CPUS", lambda line: str(line.cpus)),
@@ -254,7 +256,7 @@ UNSUPPORTED_COLUMNS = (
     "accruetime admin_comment allocnodes allocsid associd boardspernode burstbuffer burstbufferstate "
     "clusterfeature container containerid cpufreq cpus-per-tres deadline hetjobid hetjobidset "
     "hetjoboffset lastschedeval mem-per-tres ntpercore "
-    "ntpersocket origin originraw pendingtime preempttime prefer resizetime resvport "
+    "ntpersocket origin originraw pendingtime prefer resizetime resvport "
     "siblingsactive siblingsactiveraw siblingsviable siblingsviableraw system_comment tres-bind tres-freq "
     "tres-per-job tres-per-socket tres-per-step tres-per-task "
 )

@@ -73,7 +73,8 @@ UNSUPPORTED = {
         "MaxSubmitJobsPerAccount",
         "All pending jobs gain priority with age.": "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePerAccount "
         "MaxJobsAccruePerUser MinPrioThreshold",
-        "Use partition tiers and the preemption setting.": "Preempt PreemptMode PreemptExemptTime GraceTime",
+        "Use partition tiers and the preemption setting.": "Preempt PreemptMode PreemptExemptTime",
+        "Run `fofoca settings set preemption/default grace=2m`.": "GraceTime",
         "Use billing weights.": "UsageFactor UsageThreshold UsageThres LimitFactor",
         "Use the users and accounts of a partition setting.": "Partition Partitions",
         "Use a token with the operator role.": "AdminLevel Coordinator",

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from node.base.notation.host_lists import compress_hosts
+from node.slurm.cluster_name import cluster_name
 from node.slurm.documents import number
 from node.slurm.nodes import Partition, cores, extras, features, megabytes, reason, state_of, totals
 from node.slurm.show import VERSION
@@ -96,7 +97,7 @@ def sinfo_document(each: Partition, node: Mapping[str, Any]) -> dict[str, Any]:
         "gres": {"total": whole["gres"], "used": whole["gres_used"]},
         "reason": {"description": whole["reason"]},
         "partition": partition_document(each),
-        "cluster": "fofoca",
+        "cluster": cluster_name(),
     }
 
 
@@ -106,7 +107,7 @@ def partition_document(each: Partition) -> dict[str, Any]:
 
     return {
         "name": each.name,
-        "cluster": "fofoca",
+        "cluster": cluster_name(),
         "accounts": {"allowed": ",".join(each.accounts), "deny": ""},
         "cpus": {"total": sum(map(cores, each.nodes))},
         "defaults": {"time": minutes(each.default_time_s)},

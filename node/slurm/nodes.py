@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from node.base.notation.host_lists import compress_hosts
+from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, normalize_name
 from node.slurm.job_columns import format_timestamp, memory
 from node.slurm.jobs import DEFAULT_PARTITION
@@ -54,6 +55,9 @@ class Partition(NamedTuple):
     time_limit_s: float | None = None
     default_time_s: float | None = None
     accounts: tuple[str, ...] = ()
+    tier: int = 0
+    preempt_mode: str = "OFF"
+    grace_s: float = 0.0
 
 
 class NodeGroup(NamedTuple):
@@ -68,7 +72,7 @@ class NodeGroup(NamedTuple):
         return self.nodes[0] if self.nodes else {}
 
 
-def partitions(nodes: Sequence[Mapping[str, Any]], settings: Iterable[Mapping[str, Any]]) -> list[Partition]:
+def partitions(nodes: Sequence[Mapping[str, Any]], settings: Sequence[Mapping[str, Any]]) -> list[Partition]:
     """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
     declared = [
         Partition(
@@ -79,13 +83,16 @@ def partitions(nodes: Sequence[Mapping[str, Any]], settings: Iterable[Mapping[st
             each["time_limit_max_s"],
             each["time_limit_default_s"],
             tuple(each.get("accounts", ())),
+            each.get("tier", 0),
         )
         for each in settings
         if each["kind"] == "partition"
     ]
     if not any(each.default for each in declared):
         declared.insert(0, Partition(DEFAULT_PARTITION, tuple(nodes), default=True))
-    return declared
+    rules: Mapping[str, Any] = next((each for each in settings if each["kind"] == "preemption"), {})
+    mode = rules.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
+    return [each._replace(preempt_mode=mode, grace_s=rules.get("grace_s", 0.0)) for each in declared]
 
 
 def _meets_all(node: Mapping[str, Any], constraints: Iterable[str]) -> bool:
@@ -230,13 +237,13 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("L", "defaulttime", "DEFAULTTIME",
      lambda group: format_time(group.partition.default_time_s) if group.partition.default_time_s else "n/a"),
     ("m", "memory", "MEMORY", lambda group: megabytes(group.representative, "allocatable")),
-    ("M", "preemptmode", "PREEMPT_MODE", lambda _: "OFF"),
+    ("M", "preemptmode", "PREEMPT_MODE", lambda group: group.partition.preempt_mode),
     ("n", "nodehost", "HOSTNAMES", lambda group: group.representative.get("name", "")),
     ("N", "nodelist", "NODELIST", lambda group: compress_hosts(node["name"] for node in group.nodes)),
     ("o", "nodeaddr", "NODE_ADDR", lambda group: group.representative.get("address", "").rpartition(":")[0]),
     ("O", "cpusload", "CPU_LOAD",
         lambda group: f"{group.representative.get('used', {}).get('cpu_milli', 0) / 1000:.2f}"),
-    ("p", "prioritytier", "PRIO_TIER", lambda _: "1"),
+    ("p", "prioritytier", "PRIO_TIER", lambda group: str(group.partition.tier + 1)),
     ("P", "partition", "PARTITION", lambda group: group.partition.name + "*" * group.partition.default),
     ("r", "root", "ROOT", lambda _: "no"),
     ("R", "partitionname", "PARTITION", lambda group: group.partition.name),
@@ -247,7 +254,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("u", "user", "USER", lambda group: group.representative.get("closed_by") or "Unknown"),
     ("U", "userlong", "USER", lambda group: group.representative.get("closed_by") or "Unknown"),
     ("v", "version", "VERSION", lambda _: "23.11.4"),
-    ("V", "cluster", "CLUSTER", lambda _: "fofoca"),
+    ("V", "cluster", "CLUSTER", lambda _: cluster_name()),
     ("w", "weight", "WEIGHT", lambda _: "1"),
     ("X", "sockets", "SOCKETS", lambda _: "1"),
     ("Y", "cores", "CORES", lambda group: str(cores(group.representative))),

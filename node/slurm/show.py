@@ -38,6 +38,7 @@ RunTime={run} TimeLimit={limit} TimeMin=N/A
 SubmitTime={submittime} EligibleTime={eligible}
 AccrueTime={eligible}
 StartTime={start} EndTime={end} Deadline=N/A
+PreemptTime={preempted}
 SuspendTime=None SecsPreSuspend=0 LastSchedEval={now} Scheduler=Main
 Partition={partition} AllocNode:Sid={home}:0
 ReqNodeList={wanted} ExcNodeList={unwanted}
@@ -82,7 +83,7 @@ PARTITION = """\
 PartitionName={partitionname}
 AllowGroups=ALL AllowAccounts={accounts} AllowQos=ALL
 AllocNodes=ALL Default={default} QoS=N/A
-DefaultTime={usual} DisableRootJobs=NO ExclusiveUser=NO GraceTime=0 Hidden=NO
+DefaultTime={usual} DisableRootJobs=NO ExclusiveUser=NO GraceTime={grace} Hidden=NO
 MaxNodes=UNLIMITED MaxTime={limit} MinNodes=0 LLN=NO MaxCPUsPerNode={maxcpuspernode}
 Nodes={names}
 PriorityJobFactor={priorityjobfactor} PriorityTier={prioritytier} RootOnly=NO ReqResv=NO OverSubscribe={oversubscribe}
@@ -150,6 +151,7 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
             eligible=format_timestamp(max(job["submitted_unix_s"], spec.get("begin_unix_s", 0.0))),
             start=format_timestamp(line.shown_start_unix_s, "Unknown"),
             end=format_timestamp(expected_end(line), "Unknown"),
+            preempted=format_timestamp(line.task.get("preempted_unix_s", 0.0), "") or None,
             now=format_timestamp(time.time()),
             home=job["home"],
             wanted=line.requested_nodes() or NONE,
@@ -207,6 +209,7 @@ def partition_entry(each: Partition) -> Entry:
         usual="NONE" if each.default_time_s is None else format_elapsed(each.default_time_s),
         limit=_limit(each.time_limit_s),
         names=compress_hosts(node["name"] for node in each.nodes) or NONE,
+        grace=round(each.grace_s),
         up="UP" if each.up else "DOWN",
         cpus=sum(map(cores, each.nodes)),
         all=totals(each.nodes),

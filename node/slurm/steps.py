@@ -6,13 +6,16 @@ starts no processes.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order
 from node.base.notation.task_ranges import format_ranges, parse_job
+from node.command_support.umask import current_umask
 from node.slurm.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
 from node.slurm.option_warnings import value_warnings
 from node.slurm.syntax import parse_time
@@ -213,8 +216,23 @@ def step_variables(
         "CPUS_ON_NODE": request.cpus_per_task * max(request.tasks_per_node) if exact else None,
         "DISTRIBUTION": "cyclic" if request.cyclic else "block",
         "JOB_NAME": job_name,
+        "UMASK": f"{current_umask():04o}",
+        **dict.fromkeys(("LAUNCH_NODE_IPADDR", "SRUN_COMM_HOST"), _own_address(names)),
+        **dict.fromkeys(("SRUN_COMM_PORT", "STEP_LAUNCHER_PORT"), 0),  # srun does not listen
     }
     return {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
+
+
+def _own_address(nodes: Sequence[str]) -> str:
+    """Return the address at which a step's nodes reach this process. Scripts use it for a rendezvous."""
+    import socket
+
+    # Debian resolves a host's own name to a loopback address, so another node's name shows the route.
+    for name in [each for each in nodes if each != os.environ.get("SLURMD_NODENAME")][:1]:
+        with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:  # the name may not resolve
+            probe.connect((name, 1))  # sends nothing
+            return str(probe.getsockname()[0])
+    return "127.0.0.1"
 
 
 def kills_on_bad_exit(parsed: ParsedOptions) -> bool:

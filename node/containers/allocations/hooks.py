@@ -17,6 +17,7 @@ import trio
 from node.base import logs
 from node.base.config.hooks import HooksSection
 from node.base.errors import NodeError
+from node.containers.allocations.container_spec import runs_script
 from node.containers.allocations.slurm_variables import file_values
 from node.containers.runtime.spec import DEFAULT_PATH
 from scheduler.model.job import JobKind, JobSpec
@@ -62,7 +63,7 @@ class NodeHooks:
     async def epilog(self, allocation: Allocation, gpus: str, result: Result) -> None:
         """Run the epilog. Its failure drains the node, but does not change the task's result."""
         variables = self._task_variables(allocation, gpus) | {"SLURM_SCRIPT_CONTEXT": "epilog_slurmd"}
-        if result.exit_code is not None:
+        if result.exit_code is not None and runs_script(allocation):
             variables["FOFOCA_EXIT_CODE"] = str(result.exit_code)
         await self._run("epilog", self._settings.epilog, variables)
 

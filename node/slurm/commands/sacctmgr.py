@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from node.slurm.associations import AccountTree
+from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient
-from node.slurm.commands.sacctmgr_changes import CLUSTER, change
+from node.slurm.commands.sacctmgr_changes import change
 from node.slurm.limit_words import UNSUPPORTED, WORDS, format_word, tres_name
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
@@ -116,7 +117,7 @@ def _matches(row: Row, name: str, value: str, flags: set[str]) -> bool:
 
 def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
     if kind == "cluster":
-        return [{"cluster": CLUSTER, "name": CLUSTER, "controlhost": "127.0.0.1", "controlport": "8642"}]
+        return [{"cluster": cluster_name(), "name": cluster_name(), "controlhost": "127.0.0.1", "controlport": "8642"}]
     if kind == "tres":
         extras = {name for node in AgentClient().list_nodes() for name in node["allocatable"].get("extra", {})}
         names = (tres_name(each).partition("/") for each in ("cpu", "memory", "nodes", "billing", *sorted(extras)))
@@ -150,6 +151,10 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
         fields["description"] = of_account.get("description") or account
         fields["organization"] = of_account.get("organization") or of_account.get("parent") or account
         fields["parent"] = "" if user or "wopinfo" in flags else of_account.get("parent") or "root"
-        row = _values(fields) | _user(tree, user) | {"cluster": CLUSTER, "account": account, "path": ",".join(path)}
+        row = (
+            _values(fields)
+            | _user(tree, user)
+            | {"cluster": cluster_name(), "account": account, "path": ",".join(path)}
+        )
         if "onlydefaults" not in flags or row["defaultaccount"] == account:
             yield row | {"name": row[named_by], "indent": " " * (len(path) + bool(user))}

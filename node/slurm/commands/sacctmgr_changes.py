@@ -13,12 +13,12 @@ from urllib.parse import quote
 
 from node.base.errors import ApiProblem, InvalidValue
 from node.slurm.associations import AccountTree
+from node.slurm.cluster_name import GENERIC_NAME, cluster_name
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.limit_words import Fields, find_word, limited_gres, set_word, tres_name
 from node.slurm.option_parser import OptionError
 from scheduler.model.user_names import USER_NAME, USER_NAME_EXPECTED
 
-CLUSTER = "fofoca"
 _ASSIGNMENT = re.compile(r"([^=]*?)([+-]?=)(.*)", re.DOTALL)
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
 
@@ -52,7 +52,7 @@ class Command:
     def _read(self, name: str, operator: str, text: str, is_setting: bool) -> None:
         key, selects = name.lower().removesuffix("s"), self.verb == "add" or not is_setting
         if key == "cluster":
-            if text.lower() != CLUSTER:
+            if text.lower() not in (GENERIC_NAME, cluster_name().lower()):
                 print(f"sacctmgr: Cluster={text} is ignored: there is only one cluster", file=sys.stderr)
         elif selects and key in ("name", self.kind.removesuffix("s")):
             self.names += self._names(self.kind, text)

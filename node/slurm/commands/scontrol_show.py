@@ -13,6 +13,7 @@ from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
 from node.base.notation.task_ranges import parse_job
 from node.slurm import show as entries
+from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import JobRow, lines
@@ -34,7 +35,7 @@ CONFIG = {
     "SelectTypeParameters": "CR_CPU_MEMORY", "SchedulerType": "sched/backfill",
     "PriorityType": "priority/multifactor", "ProctrackType": "proctrack/cgroup", "TaskPlugin": "task/cgroup",
     "AccountingStorageType": "accounting_storage/slurmdbd", "JobAcctGatherType": "jobacct_gather/cgroup",
-    "ClusterName": "fofoca", "DefMemPerCPU": str(MEMORY_PER_CORE_BYTES >> 20), "JobRequeue": "1",
+    "DefMemPerCPU": str(MEMORY_PER_CORE_BYTES >> 20), "JobRequeue": "1",
     "SLURM_VERSION": entries.VERSION,
 }  # fmt: skip
 """The configuration values that client programs look up."""
@@ -58,7 +59,7 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
 
 
 def _config(_: str) -> str:
-    values = {**CONFIG, "SlurmctldHost[0]": socket.gethostname()}
+    values = {**CONFIG, "ClusterName": cluster_name(), "SlurmctldHost[0]": socket.gethostname()}
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
 
 

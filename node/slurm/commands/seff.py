@@ -10,6 +10,7 @@ from node.agent.notify.advice import JobUsage, advice, summarize_usage
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import format_elapsed
 from node.base.notation.task_ranges import parse_job
+from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import JobRow, lines
@@ -57,7 +58,7 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
     line, use = next((each for each in shown if each.state in FAILURES), shown[0]), summarize_usage(listed)
     code, _, signal = line.exit_code.partition(":")
     code = code if signal == "0" else line.exit_code
-    report = [f"Job ID: {line.id if ranges else job['id']}", "Cluster: fofoca"]
+    report = [f"Job ID: {line.id if ranges else job['id']}", f"Cluster: {cluster_name()}"]
     report.append(f"User/Group: {job['owner']}/{group_name(line.asked.get('gid') or 0)}")
     if use is None or line.state == "RUNNING":
         return [

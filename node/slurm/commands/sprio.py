@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
 from node.slurm.associations import AccountTree
+from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, by_letters, sort_items, table
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.jobs import JobRow, lines
@@ -56,7 +57,7 @@ COLUMNS: dict[str, Column[Factors]] = {
     "u": Column("USER", lambda row: row.line.job["owner"]),
     "o": Column("ACCOUNT", lambda row: row.line.asked.get("account", "")),
     "n": Column("QOSNAME", lambda row: row.line.qos),
-    "c": Column("CLUSTER", lambda _: "fofoca"),
+    "c": Column("CLUSTER", lambda _: cluster_name()),
     "T": Column("TRES", lambda _: ""),
     "N": _factor_column("NICE", "N"),
     **{each: _factor_column(header, each) for letter, header in _FACTORS.items() for each in (letter, letter.lower())},

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
 from node.slurm.associations import AccountTree
+from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.limit_words import resource_name, tres_name
@@ -184,7 +185,7 @@ def _rows(report: ReportDefinition, tree: AccountTree, used: Mapping[str, Counte
 
 def _columns(unit_s: int) -> dict[str, tuple[Column[UsageRow], int]]:
     table: tuple[tuple[str, int, Callable[[UsageRow], str]], ...] = (
-        ("Cluster", 9, lambda _: "fofoca"),
+        ("Cluster", 9, lambda _: cluster_name()),
         ("Account", 15, lambda row: row.account or "root"),
         ("Login", 9, lambda row: row.user),
         ("Proper Name", 15, lambda row: row.user),

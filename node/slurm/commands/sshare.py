@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from node.base.terminal.streams import verbatim
 from node.slurm.associations import AccountTree
+from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient, current_user
 from node.slurm.limit_words import format_tres
@@ -66,7 +67,7 @@ _TABLE: tuple[tuple[str, int, Callable[[Share], str]], ...] = (
     ("GrpTRESMins", 30, lambda row: row.budget),
     ("GrpTRESRaw", 30, lambda row: row.spent),
     ("TRESRunMins", 30, lambda _: ""),
-    ("Cluster", 10, lambda _: "fofoca"),
+    ("Cluster", 10, lambda _: cluster_name()),
     ("Partition", 12, lambda _: ""),
 )
 COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, value in _TABLE}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import subprocess
@@ -11,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.command_line import eventually
-from tests.end_to_end.slurm.accounts import SMALL, User
+from tests.end_to_end.slurm.accounts import SMALL, User, enter_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
@@ -21,10 +20,7 @@ LOGIN, SANDBOX = "login NoNewPrivs: 0\n", "sandbox NoNewPrivs: 1\n"
 
 def on_node(user: User, line: str) -> str:
     """Run a command as root in the mount namespace of n1's agent."""
-    record = json.loads(Path(f"/run/fofoca-lab-{user.fofoca.lab}/lab.json").read_text())["nodes"][0]
-    return subprocess.check_output(
-        ["nsenter", "-t", str(record["keeper_pid"]), "-m", "-p", "sh", "-ec", line], text=True
-    )
+    return subprocess.check_output([*enter_node(user), "sh", "-ec", line], text=True)
 
 
 def test_everyday_commands_give_the_same_results_as_in_a_login_shell(ana: User, ben: User) -> None:
@@ -142,9 +138,32 @@ def test_steps_on_all_nodes_have_the_profile_and_a_terminal(ana: User) -> None:
     assert "own" in ana.shell("script -qec 'srun --quiet --mem=50M --pty ./tty.sh' /dev/null").out
 
 
+def test_steps_have_the_address_and_umask_of_srun(ana: User) -> None:
+    step = "sh -c 'echo $SLURM_UMASK $SLURM_LAUNCH_NODE_IPADDR $SLURM_SRUN_COMM_HOST $SLURM_SRUN_COMM_PORT'"
+    ana.write("steps.sh", f"#!/bin/sh\numask 027; srun -N1 -n1 {step}; srun -N2 {step}; hostname -I\n")
+    assert ana.shell("sbatch --wait -N2 --mem=100M -o steps.out steps.sh").code == 0
+    alone, first, second, addresses = (ana.home / "steps.out").read_text().splitlines()
+    assert alone == "0027 127.0.0.1 127.0.0.1 0"
+    assert first == second
+    assert first.split()[1] in addresses.split()
+
+
+def test_commands_and_jobs_use_the_same_cluster_name(ana: User) -> None:
+    job = ana.shell("sbatch --parsable --wait --mem=50M -o name.out --wrap 'echo $SLURM_CLUSTER_NAME'").out.strip()
+    names = f"cat name.out; sacct -nXP -o cluster -j {job}; sacctmgr -nP show cluster format=cluster"
+    assert ana.shell(names).out == "lab\n" * 3
+
+
+def test_copy_into_a_project_directory_keeps_its_group(ana: User) -> None:
+    job = ana.shell("mkdir -p tree/sub; mkdir -m 2770 team; sbatch --parsable --mem=50M --wrap 'sleep 99'").out.strip()
+    eventually("it is copied", lambda: ana("cp", "tree", f"{job}:{ana.home}/team").code == 0)
+    ana.fofoca.ok("cancel", job)
+    assert ana.shell("find team -type d -perm -2000 | wc -l").out == "3\n"
+
+
 def test_sacct_and_squeue_accept_thousands_of_ids(ana: User) -> None:
     job = ana.shell("sbatch --parsable --hold --mem=50M -o /dev/null --wrap true").out.strip()
-    ids = f"$(seq -s, 900001 1000 4900001),{job}"
+    ids = f"$(seq -s, 900001 1000 15000001),{job}"  # about as many as fit in one argument
     assert ana.shell(f"sacct -nXP -o jobid -j {ids}; squeue -h -o %i -j {ids}").out == f"{job}\n" * 2
     ana.fofoca.ok("cancel", job)
 

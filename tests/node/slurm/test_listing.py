@@ -27,6 +27,7 @@ from node.slurm.nodes import features, partitions
 from node.slurm.nodes import reason as node_reason
 from node.slurm.nodes import state_of as node_state
 from node.slurm.option_parser import OptionError
+from node.slurm.show import partition_entry
 from scheduler.model.spec.notify import Occasion
 from scheduler.placement import requirements
 
@@ -244,6 +245,9 @@ def test_nodes_have_slurm_states_and_partitions_list_their_nodes() -> None:
     set_ones = {"kind": "partition", "name": "fast", "constraints": ["rack in (n2, n3)"], "default": True, "open": True}
     (fast,) = partitions(nodes, [{**set_ones, "time_limit_max_s": 60, "time_limit_default_s": None}])
     assert [each["name"] for each in fast.nodes] == ["n2", "n3"]
+    urgent = {**set_ones, "time_limit_max_s": 60, "time_limit_default_s": None, "tier": 9}
+    (fast,) = partitions(nodes, [urgent, {"kind": "preemption", "mode": "freeze", "grace_s": 120.0}])
+    assert {"PriorityTier=10", "PreemptMode=SUSPEND", "GraceTime=120"} <= set(" ".join(partition_entry(fast)).split())
 
 
 def test_user_text_cannot_forge_lines_or_move_cursor() -> None:

@@ -298,6 +298,15 @@ static void set_step_environment(void) {
     set_number("SLURM_TASKS_PER_NODE", self.tasks);
     set_number("SLURM_STEP_TASKS_PER_NODE", self.tasks);
     setenv("SLURM_STEP_NODELIST", self.node_name, 1);
+    setenv("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1", 1);
+    setenv("SLURM_SRUN_COMM_HOST", "127.0.0.1", 1);
+    set_number("SLURM_SRUN_COMM_PORT", 0);
+    set_number("SLURM_STEP_LAUNCHER_PORT", 0);
+    char text[8];
+    mode_t mask = umask(0);
+    umask(mask);
+    snprintf(text, sizeof text, "%04o", mask & 0777);
+    setenv("SLURM_UMASK", text, 1);
 }
 
 static int run_here(int count, char **arguments) {

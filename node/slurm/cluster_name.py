@@ -1,0 +1,20 @@
+"""The cluster's name in the output of Slurm's commands, which equals a job's SLURM_CLUSTER_NAME."""
+
+from __future__ import annotations
+
+from functools import cache
+
+GENERIC_NAME = "fofoca"
+"""The commands accept this name for every cluster."""
+
+
+def cluster_name() -> str:
+    """Return the name. Most output has no cluster column, and then needs no request."""
+    return _ask_agent()
+
+
+@cache
+def _ask_agent() -> str:
+    from node.slurm.commands.agent_client import AgentClient
+
+    return str(AgentClient().get("/v1/version")["cluster"])
