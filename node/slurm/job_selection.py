@@ -6,9 +6,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from node.base.notation.host_lists import expand_hosts
+from node.base.notation.task_ranges import format_ranges
 from node.slurm.jobs import JobRow
 from node.slurm.option_parser import ParsedOptions
-from scheduler.model.ranges import Ranges, intersect_ranges
+from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 
 JobSelector = tuple[int, Ranges]
 """A job ID and the selected array elements, or () for all elements."""
@@ -56,6 +57,17 @@ def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Mapp
     return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
         not named or any(matches_selector(line, *each) for each in named.get(line.job["id"], ()))
     )
+
+
+def narrowed(line: JobRow, named: Mapping[int, list[JobSelector]]) -> JobRow:
+    """Return a row of elements that have never run with only those that were named."""
+    selections = [elements for _, elements in named.get(line.job["id"], ())]
+    if not (line.waiting and selections and all(selections)):
+        return line
+    chosen = intersect_ranges(line.elements, union_ranges(each for elements in selections for each in elements))
+    if len(chosen) == 1 and chosen[0][0] == chosen[0][1]:
+        return line.replace(waiting="", index=chosen[0][0])
+    return line.replace(waiting=format_ranges(chosen)) if chosen else line
 
 
 def matches_selector(line: JobRow, job: int, elements: Ranges) -> bool:

@@ -363,8 +363,8 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
     members = [line.task] if line.index is not None else line.job.get("listed") or []
     for position, each in enumerate(line.task.get("previous", ())):
         result, reason = each["result"] or {}, each["reason"]
-        is_lost = result.get("exit_code") is None
-        same = (other for task in members for other in task.get("previous", ()) if other["attempt"] == each["attempt"])
+        same = [other for task in members for other in task.get("previous", ()) if other["attempt"] == each["attempt"]]
+        is_lost = any((other["result"] or {}).get("exit_code") is None for other in (each, *same))
         yield line.replace(
             state="PREEMPTED" if reason.startswith(PREEMPTED_ON) else "NODE_FAIL" if is_lost else "REQUEUED",
             nodes=tuple(dict.fromkeys(other["node"] for other in same)),

@@ -34,6 +34,7 @@ class LocalAllocation:
     freeze_totals: FreezeTotals | None = None
     """The number and total duration of the task's completed freezes."""
     stopping: bool = False
+    is_preempted: bool = False
     eviction_reason: str = ""
     """The reason why this node is evicting the task, if the node has run out of resources that it committed."""
     update_revision: int = 0

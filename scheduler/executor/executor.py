@@ -232,7 +232,8 @@ class Executor(Component):
         elif local.result is not None:
             self._results.send(home, request.id)
         else:
-            self._stop(fx, local, request.reason, self.preemption.grace_s if request.is_preempted else 0.0)
+            local.is_preempted |= request.is_preempted  # The exit of another member of its gang repeats the request.
+            self._stop(fx, local, request.reason)
 
     def on_reconcile(self, fx: Effects, home: str, expected: Reconcile) -> None:
         gone = []
@@ -572,13 +573,13 @@ class Executor(Component):
                 fx, request.epoch, request.directive_id, len(request.tasks)
             )
 
-    def _stop(self, fx: Effects, local: LocalAllocation, reason: str, grace_min_s: float = 0.0) -> None:
+    def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
         """Stop a live allocation. This is idempotent, because the request is repeated after an agent crash."""
         id_, linger_s = local.allocation.id, self.instances.linger_s(local)
         lingers = self._timers.due_s(("instance_stop", id_)) is not None
         local.stopping = True
         self._withdraw_requests(local.allocation)
-        grace_s = self.freezer.grace_s(local, grace_min_s)
+        grace_s = self.freezer.grace_s(local, self.preemption.grace_s if local.is_preempted else 0.0)
         if linger_s:
             self._timers.set(("instance_stop", id_), fx.now + linger_s)
             self.instances.on_leaving(local, fx.now)

@@ -50,7 +50,7 @@ class Requeues(HomeComponent):
         for index in indices:
             self.requeue(fx, job, index, reason, again=True)
 
-    def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool) -> None:
+    def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool, stops: bool = True) -> None:
         """Stop a task's live attempt so that the task is rescheduled.
 
         If `again` is true, the task is always retried. Otherwise the job's `on_lost` policy decides.
@@ -59,7 +59,8 @@ class Requeues(HomeComponent):
         if not record.leaving:
             job.put(index, msgspec.structs.replace(record, leaving=reason, again=again, reason=reason))
             put_task(fx, job.id, index, job.tasks[index])
-            self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
+            if stops:
+                self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
             fx.job_changed(job.id)
 
     def stop_suspended(self, fx: Effects) -> None:
@@ -126,4 +127,6 @@ class Requeues(HomeComponent):
         if not record.leaving:
             unix_s = self._wall.unix_s(fx.now)
             job.put(index, msgspec.structs.replace(record, preempted=record.preempted + 1, preempted_unix_s=unix_s))
-            self.requeue(fx, job, index, reason, again=job.spec.on_lost is not OnLost.FAIL)
+            # A batch script may start steps during its grace period. Its exit stops the members on its other nodes.
+            stops = not (job.spec.has_leader and index)
+            self.requeue(fx, job, index, reason, again=job.spec.on_lost is not OnLost.FAIL, stops=stops)

@@ -33,10 +33,16 @@ from scheduler.services.projects import qualified_name
 TMPFS_SHARE_MAX = 2
 """A container's /tmp is charged to its memory, and can use at most 1/TMPFS_SHARE_MAX of it."""
 
-PLACEHOLDER_COMMAND = ("/bin/sleep", "infinity")
+PLACEHOLDER_COMMAND = (
+    "/bin/sh",
+    "-c",
+    "trap 'kill $! 2>/dev/null' HUP INT QUIT TERM USR1 USR2; /bin/sleep infinity & wait; wait;"
+    " while [ $PPID = 1 ] && kill -s 0 -- -1 2>/dev/null; do /bin/sleep 0.1; done; exit 143",
+)
 """The command of gang members that only reserve resources for the script on the first node.
 
-The path is absolute, because the user controls PATH.
+A container ends with its command. After a stop signal, this one therefore waits for the tasks of steps, which need
+their grace period. The paths are absolute, because the user controls PATH.
 """
 
 NO_MPI_BINDING = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}

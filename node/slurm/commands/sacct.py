@@ -18,7 +18,7 @@ from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, Accounti
 from node.slurm.columns import record_table
 from node.slurm.commands.agent_client import AgentClient, current_user
 from node.slurm.job_columns import group_name
-from node.slurm.job_selection import by_job, filters, is_selected, matches_selector, resolve_element_ids
+from node.slurm.job_selection import by_job, filters, is_selected, matches_selector, narrowed, resolve_element_ids
 from node.slurm.jobs import JobRow, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from scheduler.model.ranges import Ranges
@@ -99,7 +99,7 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
     jobs = agent.jobs(**query)
     named = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
     selectors = by_job((*each, step) for each, (_, _, step) in zip(named, wanted, strict=True))
-    given = filters(parsed)
+    given, elements = filters(parsed), by_job(named)
     if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
         given["user uid"] = [current_user()]
     for record in records(jobs, steps_of, duplicates="duplicates" in parsed):
@@ -114,7 +114,7 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
             )
             and _was_in_state(parsed, record.line, since_s, until_s)
         ):
-            yield record
+            yield record._replace(line=narrowed(record.line, elements))
 
 
 def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: float) -> bool:
@@ -207,5 +207,4 @@ def _has_group(groups: Sequence[str], gid: int) -> bool:
 
 def _matches_selector(wanted: tuple[int, Ranges, str], record: AccountingRecord) -> bool:
     job, ranges, step = wanted
-    tried = not ranges or record.line.index is not None  # an element never matches the pending summary row
-    return tried and step in ("", record.step) and matches_selector(record.line, job, ranges)
+    return step in ("", record.step) and matches_selector(record.line, job, ranges)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from node.slurm.associations import AccountTree
-from node.slurm.cluster_name import cluster_name
+from node.slurm.cluster_name import GENERIC_NAME, cluster_name
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.sacctmgr_changes import change
@@ -91,6 +91,8 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     flags = {word.lower() for word in words}.intersection(FLAGS)
     joined = "associations" in parsed or not flags.isdisjoint(FLAGS[:2])
     given = {normalize_name(name): value for name, equals, value in (word.partition("=") for word in words) if equals}
+    if GENERIC_NAME in given.get("cluster", "").lower().split(","):
+        del given["cluster"]
     if named := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
         given["name"] = ",".join(named)
     default_format = DEFAULTS[kind] + (f",{DEFAULTS['association']}" if joined and kind in ("account", "user") else "")

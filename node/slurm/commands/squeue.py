@@ -15,7 +15,7 @@ from node.slurm.columns import by_letters, by_names, sort_items, table
 from node.slurm.commands.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.commands.heading import print_date
 from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
-from node.slurm.job_selection import JobSelector, by_job, filters, is_selected, resolve_element_ids
+from node.slurm.job_selection import JobSelector, by_job, filters, is_selected, narrowed, resolve_element_ids
 from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
@@ -157,7 +157,7 @@ def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: It
     in_states = {"PENDING"} & states(parsed) if "start" in parsed else states(parsed)
     excluded_owner = current_user() if "notme" in parsed else None
     return (
-        line
+        narrowed(line, named)
         for line in shown
         if line.state in in_states and line.job["owner"] != excluded_owner and is_selected(line, given, named)
     )

@@ -55,6 +55,7 @@ def comparable_lines(question: str, answer: str) -> list[str]:
     Sorted output is sorted again, because its order depends on the length of this lab's job IDs. Warnings about
     ignored options, which Slurm does not print, are left out.
     """
+    answer = answer.replace("|lab|", "|fofoca|").replace("= lab\n", "= fofoca\n")  # the cluster's name
     lines = [line for line in answer.splitlines() if not re.match(r"(sbatch|srun|salloc): --\S+ is ignored", line)]
     return sorted(lines) if "| sort" in question else lines
 

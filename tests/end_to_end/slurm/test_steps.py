@@ -366,3 +366,28 @@ SLURM_MPI_TYPE={served} each 2 srun -n2 -N1 env ./program | cut -c-4  # as a pro
         )
         on_three = ["0: 3", "1: 3", "2: 3", "0: 0: 3 0/3", "1: 1: 3 1/3", "2: 2: 3 2/3"]
         assert out.splitlines() == [*on_three, *["0: 1", "1: 1"] * 2]
+
+
+def test_tasks_on_every_node_get_their_grace_period(ana: User) -> None:
+    task = (
+        "trap 'sleep 3; touch saved.$SLURM_PROCID; exit' TERM; touch began.$SLURM_PROCID; while :; do sleep 1; done"
+    )
+    ana.write("task.sh", f"#!/bin/sh\n{task}\n", 0o755)
+    job = ana.shell("sbatch --parsable -N2 --mem=100M -o /dev/null --wrap 'srun ./task.sh'").out.strip()
+    eventually("both run", lambda: len(list(ana.home.glob("began.?"))) == 2)
+    ana.shell(f"scancel {job}")
+    eventually("both have saved their state", lambda: len(list(ana.home.glob("saved.?"))) == 2)
+
+
+def test_steps_list_their_local_ranks_and_have_unique_ids(ana: User) -> None:
+    nested = "srun -N2 -n2 sh -c 'echo $SLURM_STEP_ID; srun -N1 -n1 printenv SLURM_STEP_ID'"
+    _, out = run_batch_job(ana, f"#SBATCH -N2 -n4 --mem=100M\nsrun printenv SLURM_GTIDS\n{nested}\n")
+    assert sorted(out.split()) == ["0,1", "0,1", "1", "1", "1000000", "2", "2,3", "2,3"]
+
+
+def test_elements_that_never_started_can_be_selected(ana: User) -> None:
+    job = ana.shell("sbatch --parsable -H -a 1-6 --mem=50M --wrap true").out.strip()
+    assert ana.shell(f"squeue -h -r -o %i -j {job}_2,{job}_4").out.split() == [f"{job}_2", f"{job}_4"]
+    listed = f"sacct -nXP -o jobid,state -j {job}_3"
+    assert ana.shell(listed).out == f"{job}_3|PENDING\n"
+    assert ana.shell(f"scancel {job}; {listed}").out.startswith(f"{job}_3|CANCELLED")

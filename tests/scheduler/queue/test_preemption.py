@@ -285,3 +285,21 @@ def test_preempted_gang_gets_the_sites_grace_time_on_every_node(monkeypatch: pyt
     assert len(graces) >= 2
     assert set(graces) == {120.0}
     assert task(cluster, low).preempted_unix_s > 0
+
+
+def test_preempted_script_keeps_its_other_nodes_until_it_exits(monkeypatch: pytest.MonkeyPatch) -> None:
+    stopped: list[tuple[int, float]] = []
+
+    def record(id_: AllocationId, grace_s: float, reason: str) -> StopContainer:
+        stopped.append((id_.index, grace_s))
+        return StopContainer(id_, grace_s, reason)
+
+    monkeypatch.setattr("scheduler.executor.executor.StopContainer", record)
+    cluster = tiered_cluster(grace_s=120.0)
+    monkeypatch.setattr(JobSpec, "has_leader", True)  # simulated nodes cannot run scripts
+    cluster.submit("n1", spec(gang=Gang(2)))
+    cluster.run(5)
+    high = cluster.submit("n1", spec("high", gang=Gang(2)))
+    cluster.run(150)
+    assert list(dict.fromkeys(stopped)) == [(0, 120.0), (1, 1.0)]
+    assert running(cluster, [high]) == [high]

@@ -298,6 +298,7 @@ static void set_step_environment(void) {
     set_number("SLURM_TASKS_PER_NODE", self.tasks);
     set_number("SLURM_STEP_TASKS_PER_NODE", self.tasks);
     setenv("SLURM_STEP_NODELIST", self.node_name, 1);
+    set_local_ranks(NULL, 0, self.tasks);
     setenv("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1", 1);
     setenv("SLURM_SRUN_COMM_HOST", "127.0.0.1", 1);
     set_number("SLURM_SRUN_COMM_PORT", 0);

@@ -169,6 +169,7 @@ int run_part(void) {
     if (!getenv(LAUNCHER_VARIABLE)) {
         plan_binding(self.local, !overlaps, 1);
     }
+    set_local_ranks(ranks, 0, self.local);
     return run(ranks);
 }
 
@@ -185,6 +186,7 @@ static int first_env_number(const char **names) {
 int run_rank(char **directives) {
     const char *ranks[] = {"OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", NULL};
     const char *locals[] = {"OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", NULL};
+    const char *local_counts[] = {"OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", NULL};
     static char own[16];
     int rank = first_env_number(ranks);
     for (; *directives && strcmp(*directives, "--"); directives++) {
@@ -201,6 +203,7 @@ int run_rank(char **directives) {
     set_number("SLURM_NODEID", self.node);
     set_number("SLURM_PROCID", rank);
     set_number("SLURM_LOCALID", self.first_local);
+    set_local_ranks(NULL, rank - self.first_local, first_env_number(local_counts));
     snprintf(own, sizeof own, "%d", rank);
     self.input = own;
     if (tasks_per_node) {

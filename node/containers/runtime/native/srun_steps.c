@@ -65,6 +65,8 @@ void count_cpus(int *cpus, int nodes) {
     }
 }
 
+enum { STEP_IDS_PER_NODE = 1000000 };
+
 static int is_on(const struct step *step, int node) {
     return step->nodes[node / 8] >> node % 8 & 1;
 }
@@ -135,6 +137,10 @@ struct step *claim(int *nodes, int count, int tasks, int cpus, const int *wanted
         if (!step->srun_pid && (best->srun_pid || step->ended_ms < best->ended_ms)) {
             slot = each;
         }
+    }
+    /* Each node has a list, because a step can start further steps there. Their ids must not collide. */
+    if (!list->next) {
+        list->next = env_number("FOFOCA_NODE_PLACE", 0) * STEP_IDS_PER_NODE;
     }
     struct step *step = &list->steps[slot];
     *step = (struct step){.id = list->next++,

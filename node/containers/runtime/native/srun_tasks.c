@@ -408,6 +408,18 @@ static int highest_code(void) {
     return highest;
 }
 
+void set_local_ranks(const int *ranks, int first, int count) {
+    char *text = malloc(12 * (size_t)count + 2), *end = text;
+    if (!text) {
+        fail("cannot list the tasks");
+    }
+    for (int each = 0; each < count; each++) {
+        end += sprintf(end, ",%d", ranks ? ranks[each] : first + each);
+    }
+    setenv("SLURM_GTIDS", count ? text + 1 : "", 1);
+    free(text);
+}
+
 int run(const int *ranks) {
     sigset_t caught;
     sigemptyset(&caught);

@@ -35,4 +35,7 @@ int exec_command(void);
 
 int run(const int *ranks);
 
+/* Set SLURM_GTIDS to the ranks on this node, which are consecutive from `first` if `ranks` is NULL. */
+void set_local_ranks(const int *ranks, int first, int count);
+
 #endif
