@@ -55,6 +55,7 @@ class Components:
         self.home = Home(shared, lambda fx, job_id: self.sites.on_evict(fx, job_id))
         self.leader = QueueLeader(shared, self.releases)
         self.executor = Executor(shared, self.leader.on_gang_member_ended, lambda: self.services.definitions.peers())
+        self.home.queue_client.homes_of_local_tasks = self.executor.homes
         home = self.home
         jobs = HomeJobs(
             home.intake.on_submit_job, home.on_cancel_job, home.jobs.get, self.explain, home.describe_unavailable

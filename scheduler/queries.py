@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from math import inf
 
 from msgspec.structs import replace
 
@@ -18,6 +19,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.home.usage import JobUsage
 from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
+from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
@@ -37,7 +39,7 @@ from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
 from scheduler.settings.job_policy import RESERVED_AS
-from scheduler.settings.quotas import describe_exceeded_quotas, describe_whole_budget, quota_demands
+from scheduler.settings.quotas import describe_exceeded_quotas, describe_whole_budget, quota_demands, units_within
 from scheduler.shares_view import SharesView, shares_view
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
 from scheduler.stored_usage import StoredUsage
@@ -328,6 +330,15 @@ class Queries:
         executor = self.parts.executor
         return list(executor.learning.needs(executor.allocations()))
 
+    def suspended_s(self) -> dict[AllocationId, float]:
+        """Map each local allocation that was ever frozen to the time that its time limit does not count."""
+        held = self.parts.executor.allocations().items()
+        totals = {id_: each.freeze_totals.sum_s for id_, each in held if each.freeze_totals is not None}
+        return totals | {id_: inf for id_, job in self.frozen().items() if job == SUSPENDED}
+
+    def is_changing_suspension(self, id_: AllocationId) -> bool:
+        return self.parts.executor.freezer.is_changing(id_)
+
     def frozen(self) -> dict[AllocationId, int]:
         """Map each allocation that is frozen, or about to be frozen, by preemption to the job that preempted it."""
         held = self.parts.executor.allocations().items()
@@ -346,7 +357,9 @@ class Queries:
 
     def quota_headroom(self, draws: Draws) -> QuotaHeadroom:
         """Return how many more times `draws` fits in its quotas. Only the queue leader tracks their usage."""
-        units, quota, dimension = self.parts.leader.waitlist.quotas.headroom(draws)
+        units, quota, dimension = units_within(
+            self.parts.job_policy.settings, self.parts.leader.waitlist.quotas.totals, draws
+        )
         return QuotaHeadroom(units) if units else QuotaHeadroom(0, quota, dimension)
 
     def forecast(self, owner: str, spec: JobSpec, now: float, headroom: QuotaHeadroom | None = None) -> Forecast:

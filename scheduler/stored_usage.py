@@ -28,7 +28,7 @@ def merged(stored: UsageDay | None, new: UsageDay) -> UsageDay:
     """Return a day's totals with the greater value of each row, so that a delayed write cannot lower them."""
     rows = dict(stored.rows) if stored is not None else {}
     for key, used in new.rows.items():
-        rows[key] = max(used, rows.get(key, used), key=lambda each: (each.attempts, each.cpu_ms))
+        rows[key] = max(used, rows.get(key, used), key=lambda each: (each.attempts, each.cpu_ms, each.run_ms))
     return UsageDay(new.timelines, rows)
 
 

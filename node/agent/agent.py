@@ -419,7 +419,7 @@ class Agent:
             services = scheduler.services_named, scheduler.resolve_service_name
             await join_cluster(base.network, self._config, base.peers, base.gossip, *services, nursery)
         await parts.sites.listen_for_containers(base.network, nursery)
-        runner.freezer.recover(scheduler.frozen())
+        runner.freezer.recover(scheduler.frozen(), scheduler.suspended_s())
         await runner.recover(scheduler.allocations(), restarted=self._boot.has_rebooted())
         nursery.start_soon(driver.run, parts.handlers.perform, parts.handlers.publish_events, runner.prepare_early)
         if parts.memory is not None:

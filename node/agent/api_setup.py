@@ -73,6 +73,7 @@ def services(
         peers=base.peers,
         address=address,
         host_network=config.host.allows_network,
+        strict_defaults=bool(config.limits.strict_defaults),
         admin_account=account_of(config.host.admin_uid) if config.host.admin_uid else None,
         homes_by_owner=any(
             root.is_per_owner for name, root in read_roots(config.files.volumes).items() if name == HOMES
@@ -184,6 +185,7 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | No
         routed=config.network.mode == "routed",
         dedicated_cores=bool(config.limits.dedicated_cores),
         login_profile=config.host.is_login,
+        strict_defaults=bool(config.limits.strict_defaults),
         api_port=config.api.port,
     )
     return Invitations(facts)

@@ -70,7 +70,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "user": ("users", "Operation", "Suspend and resume users."),
     "lab": ("lab", "Labs and simulation", "Run a multi-node test cluster on this machine."),
     "sim": ("sim", "Labs and simulation", "Simulate clusters in virtual time."),
-    "slurm": ("slurm", "Jobs", "Install Slurm-compatible commands such as sbatch."),
+    "slurm": ("slurm", "Jobs", "Install commands such as sbatch, or import a Slurm site."),
     "login": ("login", "Other", "Store the address and token of a cluster."),
     "logout": ("login", "Other", "Remove a stored login."),
     "whoami": ("login", "Other", "Show the selected cluster and your user."),

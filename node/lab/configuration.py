@@ -145,7 +145,7 @@ def write(
             "mode": "routed",
             "address_pool6": layout.container_subnet6(node.number),
         },
-        "limits": {"dedicated_cores": True},
+        "limits": {"dedicated_cores": True, "strict_defaults": True},
         "scheduler": {"lost_grace_s": LOST_GRACE_S, **_report_rate(len(all_endpoints))},
         "ledger": {"member_port": endpoint.member_port, "member_away_s": MEMBER_UNREACHABLE_S},
         "door": {

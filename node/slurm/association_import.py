@@ -23,14 +23,15 @@ _IDENTITY = ("Account", "User", "Cluster", "Partition", "Name")
 def add_qos(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
     """Add the QOS from the rows of `sacctmgr show qos`. Their priorities are converted with the site's weights."""
     skipped: Counter[str] = Counter()
-    added = [{"kind": "qos", "name": row["Name"], **_fields("qos", row, skipped)} for row in rows]
+    added = [{"kind": "qos", "name": row["Name"], **convert_fields("qos", row, skipped)} for row in rows]
     highest = max((each.get("priority", 0) for each in added), default=0)
     for each in added:
         if points := round(site.qos_points * each.pop("priority", 0) / (highest or 1)):
             each["priority"] = points
     site.settings += added
     site.not_taken = [each for each in site.not_taken if not each.startswith("priorityweightqos=")]
-    site.not_taken += [f"{count} QOS: {reason}" for reason, count in skipped.items()]
+    for reason, count in skipped.items():
+        site.skip(f"{count} QOS: {reason}")
 
 
 def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
@@ -50,7 +51,7 @@ def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None
             if (kind, name) in known:
                 continue
         known.setdefault(("account", account), {"kind": "account", "name": account})
-        fields = known[kind, name] = {"kind": kind, "name": name, **_fields(kind, row, skipped)}
+        fields = known[kind, name] = {"kind": kind, "name": name, **convert_fields(kind, row, skipped)}
         if fields.get("qos") == ["normal"] and not known["account", account].get("qos"):
             del fields["qos"]
         for qos in {*fields.get("qos", ()), fields.get("default_qos", "")} - {"", "normal"}:
@@ -63,14 +64,14 @@ def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None
     site.not_taken += [f"{count} association{'s'[: count != 1]}: {reason}" for reason, count in skipped.items()]
 
 
-def _fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> Fields:
+def convert_fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> Fields:
     """Convert a row's columns to a setting's fields, and count the values that have no equivalent in `skipped`."""
     fields: Fields = {}
     for column, value in row.items():
         text, name = value.removesuffix(".0"), column.replace(" ", "")
         if not text or column in _IDENTITY or (name, text) == ("UsageFactor", "1.000000"):
             continue
-        if name == "Share" and text.lower() in ("parent", "0"):
+        if name.lower() in ("share", "fairshare") and text == "0":
             skipped[f"Share={text} (imported as 1)"] += 1
             continue
         try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+ROOT = "root"
+"""The parent of all accounts. It is a setting only if it has limits or members."""
 _INHERITED = ("user_running_jobs_max", "user_submitted_jobs_max", "job_time_max_s", "qos", "default_qos")
 
 
@@ -21,10 +23,13 @@ class AccountTree:
             (each["kind"], each["name"]): {key: value for key, value in each.items() if key not in ("kind", "name")}
             for each in settings
         }
+        self._coordinated: dict[str, list[str]] = {}
         users: dict[str, set[str]] = {}
         for (kind, name), fields in self._fields.items():
             if kind == "account":
                 users.setdefault(name, set()).update(fields.get("users", ()))
+                for user in fields.get("coordinators", ()):
+                    self._coordinated.setdefault(user, []).append(name)
             elif kind == "user" and fields.get("account") and name != "*":
                 users.setdefault(fields["account"], set()).add(name)
             elif kind == "association":
@@ -41,6 +46,13 @@ class AccountTree:
 
     def names(self, kind: str) -> Iterator[str]:
         return (name for each, name in sorted(self._fields) if each == kind and name != "*")
+
+    @property
+    def settings(self) -> Mapping[tuple[str, str], Mapping[str, Any]]:
+        return self._fields
+
+    def coordinated_by(self, user: str) -> list[str]:
+        return self._coordinated.get(user, [])
 
     def canonical(self, kind: str, name: str) -> str:
         """Return an account or QOS name in lower case, as Slurm stores it, unless a setting has the exact name."""

@@ -17,7 +17,7 @@ from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (
     "TimeLimit", "Priority", "Nice", "ArrayTaskThrottle", "MinMemoryNode", "MinMemoryCPU", "NumCPUs", "NumNodes",
-    "NumTasks", "StartTime", "Partition", "Dependency", "Comment", "Name", "JobName", "EndTime",
+    "NumTasks", "StartTime", "Partition", "Dependency", "Comment", "Name", "JobName", "EndTime", "QOS", "Account",
 )  # fmt: skip
 NOT_SUPPORTED = "Requested operation not supported on this system"
 DENIED = "Access/permission denied"
@@ -39,10 +39,8 @@ def change_body(
             case "TimeLimit" | "EndTime":
                 ends = name == "EndTime"
                 body["time_limit_s"] = _until_s(value, start_unix_s) if ends else _time_limit_s(value, spec)
-            case "Priority":
-                body["priority"] = _number(name, value, signed=True)
-            case "Nice":
-                body["priority"] = -_number(name, value, signed=True)
+            case "Priority" | "Nice":
+                body["priority"] = _number(name, value, signed=True) * (-1 if name == "Nice" else 1)
             case "ArrayTaskThrottle":
                 body["at_once"] = _number(name, value)
             case "StartTime":
@@ -50,6 +48,8 @@ def change_body(
             case "Partition":  # use the first of several, as on submission
                 first = value.partition(",")[0]
                 body["queueing"]["partition"] = "" if first == DEFAULT_PARTITION else first
+            case "QOS" | "Account":
+                body["queueing"][name.lower()] = value
             case "Dependency":
                 body["queueing"] |= parse_dependencies(value, unit="m")
             case "Comment":

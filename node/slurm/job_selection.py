@@ -19,7 +19,7 @@ FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "user uid": lambda line, users: line.job["owner"] in users or str(line.asked.get("uid")) in users,
     "name jobname": lambda line, names: line.name in names,
     "partition": lambda line, names: line.partition in names,
-    "account accounts": lambda line, names: line.asked.get("account", "") in names,
+    "account accounts": lambda line, names: (line.asked.get("account") or "root") in names,
     "reservation": lambda line, names: line.asked.get("reservation", "") in names,
     "qos": lambda line, names: line.qos in names,
     "wckey wckeys": lambda _line, _names: False,  # jobs never have a wckey

@@ -303,11 +303,25 @@ class JobRow:
         return begin_unix_s if begin_unix_s > now_unix_s else 0.0
 
     def run_s(self, now_unix_s: float | None = None) -> float:
-        """Return the run time in seconds, so far or in total."""
+        """Return the run time in seconds, so far or in total. As in Slurm, it excludes suspensions."""
         if not self.start_unix_s:
             return 0.0
         until_s = self.end_unix_s or (now_unix_s if now_unix_s is not None else time.time())
-        return max(0.0, until_s - self.start_unix_s)
+        return max(0.0, until_s - self.start_unix_s - self.suspended_s(until_s))
+
+    def suspended_s(self, now_unix_s: float | None = None) -> float:
+        """Return the time for which the job was suspended or frozen by preemption."""
+        if "started_unix_s" in self.result or self.end_unix_s:
+            return float(self.result.get("frozen_s", 0.0))
+        now_unix_s = now_unix_s or time.time()
+        return float(self.task.get("frozen_s", 0.0) + now_unix_s - self.task.get("frozen_unix_s", now_unix_s))
+
+    @property
+    def cpu_time_s(self) -> int:
+        """The cores that the job held, times its run time. A resized job counts with its mean size."""
+        if (mean := self.result.get("mean_request")) is None or self.is_exclusive:
+            return int(self.run_s()) * self.cpus
+        return round(self.run_s() * int(mean[0]) / 1000 * self.node_count * int(self.asked.get("tasks_per_node") or 1))
 
 
 def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
@@ -386,7 +400,7 @@ def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
     if not listed:
         return JobRow(job, state_of(job["state"], {}, bool(job.get("frozen"))), end_unix_s=job.get("ended_unix_s", 0.0))
     worst = next((task for task in listed if task["state"] == job["state"]), listed[0])
-    result = worst.get("result") or {}
+    result = _of_all_members(worst.get("result") or {}, [task.get("result") for task in listed])
     nodes = tuple(dict.fromkeys(task["node"] for task in listed if task["node"] and task["state"] != "pending"))
     start_unix_s = job.get("started_unix_s", 0.0)
     if any(task.get("previous") for task in listed):  # the job's own start time is that of its first attempt
@@ -401,6 +415,15 @@ def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
         attempt=worst.get("attempt", 0),
         task=worst,
     )
+
+
+def _of_all_members(result: Mapping[str, Any], members: list[Mapping[str, Any] | None]) -> Mapping[str, Any]:
+    """Return a job's result with the CPU time of all its tasks, and their highest memory peak."""
+    known = [each for each in members if each]
+    if not result or len(known) < 2:
+        return result
+    peak_bytes = max(each.get("memory_peak_bytes", 0) for each in known)
+    return {**result, "cpu_ns": sum(each.get("cpu_ns", 0) for each in known), "memory_peak_bytes": peak_bytes}
 
 
 def _element_row(job: Mapping[str, Any], task: Mapping[str, Any]) -> JobRow:

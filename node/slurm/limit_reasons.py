@@ -8,6 +8,7 @@ _LIMIT = re.compile(r"(?:^|\[)(user|account|association|qos)/(\S+) ([^\s\]]+)\]?
 """Matches the quota and the dimension (see scheduler/settings/quotas.py), alone or as a tag at the end of a message."""
 _RESOURCES = {"cpu": "Cpu", "memory": "Memory", "nodes": "Node", "billing": "Billing", "tasks": "Unknown"}
 _REASONS = {
+    "?": "AccountingPolicy",
     "jobs": "{}GrpJobsLimit",
     "submitted": "{}GrpSubmitJobsLimit",
     "job-time": "{}MaxWallDurationPerJobLimit",
@@ -25,10 +26,19 @@ def limit_reason(text: str) -> str:
         return ""
     kind, name, dimension = match.groups()
     prefix = "QOS" if kind == "qos" else "Assoc"
+    is_per_account = kind == "qos" and "@" in name.partition(":")[0]
+    if is_per_account and dimension in ("jobs", "submitted"):
+        return "MaxJobsPerAccount" if dimension == "jobs" else "MaxSubmitJobsPerAccount"
     if dimension in _REASONS:
         return _REASONS[dimension].format(prefix, "PerUser" if kind == "qos" else "")
-    resource = _RESOURCES.get(dimension.removeprefix("job-").removesuffix("-minutes"), "GRES")
+    resource = _RESOURCES.get(re.sub("^(job|min)-|(-run)?-minutes$", "", dimension), "GRES")
     short = "Mem" if resource == "Memory" else resource
+    if dimension.startswith("min-"):
+        return f"QOSMin{resource}{'NotSatisfied' * (resource in ('Cpu', 'Node'))}"
+    if dimension.endswith("-run-minutes"):
+        return f"{prefix}GrpCPURunMinutesLimit" if resource == "Cpu" else f"{prefix}Grp{short}RunMinutes"
+    if is_per_account:
+        return f"Max{resource}PerAccount"
     if dimension.endswith("-minutes"):
         reason = f"Grp{'CPU' if resource == 'Cpu' else resource if kind == 'qos' else short}Minutes"
         return f"{prefix}{reason}{'Limit' * (resource == 'Cpu')}"

@@ -15,6 +15,8 @@ from node.slurm.syntax import format_time, parse_time
 
 Fields = dict[str, Any]
 MIB = 1 << 20
+PARENT_SHARES = "2147483647"
+"""The number that stands for `Fairshare=parent` in the files of `sacctmgr dump`."""
 _ALL, _TREE = ("account", "association", "qos"), ("account", "association")
 _FLAGS = {"denyonlimit": ("DenyOnLimit", "deny_on_limit", True), "nodecay": ("NoDecay", "budget_decays", False)}
 _NATIVE_TOTALS = {"cpu": ("cpu_milli_max", 1000), "memory": ("memory_bytes_max", 1)}
@@ -22,7 +24,7 @@ _NATIVE_TOTALS = {"cpu": ("cpu_milli_max", 1000), "memory": ("memory_bytes_max",
 
 
 class Word(NamedTuple):
-    """A word that can be set. `syntax` is count, time, tres, text, qos, flags, reset, or a TRES name for a
+    """A word that can be set. `syntax` is count, number, time, tres, text, qos, flags, reset, or a TRES name for a
     shorthand."""
 
     names: str
@@ -34,6 +36,15 @@ class Word(NamedTuple):
     def name(self) -> str:
         return self.names.partition(" ")[0]
 
+    @property
+    def dump_name(self) -> str:
+        """The spelling in the files of `sacctmgr dump`, which is the longest."""
+        return "QOS" if self.syntax == "qos" else max(self.names.split(), key=len)
+
+    @property
+    def is_quoted(self) -> bool:
+        return self.syntax in ("text", "qos", "flags")
+
 
 WORDS = (
     Word("GrpTRES", "resources_max", "tres"),
@@ -43,6 +54,9 @@ WORDS = (
     Word("GrpSubmit GrpSubmitJobs", "submitted_jobs_max", "count"),
     Word("GrpTRESMins", "minutes_max", "tres"),
     Word("GrpCPUMins", "minutes_max", "cpu"),
+    Word("GrpNodes", "resources_max", "node"),
+    Word("GrpTRESRunMins", "run_minutes_max", "tres"),
+    Word("GrpCPURunMins", "run_minutes_max", "cpu"),
     Word("MaxWall MaxWallDurationPerJob", "job_time_max_s", "time"),
     Word("MaxTRES MaxTRESPerJob", "job_resources_max", "tres"),
     Word("MaxCPUs MaxCPUsPerJob", "job_resources_max", "cpu"),
@@ -53,6 +67,13 @@ WORDS = (
     Word("MaxSubmitPU MaxSubmitJobsPerUser MaxSubmitJobsPU", "user_submitted_jobs_max", "count", ("qos",)),
     Word("MaxTRESPU MaxTRESPerUser", "user_resources_max", "tres", ("qos",)),
     Word("MaxCPUsPU MaxCPUsPerUser", "user_resources_max", "cpu", ("qos",)),
+    Word("MaxNodesPU MaxNodesPerUser", "user_resources_max", "node", ("qos",)),
+    Word("MaxTRESPA MaxTRESPerAccount", "account_resources_max", "tres", ("qos",)),
+    Word("MaxJobsPA MaxJobsPerAccount", "account_running_jobs_max", "count", ("qos",)),
+    Word("MaxSubmitPA MaxSubmitJobsPerAccount", "account_submitted_jobs_max", "count", ("qos",)),
+    Word("MinTRES MinTRESPerJob", "job_resources_min", "tres", ("qos",)),
+    Word("MinCPUs", "job_resources_min", "cpu", ("qos",)),
+    Word("UsageFactor", "usage_factor", "number", ("qos",)),
     Word("Priority", "priority", "count", ("qos",)),
     Word("Flags", "", "flags", ("qos",)),
     Word("RawUsage", "usage_reset_unix_s", "reset"),
@@ -66,20 +87,18 @@ WORDS = (
 UNSUPPORTED = {
     name: advice
     for advice, names in {
-        "Use GrpTRES with cpu, or MaxNodes.": "GrpNodes MaxNodesPerUser MaxNodesPU",
-        "Use GrpTRESMins.": "GrpWall GrpTRESRunMins GrpCPURunMins MaxTRESRunMinsPerAccount MaxTRESRunMinsPerUser",
+        "Use GrpTRESMins or GrpTRESRunMins.": "GrpWall MaxTRESRunMinsPerAccount MaxTRESRunMinsPerUser",
         "Use MaxTRES and MaxWall.": "MaxTRESMins MaxTRESMinsPerJob MaxCPUMins MaxCPUMinsPerJob MaxTRESPerNode",
-        "Set a Grp limit on the account.": "MaxTRESPA MaxTRESPerAccount MaxJobsPA MaxJobsPerAccount MaxSubmitPA "
-        "MaxSubmitJobsPerAccount",
         "All pending jobs gain priority with age.": "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePerAccount "
         "MaxJobsAccruePerUser MinPrioThreshold",
-        "Use partition tiers and the preemption setting.": "Preempt PreemptMode PreemptExemptTime",
+        "Set the tier of the QOS, and the preemption setting.": "Preempt PreemptMode PreemptExemptTime",
         "Run `fofoca settings set preemption/default grace=2m`.": "GraceTime",
-        "Use billing weights.": "UsageFactor UsageThreshold UsageThres LimitFactor",
-        "Use the users and accounts of a partition setting.": "Partition Partitions",
-        "Use a token with the operator role.": "AdminLevel Coordinator",
+        "Use billing weights.": "UsageThreshold UsageThres LimitFactor",
+        "Only `sacctmgr add user` takes it.": "Partition Partitions",
+        "Use `sacctmgr add coordinator`.": "Coordinator",
+        "Use a token with the operator role.": "AdminLevel",
         "Only a QOS can have a priority.": "Priority",
-        "Fofoca has no equivalent.": "MinTRES MinTRESPerJob MinCPUs WCKeys DefaultWCKey NewName ID Comment",
+        "Fofoca has no equivalent.": "WCKeys DefaultWCKey NewName ID Comment",
     }.items()
     for name in names.split()
 }
@@ -115,10 +134,12 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
             fields[field] = _changed_list(fields.get(field, ()), operator, text)
         case "flags":
             _set_flags(fields, operator, text)
-        case "reset" if text == "0":
-            fields[field] = int(time.time())
         case "reset":
-            raise InvalidValue(name, text, "Usage can only be reset to 0.")
+            fields[field] = _reset_unix_s(name, text)
+        case "count" if field == "shares":
+            _set_shares(fields, name, text)
+        case "number":
+            fields[field] = _factor(name, text)
         case "count" | "time" | "text" if text == "-1" or (word.syntax == "time" and parse_time(text, name) is None):
             fields.pop(field, None)
         case "count":
@@ -129,6 +150,27 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
             fields[field] = "" if (field, text) == ("parent", "root") else text
         case _:
             _set_resources(kind, fields, field, name, text if word.syntax == "tres" else f"{word.syntax}={text}")
+
+
+def _reset_unix_s(name: str, text: str) -> int:
+    if text != "0":
+        raise InvalidValue(name, text, "Usage can only be reset to 0.")
+    return int(time.time())
+
+
+def _set_shares(fields: Fields, name: str, text: str) -> None:
+    for field in ("shares", "shares_parent"):
+        fields.pop(field, None)
+    if text.lower() in ("parent", PARENT_SHARES):
+        fields["shares_parent"] = True
+    elif text != "-1":
+        fields["shares"] = _count(name, text)
+
+
+def _factor(name: str, text: str) -> float:
+    if not re.fullmatch(r"\d{1,6}(\.\d*)?|-1", text, re.ASCII):
+        raise InvalidValue(name, text, "Use a number such as 1.5, or -1 to clear the value.")
+    return 1.0 if text == "-1" else float(text)
 
 
 def _count(name: str, text: str) -> int:
@@ -188,8 +230,8 @@ def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) 
     for each in text.split(","):
         tres, _, value = each.strip().partition("=")
         name = resource_name(tres, word)
-        if name == "nodes" and field != "job_resources_max":
-            raise InvalidValue(word, each, "Nodes can be limited only per job.")
+        if name == "nodes" and "resources" not in field:
+            raise InvalidValue(word, each, "Nodes have no budget.")
         amounts.pop(name, None)
         amount = None if value == "-1" else _memory(word, value) if name == "memory" else _count(word, value)
         is_native = kind in ("account", "user") and field == "resources_max" and name in _NATIVE_TOTALS
@@ -227,6 +269,10 @@ def format_word(word: Word, fields: Mapping[str, Any]) -> str:
         value = native | (value or {})
     if word.syntax == "flags":
         return _flags(fields)
+    if word.field == "shares" and fields.get("shares_parent"):
+        return "parent"
+    if word.syntax == "number" and value is not None:
+        return f"{value:f}"
     if value is None or word.syntax == "reset":
         return ""
     if word.syntax == "time":

@@ -27,6 +27,7 @@ UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
 _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
 _SELECT_OPTIONS = re.compile("(cr_(cpu|core)(_memory)?|cr_memory|cr_core_default_dist_block)?", re.IGNORECASE)
 """The values of SelectTypeParameters that are imported or irrelevant."""
+DEFAULT_MEMORY = {"defmempercpu": "memory_per_cpu_bytes", "defmempernode": "memory_per_node_bytes"}
 NEUTRAL_VALUES = ("none", "no", "all", "preempt/none", "0", "unlimited")
 NEUTRAL_AT_ONE = ("weight", "priorityjobfactor", "minnodes", "jobrequeue", "fairsharedampeningfactor", "fastschedule")
 """The keys whose default in Slurm is 1. For other keys, such as MaxNodes, 1 changes the schedule."""
@@ -38,7 +39,6 @@ NOT_IMPORTED = {
                       "priorityjobfactor": "partition priority weight", "exclusiveuser": "exclusive nodes per user",
                       "denyaccounts": "denied accounts", "maxcpuspernode": "CPU limit per node"},
     "": {"jobsubmitplugins": "site-specific submission rules",
-         "include": "unreadable file",
          "priorityweightjobsize": "priority by job size", "priorityweightqos": "priority by QOS",
          "priorityweightpartition": "priority by partition", "priorityweighttres": "priority by resources"},
 }  # fmt: skip
@@ -69,6 +69,15 @@ class SlurmSite:
     """Whether Slurm allocates memory to jobs."""
     qos_points: float = 0.0
     """The priority points that the highest QOS is worth."""
+    partitions: list[dict[str, str]] = field(default_factory=list)
+    rules: dict[str, str] = field(default_factory=dict)
+    """The global parameters, by their names in lower case."""
+    not_taken_live: list[str] = field(default_factory=list)
+    """The part of `not_taken` that also affects a live cluster, and that `partitions` and `rules` do not show."""
+
+    def skip(self, text: str) -> None:
+        self.not_taken.append(text)
+        self.not_taken_live.append(text)
 
 
 def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _path: None) -> SlurmSite:
@@ -78,8 +87,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     """
     site = SlurmSite()
     defaults: dict[str, dict[str, str]] = {"nodename": {}, "partitionname": {}}
-    partitions: list[dict[str, str]] = []
-    rules: dict[str, str] = {}
+    partitions, rules = site.partitions, site.rules
     sets: dict[str, dict[str, str]] = {}
     down: list[str] = []
     for line in _with_included(text, included):
@@ -101,7 +109,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
         elif kind == "nodeset":
             sets[pairs[kind]] = pairs
         elif kind == "include":
-            _note(site, "", "", pairs)
+            site.skip(f"include={pairs[kind]} (unreadable file)")
         else:
             rules |= pairs
     if not site.nodes:
@@ -164,7 +172,7 @@ def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
     if line.lower().startswith("include "):
         return {"include": line[8:].strip()}
     if rest := " ".join(_PAIR.sub("", line).split()):
-        site.not_taken.append(f"{rest[:60]!r} in the line {line[:40]!r} (not in the form KEY=VALUE)")
+        site.skip(f"{rest[:60]!r} in the line {line[:40]!r} (not in the form KEY=VALUE)")
     return {name.lower(): value.strip('"') for name, value in _PAIR.findall(line)}
 
 
@@ -184,7 +192,7 @@ def _note_algorithms(site: SlurmSite, rules: Mapping[str, str]) -> None:
         ("schedulertype", "sched/builtin", "scheduling without backfill"),
     ):
         if rules.get(name, "").lower() == value:
-            site.not_taken.append(f"{name}={value} ({meaning})")
+            site.skip(f"{name}={value} ({meaning})")
     options = rules.get("selecttypeparameters", "").split(",")
     if others := [each for each in options if not _SELECT_OPTIONS.fullmatch(each)]:
         site.not_taken.append(f"selecttypeparameters={','.join(others)} (not simulated)")
@@ -211,9 +219,11 @@ def _rank_tiers(partitions: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     names = tuple(expand_hosts(pairs["nodename"], "NodeName"))
-    sockets = _number(pairs, "sockets", 0) or _number(pairs, "socketsperboard", 1) * _number(pairs, "boards", 1)
-    cores = sockets * _number(pairs, "corespersocket", 1) * _number(pairs, "threadspercore", 1)
-    processors = _number(pairs, "cpus", 0) or _number(pairs, "procs", 0) or cores
+    sockets = parse_number(pairs, "sockets", 0) or parse_number(pairs, "socketsperboard", 1) * parse_number(
+        pairs, "boards", 1
+    )
+    cores = sockets * parse_number(pairs, "corespersocket", 1) * parse_number(pairs, "threadspercore", 1)
+    processors = parse_number(pairs, "cpus", 0) or parse_number(pairs, "procs", 0) or cores
     entries = re.sub(r"\([^)]*\)", "", pairs.get("gres", "")).split(",")
     matches = [match for each in entries if (match := _GRES_GPU.fullmatch(each))]
     gpus, models = sum(int(each[2] or 1) for each in matches), {(each[1] or "").lower() for each in matches}
@@ -224,7 +234,9 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     if len(models) > 1:
         site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
     model = models.pop() if len(models) == 1 else ""
-    return SlurmNodes(names, processors, _number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)), model)
+    return SlurmNodes(
+        names, processors, parse_number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)), model
+    )
 
 
 def _merge_identical(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:
@@ -235,7 +247,7 @@ def _merge_identical(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:
     return [kind._replace(names=tuple(names)) for kind, names in kinds.items()]
 
 
-def _number(pairs: Mapping[str, str], name: str, default: int) -> int:
+def parse_number(pairs: Mapping[str, str], name: str, default: int) -> int:
     text = pairs.get(name, "")
     if not text:
         return default
@@ -266,12 +278,16 @@ def _partition(
         partition["accounts"] = accounts.split(",")
     partition["default"] = pairs.get("default", "NO").upper() == "YES"
     partition["open"] = pairs.get("state", "UP").upper() == "UP"
-    if tier := _number(pairs, "prioritytier", _number(pairs, "priority", 1)) - 1:
+    if tier := parse_number(pairs, "prioritytier", parse_number(pairs, "priority", 1)) - 1:
         partition["tier"] = max(0, tier)
     if weights := pairs.get("tresbillingweights"):
         supported = [each for each in weights.split(",") if re.match(r"\s*(cpu=|mem=|gres/)", each, re.IGNORECASE)]
         partition["billing"] = dict(map(_billing_weight, supported))
-        site.not_taken += [f"billing weight {each}" for each in weights.split(",") if each not in supported]
+        for each in (each for each in weights.split(",") if each not in supported):
+            site.skip(f"billing weight {each}")
+    defaults = pairs if pairs.keys() & DEFAULT_MEMORY else site.rules
+    for key in (each for each in DEFAULT_MEMORY if defaults.get(each, "").isdigit()):
+        partition |= {DEFAULT_MEMORY[key]: size << 20} if (size := parse_number(defaults, key, 0)) else {}
     return partition
 
 
@@ -307,7 +323,7 @@ def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
 
 def _worth_s(rules: Mapping[str, str], name: str) -> float:
     """Return the seconds of waiting that a factor of 1 with the weight `name` is worth."""
-    age, weight = _number(rules, "priorityweightage", 0), _number(rules, name, 0)
+    age, weight = parse_number(rules, "priorityweightage", 0), parse_number(rules, name, 0)
     max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
     return min(1e9, max_age_s * weight / age) if age else 1e9 * bool(weight)
 
@@ -319,7 +335,7 @@ def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str,
         return
     mode = rules.get("preemptmode", "OFF")
     if kind != "preempt/partition_prio" or "requeue" not in mode.lower():
-        site.not_taken.append(f"preempttype={kind}, preemptmode={mode} (preemption)")
+        site.skip(f"preempttype={kind}, preemptmode={mode} (preemption)")
         return
     exempt_s = parse_time(rules.get("preemptexempttime", "0"), "PreemptExemptTime") or 0.0
     yield {"kind": "preemption", "name": "default", "mode": "requeue", "run_min_s": exempt_s}

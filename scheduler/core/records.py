@@ -12,11 +12,12 @@ learnt       node               The usage history of this node's tasks (overcomm
 services     OWNER/NAME         ServiceEntry. Replicated to every node.
 schedules    OWNER/NAME         ScheduleEntry. Replicated to every node.
 sites        KEY                SiteRecord. Written when a site is created, woken, frozen, thawed or stopped.
-usage        DAY/ACCOUNT/USER   The usage of this home's attempts that finished on that day.
+usage        DAY/ACCOUNT/USER   The usage of this home's attempts on that day.
 usage        job/JOB            The usage of one job.
 meta         sequence           The highest sequence number of any dropped job, so that IDs are never reused.
 meta         epoch              The highest epoch in which this node was the queue leader.
 meta         home.NUMBER        KnownHome. The node that has, or had, this node number.
+meta         meter.ALLOCATION   Meter. The usage of a live attempt that has already been counted.
 meta         moment.OWNER/NAME  Vote. The latest scheduled time for which this node granted a vote.
 meta         range.ID           RangeRecord. Unstarted array tasks that are bound to a node for a second or two.
 meta         may_lack_commits   Present if the ledger was restored, repaired or replaced by an older file, so
@@ -48,6 +49,7 @@ META = "meta"
 TIMELINES = "timelines"
 HOME = "home."
 VOTE = "moment."
+METER = "meter."
 RANGE = "range."
 MAY_LACK_COMMITS = "may_lack_commits"
 LEARNED = "learnt"

@@ -147,6 +147,10 @@ class Executor(Component):
         """Return this node's allocations, including finished ones with unacknowledged results. Do not modify them."""
         return self._allocations
 
+    def homes(self) -> tuple[str, ...]:
+        """Return the homes of the tasks that have not exited."""
+        return tuple({each.allocation.home: None for each in self._allocations.values() if each.result is None})
+
     def restore(self, fx: Effects, rows: Rows) -> None:
         """Restore the allocations from the ledger. The agent reports the state of their containers afterwards."""
         self.learning.restore(rows)

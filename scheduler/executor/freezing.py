@@ -15,9 +15,11 @@ An overcommitted node also freezes tasks to relieve its own resource pressure. S
 It thaws after a limited time even if the pressure persists, because by then other tasks have either been evicted or
 cannot be.
 
-Only batch tasks without a time limit are frozen, because the limit would keep counting. This resembles Slurm's
-suspension by partition priority, except that Slurm never sets CPU aside for suspended jobs. `preemption.py` decides
-which task is frozen for which job.
+An operator can suspend any task. It retains its CPU reservation too, and its time limit stops counting.
+
+Otherwise, only batch tasks without a time limit are frozen. This resembles Slurm's suspension by partition
+priority, except that Slurm never sets CPU aside for suspended jobs. `preemption.py` decides which task is frozen for
+which job.
 """
 
 from __future__ import annotations
@@ -34,8 +36,9 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.executor.reporting import CpuOwed
 from scheduler.model.actions import FreezeContainer, ThawContainer
-from scheduler.model.condition import NODE_PRESSURE, Condition, FreezeTotals, FrozenFor
-from scheduler.model.events import ContainerFrozen, ContainerThawed
+from scheduler.model.condition import NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals, FrozenFor
+from scheduler.model.errors import JobBusy, OperationNotAllowed
+from scheduler.model.events import ContainerFrozen, ContainerThawed, SuspendTask
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.messages import Preempt, PreemptResponse
 from scheduler.model.resources import WHOLE_NODE, Resources
@@ -70,7 +73,11 @@ class _FrozenTask:
     @property
     def lends_cpu(self) -> bool:
         """Whether the task's CPU is lent to other tasks."""
-        return self.local.frozen_for is None or self.local.frozen_for.job != NODE_PRESSURE
+        return self.local.frozen_for is None or self.local.frozen_for.job not in (NODE_PRESSURE, SUSPENDED)
+
+    @property
+    def is_suspended(self) -> bool:
+        return self.local.frozen_for is not None and self.local.frozen_for.job == SUSPENDED
 
 
 class PreemptionFreezer(NodePart):
@@ -107,6 +114,10 @@ class PreemptionFreezer(NodePart):
             and not self._is_updating(local.allocation.id)
             and self._host_can_freeze
         )
+
+    def is_changing(self, id_: AllocationId) -> bool:
+        """Return whether a freeze or a thaw awaits the kernel's confirmation."""
+        return id_ in self._frozen and self._frozen[id_].stage is not FreezeStage.FROZEN
 
     def lending_below(self, tier: int) -> list[AllocationId]:
         """Return the tasks below `tier` that are frozen or about to be, and whose reserved CPU can be lent."""
@@ -193,6 +204,28 @@ class PreemptionFreezer(NodePart):
         fx.act(FreezeContainer(victim.allocation.id, NODE_PRESSURE))
         return True
 
+    def on_suspend_task(self, fx: Effects, event: SuspendTask) -> bool:
+        """Suspend or resume a task. Raises OperationNotAllowed if that is not possible now."""
+        local, task = self._allocations.get(event.id), self._frozen.get(event.id)
+        if task is not None and task.is_suspended:
+            if task.stage is FreezeStage.FROZEN and not event.suspended:
+                self._thaw(fx, task)
+            elif event.suspended == (task.stage is FreezeStage.THAWING):
+                raise JobBusy(f"Task {event.id} is being suspended or resumed. Try again in a moment.")
+            return True
+        if not event.suspended:
+            return False
+        if local is None or not (local.running and local.live) or self._is_updating(event.id):
+            raise JobBusy(f"Cannot suspend task {event.id}: it is starting, stopping or being updated.")
+        if local.frozen_for is not None or not self._host_can_freeze:
+            cause = "its node has already frozen it" if local.frozen_for else "its node cannot freeze tasks"
+            raise OperationNotAllowed(f"Cannot suspend task {event.id}: {cause}.")
+        local.frozen_for = FrozenFor(SUSPENDED, self._job_policy.wall.unix_s(fx.now))
+        local.write(fx)
+        self._frozen[event.id] = _FrozenTask(local)
+        fx.act(FreezeContainer(event.id, SUSPENDED, recovering=True))  # its owner may have frozen it
+        return True
+
     def on_started(self, fx: Effects, local: LocalAllocation) -> None:
         """Repeat a recorded freeze after an agent restart, because it may or may not have taken effect."""
         id_ = local.allocation.id
@@ -269,7 +302,7 @@ class PreemptionFreezer(NodePart):
         Return the next expiry time.
         """
         frozen, under_pressure = (
-            [task for task in self._all_frozen() if not task.lends_cpu],
+            [task for task in self._all_frozen() if not (task.lends_cpu or task.is_suspended)],
             self._capacity.overcommit.halted,
         )
         for task in frozen:
@@ -312,14 +345,20 @@ class PreemptionFreezer(NodePart):
     def _thaw(self, fx: Effects, task: _FrozenTask) -> None:
         task.stage = FreezeStage.THAWING
         self._capacity.set_end(task.local.allocation.id, fx.now + task.remaining_s)
-        fx.act(ThawContainer(task.local.allocation.id))
+        suspended_s = self._totals(fx, task.local).sum_s if task.is_suspended else 0.0
+        fx.act(ThawContainer(task.local.allocation.id, suspended_s))
 
     def _add_to_totals(self, fx: Effects, local: LocalAllocation) -> None:
         """Add a completed freeze to the task's totals and clear its freeze record."""
         if local.frozen_for is not None:
-            before = local.freeze_totals or FreezeTotals()
-            duration_s = max(0.0, self._job_policy.wall.unix_s(fx.now) - local.frozen_for.since_unix_s)
-            local.freeze_totals, local.frozen_for = FreezeTotals(before.times + 1, before.sum_s + duration_s), None
+            local.freeze_totals, local.frozen_for = self._totals(fx, local), None
+
+    def _totals(self, fx: Effects, local: LocalAllocation) -> FreezeTotals:
+        """Return a frozen task's totals, including its current freeze."""
+        assert local.frozen_for is not None
+        before = local.freeze_totals or FreezeTotals()
+        duration_s = max(0.0, self._job_policy.wall.unix_s(fx.now) - local.frozen_for.since_unix_s)
+        return FreezeTotals(before.times + 1, before.sum_s + duration_s)
 
     def _forget(self, fx: Effects, task: _FrozenTask) -> None:
         del self._frozen[task.local.allocation.id]

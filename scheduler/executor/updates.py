@@ -22,7 +22,7 @@ from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
 
 NOT_RUNNING = "the task is not running on that node"
-FROZEN_NOW = "the task is frozen for a higher tier; try again after it resumes"
+FROZEN_NOW = "the task is suspended, or frozen for a higher tier; try again after it resumes"
 
 
 @dataclass(slots=True)

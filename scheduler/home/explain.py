@@ -18,7 +18,7 @@ from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.allocated import component_requests
-from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, FreezeTotals
+from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals
 from scheduler.model.job import PendingReason, State
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.resources import format_amount
@@ -39,7 +39,7 @@ from scheduler.placement.diagnosis import (
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
-from scheduler.settings.quotas import describe_exceeded_quotas, describe_limit
+from scheduler.settings.quotas import UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
 TASKS_SHOWN = 100
@@ -180,6 +180,8 @@ def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
         return exceeded
     if not quota:
         return []
+    if job.queue_status.quota_dimension == UNKNOWN_USAGE:
+        return [f"the usage of {quota.replace('/', ' ', 1)} is unknown until an unreachable node returns or fails over"]
     limit = describe_limit(settings, quota, job.queue_status.quota_dimension) if settings is not None else ""
     return [describe_quota(quota) + (f" (limit: {limit})" if limit else "")]
 
@@ -437,11 +439,9 @@ def describe_condition(condition: Condition) -> str:
     """Describe a task's current freeze by preemption, its setup activity or its earlier freezes, or return ""."""
     if condition.frozen_for is not None:
         since = format_time(condition.frozen_for.since_unix_s)
-        cause = f"for job {condition.frozen_for.job} by preemption"
-        now = (
-            f"frozen {cause if condition.frozen_for.job != NODE_PRESSURE else 'because its node is overloaded'} since "
-            f"{since}"
-        )
+        causes = {NODE_PRESSURE: "frozen because its node is overloaded", SUSPENDED: "suspended by an operator"}
+        cause = causes.get(condition.frozen_for.job, f"frozen for job {condition.frozen_for.job} by preemption")
+        now = f"{cause} since {since}"
         return "; previously ".join(filter(None, (now, describe_freezes(condition.freeze_totals))))
     return condition.activity or describe_freezes(condition.freeze_totals)
 
@@ -450,4 +450,4 @@ def describe_freezes(totals: FreezeTotals | None) -> str:
     """Describe the number and total duration of a task's freezes, or return "" if there were none."""
     if totals is None:
         return ""
-    return f"frozen by preemption {totals.times} time{'s' * (totals.times != 1)}, for {totals.sum_s:.0f} s in total"
+    return f"suspended {totals.times} time{'s' * (totals.times != 1)}, for {totals.sum_s:.0f} s in total"

@@ -18,7 +18,10 @@ NEVER_RAN = Result()
 
 
 class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
-    """The request and result of a finished task. The times are 0 if the task never ran."""
+    """The request and result of a finished task. The times are 0 if the task never ran.
+
+    A task that was resized has its mean request.
+    """
 
     job: int
     index: int
@@ -47,6 +50,8 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The task's number of GPUs of all types."""
     qos: str = ""
     """The job's QOS, or "" for the default."""
+    frozen_s: float = 0.0
+    """The time between start and end that was not charged."""
 
 
 class EndedPage(msgspec.Struct, frozen=True):
@@ -90,6 +95,7 @@ def _make_row(job: Job, index: int) -> EndedTask:
     # A task that was cancelled while it waited for a retry is described by its last attempt.
     last = task.previous[-1] if task.previous and not task.node else task
     result = last.result or NEVER_RAN
+    cpu_milli, memory_bytes = result.mean_request or (spec.request.cpu_milli, spec.request.memory_bytes)
     return EndedTask(
         job=job.id,
         index=index,
@@ -105,8 +111,8 @@ def _make_row(job: Job, index: int) -> EndedTask:
         started_unix_s=result.started_unix_s,
         ended_unix_s=result.ended_unix_s,
         time_limit_s=record.time_limit_of(index, task.attempt),
-        cpu_milli=spec.request.cpu_milli,
-        memory_bytes=spec.request.memory_bytes,
+        cpu_milli=cpu_milli,
+        memory_bytes=memory_bytes,
         gang=spec.gang.size if spec.gang is not None else 0,
         cpu_ns=result.cpu_ns,
         memory_peak_bytes=result.memory_peak_bytes,
@@ -114,4 +120,5 @@ def _make_row(job: Job, index: int) -> EndedTask:
         nodes=spec.gang.nodes if spec.gang is not None else 1,
         gpus=spec.request.get("gpu"),
         qos=spec.queueing.qos,
+        frozen_s=result.run_s - result.held_s,
     )

@@ -41,6 +41,7 @@ from scheduler.home.jobs import Job, check_range_count
 from scheduler.home.known_homes import UNAVAILABLE_REASONS, KnownHomes
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Phase, Transition, phase_of
+from scheduler.home.meters import Meters
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.notices import notify_job
 from scheduler.home.queue_client import QueueClient
@@ -57,7 +58,8 @@ from scheduler.home.unfit_nodes import UnfitNodes
 from scheduler.home.updates import JobUpdates, is_longer
 from scheduler.home.usage import UsageCounters
 from scheduler.home.volume_moves import VolumeMoves
-from scheduler.model.errors import JobBusy, UnknownJob
+from scheduler.model.cluster_version import CURRENT
+from scheduler.model.errors import JobBusy, OperationNotAllowed, UnknownJob
 from scheduler.model.events import ArchivedJobs, BeginTimeline, CancelJob, HoldJob, ReleaseJob, UpdateJob, WithdrawJobs
 from scheduler.model.job import CANCELLED_BY, JobSpec, OnLost
 from scheduler.model.messages import (
@@ -93,8 +95,9 @@ class Home(Component):
         shared.job_policy.exclusive_demand = exclusive.demand
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
-        self.usage = UsageCounters(shared.wall, shared.settings, exclusive)
-        self.quotas = QuotaReporter(shared, self.usage, exclusive)
+        self.usage = UsageCounters(shared.wall, shared.settings)
+        self._meters = Meters(shared, jobs, self.usage, exclusive)
+        self.quotas = QuotaReporter(shared, self.usage, self._meters, exclusive)
         self.known_homes = KnownHomes(shared)
         self.eligibility = Eligibility(shared, jobs, self.known_homes, self._may_run)
         self.attempts = Attempts(shared, jobs, self.job_ids)
@@ -106,7 +109,7 @@ class Home(Component):
             self.attempts,
             self.job_ids,
             self.leases,
-            self.usage,
+            self._meters,
             on_final=lambda job, index: self.handovers.task_changed(job, index),
             may_keep_running=lambda node, id_: self.handovers.may_keep_running(node, id_),
         )
@@ -119,7 +122,7 @@ class Home(Component):
         self.handovers: Handovers = Handovers(actions, self._fast_path)
         self.requeues = Requeues(actions, self.handovers, replace_job)
         self.reserved_nodes = ReservedNodes(actions, self.requeues, self._review_unfinished)
-        self.updates = JobUpdates(shared, jobs, self._replace_spec)
+        self.updates = JobUpdates(shared, jobs, self._meters, self._replace_spec)
         self._topology_waits = TopologyWaits(shared, jobs, self._replace_spec)
         self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)
         self.intake = Intake(
@@ -157,6 +160,7 @@ class Home(Component):
                 self._jobs[job_id].put(index, task)
             else:
                 delete_task(fx, job_id, index)
+        self._meters.restore(fx, rows)
         self.ranges.restore(fx, rows)
         for job_id in sorted(self._jobs):
             self._resume(fx, self._jobs[job_id])
@@ -350,6 +354,14 @@ class Home(Component):
         if event.spec.service is not None and event.spec.time_limit_s != job.spec.time_limit_s:
             check_no_time_limit(event.spec)
         self.eligibility.check_change(job, event.spec)
+        if (event.spec.queueing.account, event.spec.queueing.qos) != (job.spec.queueing.account, job.spec.queueing.qos):
+            self._cluster_version.require(CURRENT, "a change of account or QOS")
+            if job.slots:
+                raise OperationNotAllowed(f"Cannot change the account or QOS of job {job.id}: it is running.")
+            spec = self._job_policy.change_account(job.record.owner, event.spec, job.spec)
+            event = msgspec.structs.replace(event, spec=spec)
+        if not event.operator and (event.spec.request, event.spec.gang) != (job.spec.request, job.spec.gang):
+            self._job_policy.check_resized(job.record.owner, event.spec)
         if event.spec.queueing.partition != (former := job.spec.queueing.partition):
             event = msgspec.structs.replace(
                 event, spec=self._job_policy.change_partition(job.record.owner, event.spec, former)
@@ -507,6 +519,7 @@ class Home(Component):
 
     def send_charges(self, fx: Effects) -> None:
         """Send this home's fair-share usage to the queue leader, if it is reachable, and schedule the next report."""
+        self._changed.update(dict.fromkeys(job.id for job in self._meters.close_long_intervals(fx)))
         self.quotas.recount_budgets()
         if self._view.alive(self._view.leader):
             self.usage.send_charges(fx, self._view.leader)
@@ -580,6 +593,7 @@ class Home(Component):
         self.quotas.update_job(job)
         self.queue_client.remove(job_id)
         self.usage.drop(fx, job_id)
+        self._meters.drop(job_id)
         self._retention.drop(fx, job)
         self.intake.forget(fx, job)
 

@@ -143,8 +143,12 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
     The result is informational and does not change the task's state. If the record has no entry for the attempt, it is
     returned unchanged.
     """
-    if record.state is State.CANCELLED and record.result is None and (record.attempt, record.node) == (attempt, node):
-        return msgspec.structs.replace(record, result=result)
+    if record.result is None and (record.attempt, record.node) == (attempt, node):
+        if record.state is State.CANCELLED:
+            return msgspec.structs.replace(record, result=result)
+        if record.state is State.SUCCEEDED:  # It only held a node for a batch script, so its own exit means nothing.
+            result = msgspec.structs.replace(result, exit_code=0, signal=None, timed_out=False, error=None)
+            return msgspec.structs.replace(record, result=result)
     for position, each in enumerate(record.previous):
         if each.result is None and (each.attempt, each.node) == (attempt, node):
             ended = msgspec.structs.replace(each, result=result)

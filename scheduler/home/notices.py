@@ -9,7 +9,7 @@ from __future__ import annotations
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
-from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, HealthState
+from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, HealthState
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
 from scheduler.model.task import Result, TaskRecord
@@ -94,6 +94,8 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
         cause = f"preempted for job {new.frozen_for.job}, which has a higher tier" if new.frozen_for is not None else ""
         if new.frozen_for is not None and new.frozen_for.job == NODE_PRESSURE:
             cause = "its node ran out of overcommitted resources; it resumes when enough are free"
+        elif new.frozen_for is not None and new.frozen_for.job == SUSPENDED:
+            cause = "suspended by an operator"
         _notify_task(fx, job, index, NoticeKind.TASK_FROZEN, format_notice_text("frozen", cause))
     elif old.frozen and not new.frozen:
         _notify_task(fx, job, index, NoticeKind.TASK_THAWED, "resumed")

@@ -8,7 +8,7 @@ not bypass the queue.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import inf
 
 from scheduler.core.effects import Effects
@@ -38,6 +38,7 @@ class QueueClient(Component):
 
     def __init__(self, shared: Shared, jobs: Mapping[int, Job], quotas: QuotaReporter) -> None:
         super().__init__(shared)
+        self.homes_of_local_tasks: Callable[[], tuple[str, ...]] = tuple
         self._jobs = jobs
         self._quotas = quotas
         self._queued: dict[int, Request | None] = {}
@@ -159,7 +160,7 @@ class QueueClient(Component):
         self._quotas.flush(fx)
         self._send_all()
         self._pending_jobs.flush(fx)
-        fx.send(leader, SyncDone(epoch))
+        fx.send(leader, SyncDone(epoch, self.homes_of_local_tasks()))
 
     def on_leader_status(self, leader: str, status: LeaderStatus) -> None:
         """Record the queue leader's gossiped epoch and queue length.

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 
+from msgspec.structs import replace
+
 from scheduler.core.effects import Effects
 from scheduler.core.retransmit import Retransmitter
 from scheduler.home.jobs import Job
+from scheduler.home.meters import Meters
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
 from scheduler.model.errors import LimitExceeded, OwnerOverloaded
 from scheduler.model.job import JobSpec
@@ -29,6 +32,7 @@ from scheduler.settings.quotas import (
     quotas_of,
     submission_demands,
     units_within,
+    usage_factor,
 )
 from scheduler.settings.shared import Component, Shared
 from scheduler.settings.store import ClusterSettings
@@ -46,9 +50,10 @@ def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) ->
 class QuotaReporter(Component):
     """Sums one home's quota usage: its unfinished jobs, the services that it controls, and its spent budgets."""
 
-    def __init__(self, shared: Shared, counters: UsageCounters, exclusive: ExclusiveJobs) -> None:
+    def __init__(self, shared: Shared, counters: UsageCounters, meters: Meters, exclusive: ExclusiveJobs) -> None:
         super().__init__(shared)
         self._exclusive = exclusive
+        self._meters = meters
         self._counters = counters
         counters.on_counted = self._spend
         self._demands: dict[int, Draws] = {}
@@ -69,9 +74,11 @@ class QuotaReporter(Component):
         if self._settings.empty and not self._demands and not job.spec.queueing.licences:
             return
         unfinished = 0 if job.finished else job.waiting + len(job.live)
-        used = quota_usage(
-            self._settings, job.record.owner, job.planning_spec, job.slots, unfinished, self._total(job, job.spec)
-        )
+        spec, (resized, counted_s) = job.planning_spec, self._meters.standing(job)
+        if counted_s and spec.time_limit_s and has_budgets(self._settings):  # The counted time is already spent.
+            spec = replace(spec, time_limit_s=max(1.0, spec.time_limit_s - counted_s // 1))
+        total = self._total(job, job.spec) or (resized and resized + spec.request * (job.slots - len(job.live)))
+        used = quota_usage(self._settings, job.record.owner, spec, job.slots, unfinished, total)
         old = self._demands.get(job.id, ())
         if used == old:
             return
@@ -177,7 +184,7 @@ class QuotaReporter(Component):
             if value is None or not value.minutes_max:
                 continue
             if key.start_unix_s >= (value.usage_reset_unix_s if name.startswith("qos/") else reset_s):
-                weight = decay if value.budget_decays else 1.0
+                weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)
                 spent = {each + MINUTES: round(weight * amount) for each, amount in used.budget_amounts().items()}
                 draws.append((name, as_resources({each: spent[each] for each in spent if each in limits})))
         return tuple(draws)

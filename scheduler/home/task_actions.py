@@ -18,8 +18,8 @@ from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition, advance, with_late_result
+from scheduler.home.meters import Meters
 from scheduler.home.notices import notify_step, placed_notice, started_notice
-from scheduler.home.usage import UsageCounters
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
 from scheduler.model.task import AllocationId, Result, TaskRecord
@@ -55,7 +55,7 @@ class TaskActions(Component):
         attempts: Attempts,
         job_ids: JobIds,
         leases: LeaseGranter,
-        usage: UsageCounters,
+        meters: Meters,
         *,
         on_final: Callable[[Job, int], None],
         may_keep_running: Callable[[str, AllocationId], bool],
@@ -65,7 +65,7 @@ class TaskActions(Component):
         self._changed = mark_changed
         self._job_ids = job_ids
         self._leases = leases
-        self._usage = usage
+        self._meters = meters
         self._on_final = on_final
         """Called for each task that reaches a final state."""
         self._may_keep_running = may_keep_running
@@ -122,7 +122,7 @@ class TaskActions(Component):
         put_job(fx, job.record)
         job.put(index, TaskRecord(State.CANCELLED, FIRST_ATTEMPT, node, False, job.record.why_cancelled, result))
         put_task(fx, job.id, index, job.tasks[index])
-        self._usage.ended(fx, job, AllocationId(job.id, index, FIRST_ATTEMPT), result)
+        self._meters.ended(fx, job, AllocationId(job.id, index, FIRST_ATTEMPT), 0.0, result)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
@@ -174,6 +174,9 @@ class TaskActions(Component):
         `is_lost` marks a refusal by a node that has lost its attempts.
         """
         old = job.task(index)
+        id_ = AllocationId(job.id, index, old.attempt)
+        held_s = self._meters.held_s(fx.now, job, id_)
+        result = result and self._meters.with_mean_request(job, id_, result)
         boot_epoch = self._view.boot_epoch(node)
         follows = job.spec.gang is not None and index > 0
         new = advance(
@@ -193,13 +196,14 @@ class TaskActions(Component):
             put_task(fx, job.id, index, new)
         notify_step(fx, job, index, old, new, step, result)
         if step is Transition.START:
-            self._usage.on_started(AllocationId(job.id, index, old.attempt), fx.now)
+            self._meters.on_started(fx.now, job, id_)
         if new.state.final:
             self._on_final(job, index)
         if index not in job.live and old.node:
-            id_ = AllocationId(job.id, index, old.attempt)
-            if step is not Transition.REFUSE:
-                self._usage.ended(fx, job, id_, result)
+            if step is Transition.REFUSE:
+                self._meters.forget(fx, id_)
+            else:
+                self._meters.ended(fx, job, id_, held_s, result)
             self.attempts.ended(old.node, id_)
             self._leases.attempt_ended(id_)
         self.mark_changed(fx, job)
@@ -207,11 +211,11 @@ class TaskActions(Component):
     def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Record the times and usage of an attempt that exited after it was cancelled or replaced."""
         old = job.task(id_.index)
-        new = with_late_result(old, id_.attempt, node, result)
+        new = with_late_result(old, id_.attempt, node, self._meters.with_mean_request(job, id_, result))
         if new is not old:
             job.put(id_.index, new)
             put_task(fx, job.id, id_.index, new)
-            self._usage.ended_late(fx, job, id_, result)
+            self._meters.ended_late(fx, job, id_, result)
             fx.job_changed(job.id)
 
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:

@@ -25,7 +25,8 @@ from scheduler.core.effects import Effects
 from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.allocated import task_spec
+from scheduler.home.meters import Meters
+from scheduler.model.allocated import task_request, task_spec
 from scheduler.model.errors import JobBusy, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
@@ -76,11 +77,12 @@ class JobUpdates(Component):
     """The home's side of job updates. `commit` durably replaces a job's spec."""
 
     def __init__(
-        self, shared: Shared, jobs: Mapping[int, Job], commit: Callable[[Effects, Job, JobSpec], None]
+        self, shared: Shared, jobs: Mapping[int, Job], meters: Meters, commit: Callable[[Effects, Job, JobSpec], None]
     ) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._revision = shared.boot_epoch * REVISIONS_PER_BOOT
+        self._meters = meters
         self._commit = commit
         self._in_progress: dict[int, _PendingUpdate] = {}
         self._outcomes: OrderedDict[int, UpdateStatus] = OrderedDict()
@@ -261,11 +263,13 @@ class JobUpdates(Component):
         fx.job_changed(job_id)
 
     def _commit_update(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
+        for id_ in update.applied:
+            self._meters.on_resized(fx, id_, task_request(update.spec, id_.index))
         if update.timed:
             job.record = msgspec.structs.replace(job.record, own_time_limits=_time_limit_overrides(job, update))
         if update.whole_job:
             self._commit(fx, job, update.spec)
-        elif update.timed:
+        else:
             self._commit(fx, job, job.spec)
 
     def _roll_back(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:

@@ -1,13 +1,12 @@
 """Count each user's resource usage per day, for accounting, budgets and fair share.
 
-A home counts each attempt of its jobs once, in the same ledger commit that records the attempt's exit. The counters
-therefore only grow, survive restarts, and can be summed across homes. An attempt counts on the UTC day on which it
-finishes, according to the home's wall clock.
+A home adds each interval of `meters.py` once, in the same ledger commit that closes it. The counters therefore survive
+restarts, and can be summed across homes. An interval counts on the UTC day on which it is closed, according to the
+home's wall clock. Reports and fair share also include the open intervals.
 
 The fair-share charge is the billing rate of the capacity that a task denies to others (see `settings/billing.py`),
-times
-its run time. An exclusive task is charged for the whole node. Charges decay with a half-life when they are read, and
-the stored counters do not.
+times the interval's length. An exclusive task is charged for the whole node. Charges decay with a half-life when they
+are read, and the stored counters do not.
 """
 
 from __future__ import annotations
@@ -21,15 +20,14 @@ from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects
 from scheduler.core.records import USAGE, Rows, read_table
 from scheduler.home.jobs import Job
-from scheduler.model.allocated import task_request
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
-from scheduler.model.task import AllocationId, Result
+from scheduler.model.task import Result
 from scheduler.model.usage import UsageTotals as UsageTotals
 from scheduler.settings.associations import charged_account, qos_setting, usage_reset_unix_s
 from scheduler.settings.billing import billing_milli
-from scheduler.settings.exclusive_jobs import ExclusiveJobs
+from scheduler.settings.quotas import usage_factor
 from scheduler.settings.store import ClusterSettings
 
 DAY_S = 86_400
@@ -90,17 +88,14 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class UsageCounters:
-    def __init__(self, clock: WallClock, settings: ClusterSettings, exclusive: ExclusiveJobs | None = None) -> None:
+    def __init__(self, clock: WallClock, settings: ClusterSettings) -> None:
         self._clock = clock
-        self._exclusive = exclusive
         self._settings = settings
         self.on_counted: Callable[[UsageKey, UsageTotals], None] = lambda _key, _used: None
         """Called with each increment of the daily totals."""
         self._days: dict[UsageKey, UsageTotals] = {}
         self._jobs: dict[int, UsageTotals] = {}
-        self._since: dict[AllocationId, float] = {}
-        self._estimates_s: dict[int, dict[AllocationId, float]] = {}
-        """By job, the run times that were counted for attempts whose results have not arrived."""
+        self.open_intervals: Callable[[], Iterable[tuple[Job, UsageTotals]]] = tuple
         self.changes = 0
         self.changed_days: set[int] = set()
         """The days whose totals have changed since they were last copied to the cluster store."""
@@ -117,54 +112,31 @@ class UsageCounters:
                 self._days[UsageKey.decode(key)] = used
         self.changed_days = {key.day for key in self._days}
 
-    def on_started(self, id_: AllocationId, now: float) -> None:
-        """Record the time at which the home first saw an attempt running."""
-        self._since.setdefault(id_, now)
-
-    def ended(self, fx: Effects, job: Job, id_: AllocationId, result: Result | None) -> None:
-        """Count a finished attempt. An attempt that never ran adds only to the number of attempts."""
-        since_s = self._since.pop(id_, None)
-        run_s = result.run_s if result is not None else 0.0
-        if not run_s and since_s is not None:
-            run_s = fx.now - since_s
-        if result is None:
-            self._estimates_s.setdefault(job.id, {})[id_] = run_s
-        self._count(fx, job, self._usage_of(job, id_.index, run_s, result))
-
-    def ended_late(self, fx: Effects, job: Job, id_: AllocationId, result: Result) -> None:
-        """Add an attempt's CPU time and remaining run time, if its result arrived after the attempt was counted.
-
-        The estimate lacks the time before a restart or failover of the home, and the time that the task took to stop.
-        """
-        counted_s = self._estimates_s.get(job.id, {}).pop(id_, result.run_s)
-        used = self._usage_of(job, id_.index, max(0.0, result.run_s - counted_s), result)
-        self._count(fx, job, msgspec.structs.replace(used, attempts=0, succeeded=0))
-
-    def _usage_of(self, job: Job, index: int, run_s: float, result: Result | None) -> UsageTotals:
-        amount = task_request(job.spec, index)
-        if job.spec.queueing.exclusive and self._exclusive is not None:
-            amount = self._exclusive.amount_on(job.spec, [(index, job.task(index).node)])
-        return _attempt_usage(self._settings, job.spec, amount, run_s, result)
-
     def drop(self, fx: Effects, job_id: int) -> None:
         """Delete the totals of a dropped job. The daily totals remain."""
-        self._estimates_s.pop(job_id, None)
         if self._jobs.pop(job_id, None) is not None:
             fx.delete(USAGE, f"{_JOB}/{job_id}")
 
     def rows(self) -> list[UsageRow]:
-        return daily_rows(self._days.items())
+        return daily_rows(self._with_open_intervals())
 
     def items(self) -> Iterable[tuple[UsageKey, UsageTotals]]:
         return self._days.items()
 
+    def _with_open_intervals(self) -> Iterator[tuple[UsageKey, UsageTotals]]:
+        yield from self._days.items()
+        yield from ((self._key(self._clock.now, job), used) for job, used in self.open_intervals())
+
     def of_jobs(self, jobs: dict[int, Job]) -> Iterator[JobUsage]:
-        for job_id, used in self._jobs.items():
+        totals = dict(self._jobs)
+        for job, used in self.open_intervals():
+            totals[job.id] = totals.get(job.id, UsageTotals()) + used
+        for job_id, used in totals.items():
             record = jobs[job_id].record
             yield JobUsage(job_id, record.spec.name, record.spec.queueing.account, record.owner, used)
 
     def charges_s(self, now: float) -> dict[tuple[str, str], float]:
-        return charges_s(self._settings, self._days.items(), self._clock.unix_s(now))
+        return charges_s(self._settings, self._with_open_intervals(), self._clock.unix_s(now))
 
     def send_charges(self, fx: Effects, leader: str) -> None:
         """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that used the most."""
@@ -181,7 +153,7 @@ class UsageCounters:
             reset_s = max(reset_s, qos.usage_reset_unix_s if qos is not None else 0)
         return UsageKey(day, queueing.account, owner, queueing.qos, reset_s if reset_s // DAY_S == day else 0)
 
-    def _count(self, fx: Effects, job: Job, used: UsageTotals) -> None:
+    def add(self, fx: Effects, job: Job, used: UsageTotals) -> None:
         key = self._key(fx.now, job)
         if key not in self._days:
             self._drop_days_before(fx, key.day - RETENTION_DAYS)
@@ -216,20 +188,21 @@ def charges_s(
         owner = charged_account(settings, key.user, key.account), key.user
         counts = key.start_unix_s >= usage_reset_unix_s(settings, key.user, owner[0])
         charge_s = used.charged_ms / 1000 * key.decay(unix_s, settings.ranking.half_life_s) if counts else 0.0
-        charges[owner] = charges.get(owner, 0.0) + charge_s
+        charges[owner] = charges.get(owner, 0.0) + charge_s * usage_factor(settings, key.qos)
     return charges
 
 
-def _attempt_usage(
-    settings: ClusterSettings, spec: JobSpec, amount: Resources, run_s: float, result: Result | None
+def interval_usage(
+    settings: ClusterSettings, spec: JobSpec, amount: Resources, run_s: float, result: Result | None, attempts: int
 ) -> UsageTotals:
+    """Return the usage of one interval. `run_s` is negative if it corrects an estimate that was too long."""
     run_ms = round(run_s * 1000)
     cpu_milli, memory_bytes = _occupied_resources(spec, amount, result)
     cores_milli = billing_milli(settings, spec.queueing.partition, Resources(cpu_milli, memory_bytes, amount.extra))
     extra = (each for each in amount.extra if each[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
     return UsageTotals(
-        attempts=1,
-        succeeded=int(result is not None and result.success and not result.stopped),
+        attempts=attempts,
+        succeeded=attempts * (result is not None and result.success and not result.stopped),
         run_ms=run_ms,
         core_ms=run_ms * cpu_milli // 1000,
         memory_mib_s=run_ms * (memory_bytes >> 20) // 1000,

@@ -101,6 +101,8 @@ class ThawContainer(Action, frozen=True, gc=False):
     """Thaw a container, retrying until that succeeds. The driver responds with `ContainerThawed`."""
 
     id: AllocationId
+    suspended_s: float = 0.0
+    """The total time for which the container was suspended, which extends its time limit."""
 
 
 class CapMemory(Action, frozen=True, gc=False):

@@ -20,6 +20,8 @@ CURRENT = PREVIOUS + 1
 class VersionTooLow(OperationNotAllowed):
     """A request uses a feature that is newer than the cluster's active version."""
 
+    error_code = "version-too-low"
+
 
 class ActiveVersion:
     """One node's view of the cluster's active version. It can lag behind the cluster's, but is never ahead of it."""

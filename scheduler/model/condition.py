@@ -27,10 +27,12 @@ class HealthState(enum.StrEnum):
 
 NODE_PRESSURE = 0
 """The `FrozenFor.job` value of a task that its node froze because the node ran out of overcommitted resources."""
+SUSPENDED = -1
+"""The `FrozenFor.job` value of a task that an operator has suspended."""
 
 
 class FrozenFor(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The higher-tier job that a task was frozen for (or `NODE_PRESSURE`), and the time of the freeze."""
+    """The higher-tier job that a task was frozen for (or `NODE_PRESSURE` or `SUSPENDED`), and since when."""
 
     job: int
     since_unix_s: float = 0.0

@@ -129,6 +129,13 @@ class Drain(Event, frozen=True, gc=False):
     """Whether an existing cordon or drain keeps its reason and deadline."""
 
 
+class SuspendTask(Event, frozen=True, gc=False):
+    """An operator suspends or resumes a task on this node. The result is whether it is or was suspended."""
+
+    id: AllocationId
+    suspended: bool
+
+
 class StopOrphans(Event, frozen=True, gc=False):
     """Stop the local tasks of a job that its home has no record of. The response is the number of tasks."""
 

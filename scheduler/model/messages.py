@@ -270,6 +270,8 @@ class SyncDone(Item, frozen=True, tag="told"):
     """Home to leader: all pending jobs have been delivered."""
 
     epoch: int
+    homes: tuple[Text, ...] = ()
+    """The homes of the tasks that run on the sender's node."""
 
 
 class PlaceTasks(Item, frozen=True, tag="go"):

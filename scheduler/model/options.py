@@ -556,7 +556,7 @@ QUEUEING = (
     Option("nice", "queueing.nice", number(), "Lower the job's priority by this amount.",
            "The range is -1000000 to 1000000. Only operators can set a negative value.", fast=TEMPLATE),
     Option("account", "queueing.account", text("NAME"), "Account whose fair share and limits apply to the job.",
-        default="the user's default account", fast=TEMPLATE),
+        default="the user's default account", live=True, fast=TEMPLATE),
     Option("partition", "queueing.partition", text("NAME"),
            "Run in this partition, a group of nodes with its own limits and defaults. "
            "List partitions with `fofoca settings show`.",
@@ -564,7 +564,7 @@ QUEUEING = (
            default="the default partition", live=True, fast=TEMPLATE),
     Option("qos", "queueing.qos", text("NAME"), "Quality of service, whose priority and limits apply to the job.",
            "See [Accounts, QOS and limits](../operations/accounting.md).", default="the account's default QOS",
-           since=4, fast=TEMPLATE),
+           live=True, since=4, fast=TEMPLATE),
     Option("reservation", "queueing.reservation", text("NAME"), "Run on the nodes of this reservation.",
            "The job runs only during the reservation's time window.", fast=TEMPLATE),
     Option("licence", "queueing.licences", many("NAME[:COUNT]", "counts"),

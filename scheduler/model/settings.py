@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 import re
-from typing import TypeVar
+from typing import TypeVar, get_args
 
 import msgspec
 
@@ -59,6 +59,21 @@ class Partition(Setting, frozen=True, tag="partition"):
     default_for_services: bool = False
     sandbox: bool = False
     """Whether jobs on the host's file system get the sandbox, even on nodes that offer the login profile."""
+    groups: tuple[str, ...] = ()
+    """If set, a user must also be in one of these Unix groups."""
+    denied_accounts: tuple[str, ...] = ()
+    allowed_qos: tuple[str, ...] = ()
+    denied_qos: tuple[str, ...] = ()
+    qos: str = ""
+    """A QOS whose limits apply to all jobs in the partition, except for its budgets."""
+    job_resources_min: dict[str, float] = msgspec.field(default_factory=dict)
+    job_resources_max: dict[str, float] = msgspec.field(default_factory=dict)
+    memory_per_cpu_bytes: int = 0
+    """The memory that `sbatch`, `salloc` and `srun` request by default."""
+    memory_per_node_bytes: int = 0
+    memory_per_cpu_bytes_max: int = 0
+    """A job with more memory per core gets more cores."""
+    memory_per_node_bytes_max: int = 0
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -81,6 +96,8 @@ class Limited(Setting, frozen=True, kw_only=True):
     job_time_max_s: float | None = None
     job_resources_max: dict[str, float] = msgspec.field(default_factory=dict)
     """The resources of one job, which can also include `nodes`."""
+    run_minutes_max: dict[str, float] = msgspec.field(default_factory=dict)
+    """The total of each resource times the remaining time limits of the running jobs."""
 
 
 class Group(Limited, frozen=True, kw_only=True):
@@ -99,6 +116,15 @@ class Qos(Group, frozen=True, tag="qos"):
     deny_on_limit: bool = False
     """Whether a job that exceeds a limit on its own is rejected at submission instead of waiting."""
     description: str = ""
+    tier: int = 0
+    """The preemption tier of its jobs, which is added to that of their partition."""
+    usage_factor: float = 1.0
+    """The weight of its jobs' usage in budgets and fair share."""
+    job_resources_min: dict[str, float] = msgspec.field(default_factory=dict)
+    account_resources_max: dict[str, float] = msgspec.field(default_factory=dict)
+    """The total resources of each account's running jobs."""
+    account_running_jobs_max: int | None = None
+    account_submitted_jobs_max: int | None = None
 
 
 class Association(Group, frozen=True, tag="association"):
@@ -108,6 +134,10 @@ class Association(Group, frozen=True, tag="association"):
     """None selects the shares of the user's own setting."""
     qos: tuple[str, ...] = ()
     default_qos: str = ""
+    shares_parent: bool = False
+    """Whether the user has the fair-share factor of the account, regardless of own usage."""
+    partitions: tuple[str, ...] = ()
+    """If set, the association applies only in these partitions."""
 
 
 class Account(Group, frozen=True, tag="account"):
@@ -129,6 +159,11 @@ class Account(Group, frozen=True, tag="account"):
     default_qos: str = ""
     description: str = ""
     organization: str = ""
+    members_only: bool = False
+    """Whether the account stays closed while it has no members."""
+    coordinators: tuple[str, ...] = ()
+    """The users who may manage the members of the account and of its sub-accounts."""
+    shares_parent: bool = False
 
 
 class User(Limited, frozen=True, tag="user"):
@@ -210,20 +245,52 @@ class Safety(Setting, frozen=True, tag="safety"):
     """Whether to refuse these operations instead of warning about them."""
 
 
-AnySetting = Partition | Account | User | Licence | Reservation | Ranking | Preemption | Association | Qos | Safety
-KINDS: dict[str, type[Setting]] = {
-    str(kind.__struct_config__.tag): kind
-    for kind in (Partition, Account, User, Licence, Reservation, Ranking, Preemption, Association, Qos, Safety)
-}
+class Allowed(enum.StrEnum):
+    """The users who may do something. UNLIMITED are those without a maximum time and without a budget."""
+
+    EVERYONE = "everyone"
+    UNLIMITED = "unlimited"
+    OPERATORS = "operators"
+
+
+class Policy(Setting, frozen=True, tag="policy"):
+    """The bounds on what regular users may choose. For null, the node's `limits.strict_defaults` decides."""
+
+    require_association: bool = False
+    """Whether a user must be a member of an account, and accounts without members are closed."""
+    services: Allowed | None = None
+    service_users: tuple[str, ...] = ()
+    """These users may run services regardless of `services`."""
+    freeze: Allowed = Allowed.EVERYONE
+    resize: Allowed = Allowed.EVERYONE
+    bursting: bool = True
+    """Whether a job may use more CPU and memory than it requests and is charged for."""
+    stop_grace_max_s: float | None = None
+    service_stop_grace_max_s: float | None = None
+
+
+AnySetting = (
+    Partition | Account | User | Licence | Reservation | Ranking | Preemption | Association | Qos | Safety | Policy
+)
+KINDS: dict[str, type[Setting]] = {str(kind.__struct_config__.tag): kind for kind in get_args(AnySetting)}
 S = TypeVar("S", bound=Setting)
 NO_PREEMPTION = Preemption()
 DEFAULT_RANKING = Ranking()
-RESOURCE_FIELDS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
-NEWEST_FIELDS = ("default_for_services", "sandbox", "grace_s")
+DEFAULT_POLICY = Policy()
+RESOURCE_FIELDS = (
+    "resources_max", "minutes_max", "run_minutes_max", "job_resources_min", "job_resources_max", "user_resources_max",
+    "account_resources_max", "billing",
+)  # fmt: skip
+_NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
+    Partition: Partition.__struct_fields__[Partition.__struct_fields__.index("default_for_services") :],
+    Qos: ("run_minutes_max", *Qos.__struct_fields__[Qos.__struct_fields__.index("tier") :]),
+    Association: ("run_minutes_max", "shares_parent", "partitions"),
+    Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
+    User: ("run_minutes_max",),
+    Preemption: ("grace_s",),
+}
 """The fields that need the current cluster version."""
-_LATER_FIELDS = frozenset(
-    (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization", *NEWEST_FIELDS)
-)
+_LATER_FIELDS = (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization")
 
 
 class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -251,6 +318,9 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "user_submitted_jobs_max": COUNT, "job_time_max_s": TIME_LIMIT,
     "usage_reset_unix_s": (0, 1e11, "Use a Unix timestamp in seconds."),
     "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "Use at least 60 seconds."),
+    "account_running_jobs_max": COUNT, "account_submitted_jobs_max": COUNT, "usage_factor": (0, 1e6, COUNT[2]),
+    "memory_per_cpu_bytes": LIMIT, "memory_per_node_bytes": LIMIT, "memory_per_cpu_bytes_max": LIMIT,
+    "memory_per_node_bytes_max": LIMIT, "stop_grace_max_s": SECONDS, "service_stop_grace_max_s": SECONDS,
     "run_min_s": SECONDS, "patience_s": SECONDS, "grace_s": (0, 3600, "Use 0 to 3600 seconds."),
     "times_max": (0, 1_000_000, "Use a number from 0 to 1000000."),
 }  # fmt: skip
@@ -284,6 +354,13 @@ def check_setting(name: str, value: AnySetting | None) -> None:
         amount = getattr(value, field, None)
         require(amount is None or low <= amount <= high, field, amount, expected)
     _check_names(getattr(value, "users", ()), getattr(value, "accounts", ()))
+    _check_names(getattr(value, "coordinators", getattr(value, "service_users", ())), ())
+    for field in ("groups", "denied_accounts", "allowed_qos", "denied_qos", "partitions"):
+        names = getattr(value, field, ())
+        is_valid = len(names) <= NAMES_MAX and all(0 < len(each) <= 256 and each.isprintable() for each in names)
+        require(is_valid, field, names, f"List at most {NAMES_MAX} names.")
+    for field in ("freeze", "resize"):
+        require(getattr(value, field, "") != Allowed.UNLIMITED, field, "unlimited", "Use everyone or operators.")
     _check_accounting(value)
     match value:
         case Partition():
@@ -305,7 +382,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             )
             ordered = 0 < value.start_unix_s < value.end_unix_s <= 1e11
             require(ordered, "end_unix_s", value.end_unix_s, "The end time must be after the start time.")
-        case Ranking() | Preemption() | Safety():
+        case Ranking() | Preemption() | Safety() | Policy():
             require(
                 short_name == "default", "name", short_name, f"There is only one {kind} setting. Use {kind}/default."
             )
@@ -331,7 +408,7 @@ def _check_accounting(value: AnySetting) -> None:
         for name, amount in amounts.items():
             expected = "Use cpu, memory, billing or the name of a custom resource, such as gpu or gpu/a100."
             require(_RESOURCE.fullmatch(name) and not _RESERVED.fullmatch(name), field, name, expected)
-            require(name != NODES or field == "job_resources_max", field, name, "Nodes can be limited only per job.")
+            require(name != NODES or "resources" in field, field, name, "Nodes have no budget and no weight.")
             require(
                 name != BILLING or field != BILLING, field, name, "Give weights for cpu, memory or gpu, for example."
             )
@@ -345,8 +422,19 @@ def _check_accounting(value: AnySetting) -> None:
 
 
 def later_fields(value: Setting) -> dict[str, bool]:
-    """Map each field of a setting that the first three releases do not have to whether it differs from its default."""
-    if not isinstance(value, Partition | Ranking | Account | User | Preemption):
-        return {}
-    default, fields = type(value)(), (each for each in value.__struct_fields__ if each in _LATER_FIELDS)
+    """Map each field that a release with this kind of setting lacks to whether it differs from its default."""
+    fields = _NEWEST_FIELDS.get(type(value), ())
+    if isinstance(value, Partition | Ranking | Account | User):
+        fields += tuple(each for each in value.__struct_fields__ if each in _LATER_FIELDS)
+    default = type(value)() if fields else value
     return {field: getattr(value, field) != getattr(default, field) for field in fields}
+
+
+def newest_features(value: Setting) -> list[str]:
+    """Name the parts of a setting that need the current cluster version."""
+    if isinstance(value, Safety | Policy):
+        return [f"the {value.__struct_config__.tag} setting"]
+    is_set = later_fields(value)
+    totals = ("resources_max", "user_resources_max")
+    nodes = [f"nodes in {each}" for each in totals if NODES in getattr(value, each, ())]
+    return [*(each for each in _NEWEST_FIELDS.get(type(value), ()) if is_set[each]), *nodes]

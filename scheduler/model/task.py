@@ -91,7 +91,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     stopped: bool = False
     """Whether the node had received a request to stop the attempt."""
     stood: FreezeTotals | None = None
-    """The number and duration of freezes for higher-tier jobs, or None if there were none."""
+    """The number and duration of suspensions and of freezes by the node, or None if there were none."""
     written: tuple[int, int] | None = None
     """The bytes written to stdout and stderr, including any that the node discarded. None if they were not counted."""
     unfit: bool = False
@@ -105,6 +105,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """For an exclusive task, the millicores and memory of the whole node, regardless of the request."""
     artifacts: str = ""
     """The digest of the archive with the attempt's artifacts, or "" if it has none."""
+    mean_request: tuple[int, int] | None = None
+    """The mean millicores and memory of an attempt that was resized. Its home sets this field."""
 
     @property
     def success(self) -> bool:
@@ -126,6 +128,11 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     def run_s(self) -> float:
         """The attempt's run time, or 0 if it never ran."""
         return max(0.0, self.ended_unix_s - self.started_unix_s) if self.started_unix_s else 0.0
+
+    @property
+    def held_s(self) -> float:
+        """The time for which the attempt is charged, which excludes suspension and freezes by its node."""
+        return max(0.0, self.run_s - self.stood.sum_s) if self.stood is not None else self.run_s
 
     def describe(self) -> str:
         if self.error is not None:

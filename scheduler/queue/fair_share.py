@@ -175,10 +175,17 @@ class FairShare:
         ratio, parent, used = 0.0, None, self._total
         for name in reversed(self._path(account)):
             own = self._ratio(parent, used, self._subtrees.get(name, 0), self.account_shares(name))
+            own = 1.0 if self._follows_parent(Account, name) else own
             ratio = own if parent is None else ratio * (1 + own) / 2
             parent, used = name, self._subtrees.get(name, 0)
+        if self._follows_parent(Association, f"{account}:{user}"):
+            return float(2.0 ** -(ratio + (used > 0)))
         own_use = self._users.get(account, {}).get(user, 0)
         return float(2.0 ** -(ratio + self._ratio(account, used, own_use, self.user_shares(account, user))))
+
+    def _follows_parent(self, kind: type[Account | Association], name: str) -> bool:
+        """Return whether an account or user counts as using exactly its share, so that only its parent matters."""
+        return bool(getattr(self._settings.get(kind, name), "shares_parent", False))
 
     def _ratio(self, parent: str | None, parent_used: int, used: int, shares: int) -> float:
         """Return the fraction of its parent's usage that an account or user has, divided by its fraction of shares."""

@@ -30,9 +30,11 @@ from scheduler.model.messages import (
     PreemptResponse,
     QuotaUsage,
     QuotaUsageAck,
+    SyncDone,
     SyncRequest,
     UsageCharges,
 )
+from scheduler.queue.awaited_homes import AwaitedHomes
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.ending_gangs import EndingGangs
 from scheduler.queue.holds import HoldSender
@@ -87,6 +89,7 @@ class QueueLeader(Component):
         self._positions_due: list[int] = []
         self.reported_homes: set[str] = set()
         """The homes whose usage this leader has received, even if they have failed since."""
+        self._awaited = AwaitedHomes(shared.view, shared.config.left_grace_s)
         self.leading = False
         self.epoch = 0
         self.epoch_seen = 0
@@ -94,7 +97,7 @@ class QueueLeader(Component):
         self._timers.handle(directive_timeout=self.on_directive_timeout, hold_renewal=self.on_hold_renewal_timer)
         self._timers.handle(publish=self.on_publish_timer, preemption_retry=self.on_preemption_retry_timer)
         self._timers.handle(rerank=lambda _fx: None)  # `flush` does the work.
-        self._timers.handle(scheduling_pass=self.on_pass_timer)
+        self._timers.handle(scheduling_pass=self.on_pass_timer, awaited_homes=self._check_reports)
 
     def position(self, job_id: int) -> int:
         """Return a job's position in the queue, where 0 is the head, or -1 if the job is not queued."""
@@ -140,12 +143,14 @@ class QueueLeader(Component):
 
     def on_home_up(self, fx: Effects, home: str) -> None:
         """Request the waiting jobs of a home that has become reachable."""
+        self._awaited.on_up(home)
         if self.leading:
             self.waitlist.quotas.on_up(home)
             self._sync_requests.send(home, self.epoch)
 
     def on_home_unreachable(self, fx: Effects, home: str) -> None:
         """Remove the jobs of an unreachable home, so that they do not block other jobs."""
+        self._awaited.on_unreachable(fx.now, home)
         self._unsynced.pop(home, None)
         self.directives.on_home_unreachable(home)
         self._sync_requests.forget(home)
@@ -187,11 +192,22 @@ class QueueLeader(Component):
             self._sync_requests.send(home, self.epoch)
         self._timers.set(("sync_timeout", None), fx.now + SETTLE_S)
         self._published = None
+        self._awaited.begin(fx.now)
+        self.waitlist.quotas.is_complete = False
+
+    def _check_reports(self, fx: Effects) -> None:
+        """Release the jobs with quotas once no home's usage is unknown."""
+        if (until_s := self._awaited.until_s(fx.now)) > fx.now:
+            self._timers.set(("awaited_homes", None), until_s)
+        elif not self.waitlist.quotas.is_complete:
+            self._timers.cancel(("awaited_homes", None))
+            self.waitlist.quotas.is_complete = self._changed = True
+            self.waitlist.over_quota.recheck_all()
 
     def _step_down(self) -> None:
         self.leading = False
         self._clear()
-        for kind in ("sync_timeout", "publish", "hold_renewal"):
+        for kind in ("sync_timeout", "publish", "hold_renewal", "awaited_homes"):
             self._timers.cancel((kind, None))
 
     def _clear(self) -> None:
@@ -259,6 +275,7 @@ class QueueLeader(Component):
         if self.leading:
             self.waitlist.shares.on_usage_charges(home, ())
         self.reported_homes.discard(home)
+        self._awaited.on_reported(home)
         self._changed = True
 
     def set_absent_usage(self, spent: Draws, charges_s: Mapping[tuple[str, str], float]) -> None:
@@ -280,9 +297,10 @@ class QueueLeader(Component):
         self.waitlist.shares.on_settings()
         self._changed = True
 
-    def on_sync_done(self, home: str, epoch: int) -> None:
-        self._sync_requests.acknowledge(home, epoch)
-        if self.leading and epoch == self.epoch:
+    def on_sync_done(self, home: str, done: SyncDone) -> None:
+        self._sync_requests.acknowledge(home, done.epoch)
+        if self.leading and done.epoch == self.epoch:
+            self._awaited.on_reported(home, done.homes)
             self._unsynced.pop(home, None)
             self.waitlist.quotas.on_sync_done(home)
             self.reported_homes.add(home)
@@ -338,6 +356,8 @@ class QueueLeader(Component):
         if not self.leading:
             return
         self._rerank(fx)
+        if self._changed and not (self._unsynced or self.waitlist.quotas.is_complete):
+            self._check_reports(fx)
         # Tasks that this node just admitted are counted twice until its response to itself arrives in the next event.
         if not self._unsynced and not self._pass_scheduled and not fx.has_items_for(self._me):
             self._run_or_wait(fx)

@@ -2,7 +2,8 @@
 
 A home reports the usage of its jobs on every change, always before its other messages about the same jobs. The leader
 adds the directives that are in flight. A job with a quota always goes through the queue, so with a single leader a
-limit can be exceeded only by messages in flight.
+limit can be exceeded only by messages in flight. While a home has not reported, its usage is unknown, and no job with a
+quota starts.
 
 Quotas provide fairness, and safety does not depend on them.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.settings.quotas import UNBOUNDED, units_within
+from scheduler.settings.quotas import UNBOUNDED, UNKNOWN_USAGE, units_within
 from scheduler.settings.store import ClusterSettings
 
 
@@ -25,6 +26,8 @@ class QuotaTracker:
         self._in_flight_by_job: dict[int, tuple[Draws, int]] = {}
         self.totals: dict[str, Resources] = {}
         """The usage of each quota by all homes, including placements in flight."""
+        self.is_complete = True
+        """Whether every home that may use a quota has reported."""
         self.relaxed: dict[str, None] = {}
         """The quotas whose usage has decreased since the waitlist last checked the jobs that they block."""
 
@@ -94,7 +97,8 @@ class QuotaTracker:
 
     def headroom(self, draws: Draws) -> tuple[int, str, str]:
         """Return `units_left`, followed by the quota and the dimension that limit it."""
-        return units_within(self._settings, self.totals, draws)
+        limit = units_within(self._settings, self.totals, draws)
+        return limit if self.is_complete or not (draws and limit[0]) else (0, draws[0][0], UNKNOWN_USAGE)
 
     def _release(self, name: str, home: str) -> None:
         if (known := self._usage[name].pop(home, None)) is not None:

@@ -13,6 +13,7 @@ from scheduler.model.settings import (
     Account,
     AnySetting,
     Association,
+    Partition,
     Qos,
     User,
 )
@@ -64,14 +65,28 @@ def _accounts_with_members(settings: ClusterSettings) -> frozenset[str]:
 
 
 def is_member(settings: ClusterSettings, owner: str, name: str) -> bool:
-    """Return whether a user may submit jobs to an account. An account without any members is open to all users."""
+    """Return whether a user may submit jobs to an account. One without members is open, unless it is closed."""
     account, user = settings.get(Account, name), settings.get(User, owner)
     if account is None:
         return False
     if owner in account.users or settings.get(Association, f"{name}:{owner}") is not None:
         return True
     is_default = user is not None and user.account == name
-    return not account.users and (is_default or name not in _accounts_with_members(settings))
+    if is_default and not account.users and not is_closed(settings, name):
+        return True
+    return not (account.users or is_closed(settings, name) or name in _accounts_with_members(settings))
+
+
+def is_closed(settings: ClusterSettings, name: str) -> bool:
+    """Return whether an account admits only the users that it lists or that have an association with it."""
+    account = settings.get(Account, name)
+    return settings.policy.require_association or (account is not None and account.members_only)
+
+
+@derived
+def first_account(settings: ClusterSettings, owner: str) -> str:
+    """Return the first account of which a user is a member, or ""."""
+    return min((name for name, _ in settings.of_kind(Account) if is_member(settings, owner, name)), default="")
 
 
 def has_qos(settings: ClusterSettings) -> bool:
@@ -121,6 +136,10 @@ def check_references(settings: ClusterSettings, name: str, value: AnySetting | N
     if value is None and kind == "account":
         children = [each for each, account in settings.of_kind(Account) if account.parent == short_name]
         require(not children, "name", name, f"Move or remove its sub-accounts first: {', '.join(children[:5])}.")
+    if isinstance(value, Partition) and value.qos and value.open:
+        require(
+            value.qos == DEFAULT_QOS or settings.get(Qos, value.qos), "qos", value.qos, f"Create qos/{value.qos} first."
+        )
     if isinstance(value, Association):
         account = short_name.partition(":")[0]
         require(settings.get(Account, account), "name", name, f"Create account/{account} first.")

@@ -15,10 +15,10 @@ import msgspec
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded
-from scheduler.model.formatting import format_duration
+from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
-from scheduler.model.settings import Account, Licence, Partition, Reservation, User
+from scheduler.model.settings import DEFAULT_QOS, Account, Association, Licence, Partition, Qos, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.task_range import occupancy_s
@@ -26,14 +26,23 @@ from scheduler.model.volume_jobs import pinned_volumes, volume_pin
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import (
     account_path,
+    association_path,
     charged_account,
+    first_account,
     is_member,
     qos_setting,
     resolve_qos,
     user_setting,
 )
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
-from scheduler.settings.quotas import Violation, default_time_limit_s, exceeded_quotas, job_limit_violations
+from scheduler.settings.quotas import (
+    Violation,
+    check_partition_size,
+    default_time_limit_s,
+    exceeded_quotas,
+    job_limit_violations,
+    partition_qos,
+)
 from scheduler.settings.store import ClusterSettings
 
 NODE = "node"
@@ -122,8 +131,8 @@ class JobPolicy:
 
     def _denied(self, owner: str, spec: JobSpec) -> list[Violation]:
         """Return the limits that the job alone exceeds, if its QOS rejects such jobs."""
-        qos = qos_setting(self.settings, spec.queueing.qos)
-        if qos is None or not qos.deny_on_limit:
+        names = (spec.queueing.qos or DEFAULT_QOS, partition_qos(self.settings, spec.queueing.partition))
+        if not any((qos := self.settings.get(Qos, each)) is not None and qos.deny_on_limit for each in names):
             return []
         violations = exceeded_quotas(self.settings, owner, spec, self.exclusive_demand(owner, spec).total)
         return [each for each in violations if not each.quota.startswith("licence/")]
@@ -173,6 +182,8 @@ class JobPolicy:
         """
         user = self.settings.get(User, owner)
         name = requested or (user.account if user is not None else "")
+        if not name and self.settings.policy.require_association:
+            name = first_account(self.settings, owner)
         if not name or is_member(self.settings, owner, name):
             return name
         if is_member(self.settings, owner, name.lower()):  # Slurm ignores case, and sacctmgr creates lower-case names.
@@ -209,9 +220,10 @@ class JobPolicy:
 
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
-        if (partition.users or partition.accounts) and not self._admits(partition, owner, account):
-            expected = "Neither you nor your account may use this partition."
+        if expected := self._refusal(partition, name, owner, account, spec.queueing.qos or DEFAULT_QOS):
             raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
+        spec = _within_memory_limits(spec, name, partition)
+        check_partition_size(self.settings, owner, spec)
         limit_s = spec.time_limit_s
         if limit_s is None and spec.kind is JobKind.BATCH:
             limit_s = partition.time_limit_default_s or partition.time_limit_max_s
@@ -230,6 +242,56 @@ class JobPolicy:
             priority=spec.priority + partition.priority,
             constraints=(*spec.constraints, *partition.constraints),  # Keep duplicates, which survive a move.
         )
+
+    def _refusal(self, partition: Partition, name: str, owner: str, account: str, qos: str) -> str:
+        """Return the reason why a job may not use a partition, or ""."""
+        path = association_path(self.settings, owner, account)
+        is_denied = any(f"account/{each}" in path for each in partition.denied_accounts)
+        if is_denied or ((partition.users or partition.accounts) and not self._admits(partition, owner, account)):
+            return "Neither you nor your account may use this partition."
+        if qos in partition.denied_qos or qos not in (partition.allowed_qos or (qos,)):
+            allowed = f" Use one of: {', '.join(partition.allowed_qos)}." if partition.allowed_qos else ""
+            return f"The QOS {qos} may not use this partition.{allowed}"
+        association = self.settings.get(Association, f"{account}:{owner}")
+        if association is not None and name not in (association.partitions or (name,)):
+            return f"In account {account}, you may use only these partitions: {', '.join(association.partitions)}."
+        return ""
+
+    def change_account(self, owner: str, spec: JobSpec, former: JobSpec) -> JobSpec:
+        """Return the spec after a change of its account or QOS. Raises InvalidSpec if a submission would fail."""
+        queueing = spec.queueing
+        account = self._account(owner, queueing.account, allow_label=spec.script is not None)
+        charged = charged_account(self.settings, owner, account)
+        qos = resolve_qos(self.settings, owner, charged, queueing.qos)
+        partition = self.settings.get(Partition, queueing.partition)
+        stays = partition is not None and queueing.partition == former.queueing.partition  # A move checks it later.
+        if stays and (
+            expected := self._refusal(
+                partition or _NO_PARTITION, queueing.partition, owner, charged, qos or DEFAULT_QOS
+            )
+        ):
+            raise InvalidSpec("queueing.partition", queueing.partition, expected, code=NOT_A_MEMBER)
+        spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(queueing, account=account, qos=qos))
+        self._apply_reservation(owner, account, spec, self.wall.unix_s(self.wall.now))
+        return self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)
+
+    def partition_groups(self, spec: JobSpec) -> tuple[str, tuple[str, ...]]:
+        """Return a job's partition and the Unix groups that may use it. Raises InvalidSpec if there is no such one."""
+        name, partition = self._partition(spec)
+        return name, (partition or _NO_PARTITION).groups
+
+    def check_resized(self, owner: str, spec: JobSpec) -> None:
+        """Raise InvalidSpec or LimitExceeded if a job's new size is outside the bounds of its partition."""
+        name = spec.queueing.partition
+        if (partition := self.settings.get(Partition, name)) is not None:
+            check_partition_size(self.settings, owner, spec)
+            expected = f"Partition {name} needs more cores for this amount of memory."
+            require(
+                _within_memory_limits(spec, name, partition) is spec,
+                "memory_bytes",
+                spec.request.memory_bytes,
+                expected,
+            )
 
     def change_partition(self, owner: str, spec: JobSpec, former_name: str) -> JobSpec:
         """Return the spec after a change of partition. The job keeps its time limit.
@@ -281,9 +343,10 @@ class JobPolicy:
         )
 
     def tier(self, spec: JobSpec) -> int:
-        """Return the job's preemption tier, which is the tier of its partition."""
+        """Return the job's preemption tier, which is the sum of those of its partition and its QOS."""
         partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
-        return partition.tier if partition is not None else 0
+        qos = qos_setting(self.settings, spec.queueing.qos)
+        return (partition.tier if partition is not None else 0) + (qos.tier if qos is not None else 0)
 
     def priority(self, spec: JobSpec) -> int:
         """Return the priority by which the job is ranked, which includes the current priority of its QOS."""
@@ -400,3 +463,18 @@ def _check_time_limit(limit_s: float | None, name: str, partition: Partition) ->
     maximum_s = partition.time_limit_max_s
     if maximum_s is not None and (limit_s or inf) > maximum_s:
         raise InvalidSpec("time_limit_s", limit_s, f"Partition {name} allows at most {maximum_s:.15g} seconds.")
+
+
+def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> JobSpec:
+    """Return the spec with enough cores for its memory, as in Slurm. Raises InvalidSpec if it has too much per node."""
+    request, per_node = spec.request, spec.gang.tasks_per_node if spec.gang is not None else 1
+    if (maximum := partition.memory_per_node_bytes_max) and request.memory_bytes * per_node > maximum:
+        expected = f"Partition {name} allows at most {format_size(maximum)} per node."
+        raise InvalidSpec("memory_bytes", request.memory_bytes, expected)
+    cores = -(-request.memory_bytes // partition.memory_per_cpu_bytes_max) if partition.memory_per_cpu_bytes_max else 0
+    if cores <= -(-request.cpu_milli // 1000):
+        return spec
+    limit = msgspec.structs.replace(
+        spec.limit, cpu_milli=spec.limit.cpu_milli and max(spec.limit.cpu_milli, 1000 * cores)
+    )
+    return msgspec.structs.replace(spec, request=msgspec.structs.replace(request, cpu_milli=1000 * cores), limit=limit)

@@ -6,7 +6,10 @@ A quota has a name, such as `account/physics`, and a maximum in one or more dime
 - `jobs` and `submitted`: the number of running jobs and of unfinished jobs. Each array element counts as a job. A
   service counts as unfinished with its replicas instead of its instances, so that an instance can always be replaced.
 - `user-jobs` and `user-submitted`: the same, for a limit that applies to each user separately.
-- `RESOURCE-minutes`: a budget. It counts past usage, plus the full time limit of each running task.
+- `RESOURCE-minutes`: a budget. It counts past usage, plus the remaining time limit of each running task.
+- `RESOURCE-run-minutes`: only the remaining time limits.
+
+A QOS has the quotas `qos/NAME` for all its jobs, `qos/NAME:USER` for each user and `qos/NAME@ACCOUNT` for each account.
 
 The home nodes, the queue leader, forecasts and the simulator all derive their amounts from this module. As in Slurm, a
 limit of the job's QOS replaces the same limit of its association and accounts. The job still counts toward those.
@@ -21,11 +24,24 @@ from math import ceil
 from typing import NamedTuple
 
 from scheduler.model.allocated import component_requests
+from scheduler.model.errors import LimitExceeded
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
 from scheduler.model.resources import NOTHING, Resources, format_amount
-from scheduler.model.settings import BILLING, DEFAULT_QOS, NODES, TASKS, Account, Group, Licence, Limited, Qos, User
+from scheduler.model.settings import (
+    BILLING,
+    DEFAULT_QOS,
+    NODES,
+    TASKS,
+    Account,
+    Group,
+    Licence,
+    Limited,
+    Partition,
+    Qos,
+    User,
+)
 from scheduler.settings.associations import association_path, charged_account, qos_setting, user_setting
 from scheduler.settings.billing import billing_milli
 from scheduler.settings.store import ClusterSettings, derived
@@ -33,7 +49,10 @@ from scheduler.settings.store import ClusterSettings, derived
 JOBS, USER_JOBS, SUBMITTED, USER_SUBMITTED = "jobs", "user-jobs", "submitted", "user-submitted"
 MINUTES = "-minutes"
 """The suffix of a budget's dimension. Its amounts are seconds times millicores, MiB, billing thousandths or a count."""
+RUN = "-run"
 JOB_TIME = "job-time"
+UNKNOWN_USAGE = "?"
+"""Stands for the dimension that blocks a job while the queue leader lacks the report of a home."""
 AMOUNT_MAX = UNBOUNDED = 1 << 60
 UNTIMED_S = 60
 """The run time that a task without a time limit reserves from a budget."""
@@ -105,6 +124,10 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
     if kind == "licence":
         return {TASKS: (settings.get(Licence, short_name) or Licence(count=0)).count}
     group, _, owner = short_name.partition(":")
+    if kind == "qos" and "@" in group:
+        of_accounts = settings.get(Qos, group.partition("@")[0]) or Qos()
+        counts = {JOBS: of_accounts.account_running_jobs_max, SUBMITTED: of_accounts.account_submitted_jobs_max}
+        return {each: n for each, n in counts.items() if n is not None} | _scaled(of_accounts.account_resources_max)
     limits: dict[str, int | None] = {}
     if kind == "association" or (kind == "qos" and owner):
         qos = settings.get(Qos, group) if kind == "qos" else None
@@ -113,6 +136,7 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
     if (value := quota_setting(settings, name)) is not None:
         limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
         limits |= {each + MINUTES: _budget_amount(each, minutes) for each, minutes in value.minutes_max.items()}
+        limits |= {each + RUN + MINUTES: _budget_amount(each, n) for each, n in value.run_minutes_max.items()}
         limits |= _scaled(value.resources_max)
     if isinstance(value, User | Account):
         totals = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, TASKS: value.tasks_max}
@@ -140,23 +164,50 @@ def _budget_amount(resource: str, minutes: float) -> int:
 
 def budget_scale(resource: str) -> float:
     """Return the amount of a budget's dimension that one core, byte or unit uses per second."""
+    resource = resource.removesuffix(RUN)
     return 1000 if resource in _THOUSANDTHS else 1 / (1 << 20) if resource == "memory" else 1
 
 
 @derived
-def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str) -> dict[str, Limits]:
+def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, partition: str = "") -> dict[str, Limits]:
     """Return the limits of each quota that a user's jobs in an account and a QOS count against, except licences."""
     account, qos = charged_account(settings, owner, account), qos or DEFAULT_QOS
-    names = [f"user/{owner}", f"qos/{qos}", f"qos/{qos}:{owner}"]
+    names = [f"user/{owner}", *_qos_quotas(qos, owner, account)]
     if account:
         names += [f"association/{account}:{owner}", *association_path(settings, owner, account)]
-    return {name: limits for name in names if (limits := quota_limits(settings, name))}
+    quotas = {name: quota_limits(settings, name) for name in names}
+    for name in (
+        _qos_quotas(of_partition, owner, account) if (of_partition := partition_qos(settings, partition)) else ()
+    ):
+        # Usage is not recorded by partition, so a budget cannot apply.
+        quotas.setdefault(name, {each: n for each, n in quota_limits(settings, name).items() if not _is_budget(each)})
+    return {name: limits for name, limits in quotas.items() if limits}
+
+
+def _qos_quotas(qos: str, owner: str, account: str) -> tuple[str, ...]:
+    return f"qos/{qos}", f"qos/{qos}:{owner}", f"qos/{qos}@{account}"
+
+
+def _is_budget(dimension: str) -> bool:
+    return dimension.endswith(MINUTES) and not dimension.endswith(RUN + MINUTES)
+
+
+def partition_qos(settings: ClusterSettings, name: str) -> str:
+    partition = settings.get(Partition, name) if name else None
+    return partition.qos if partition is not None else ""
+
+
+def usage_factor(settings: ClusterSettings, qos: str) -> float:
+    value = qos_setting(settings, qos)
+    return value.usage_factor if value is not None else 1.0
 
 
 @derived
-def _enforced_quotas(settings: ClusterSettings, owner: str, account: str, qos: str) -> dict[str, Limits]:
+def _enforced_quotas(
+    settings: ClusterSettings, owner: str, account: str, qos: str, partition: str
+) -> dict[str, Limits]:
     """Return `quotas_of` without the limits that the QOS replaces."""
-    quotas, name = quotas_of(settings, owner, account, qos), f"qos/{qos or DEFAULT_QOS}"
+    quotas, name = quotas_of(settings, owner, account, qos, partition), f"qos/{qos or DEFAULT_QOS}"
     replaced = {*quotas.get(name, ()), *({USER_JOBS, USER_SUBMITTED} & set(quotas.get(f"{name}:{owner}", ())))}
     return {
         quota: {each: limits[each] for each in limits if each not in replaced or quota.startswith(("user/", "qos/"))}
@@ -169,12 +220,14 @@ def limits_submissions(settings: ClusterSettings) -> bool:
     """Return whether any setting limits the number of unfinished jobs."""
     values = [each.value for each in settings.entries() if isinstance(each.value, Limited)]
     per_user = (each.user_submitted_jobs_max for each in values if isinstance(each, Group))
-    return any(each is not None for each in (*per_user, *(each.submitted_jobs_max for each in values)))
+    per_account = (each.account_submitted_jobs_max for each in values if isinstance(each, Qos))
+    return any(each is not None for each in (*per_user, *per_account, *(each.submitted_jobs_max for each in values)))
 
 
 @derived
 def has_budgets(settings: ClusterSettings) -> bool:
-    return any(isinstance(each.value, Limited) and each.value.minutes_max for each in settings.entries())
+    values = (each.value for each in settings.entries())
+    return any(isinstance(each, Limited) and (each.minutes_max or each.run_minutes_max) for each in values)
 
 
 # --- Amounts
@@ -189,7 +242,7 @@ def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec, total: R
 
 @derived
 def _demands(settings: ClusterSettings, shape: JobShape) -> Draws:
-    quotas = _enforced_quotas(settings, *shape[:3]) | _licence_quotas(settings, shape)
+    quotas = _enforced_quotas(settings, *shape[:4]) | _licence_quotas(settings, shape)
     return _draws(quotas, shape, _running_amounts(settings, shape, shape.gang_size or 1), shape.gang_size or 1)
 
 
@@ -207,7 +260,7 @@ def quota_usage(
 @derived
 def _usage(settings: ClusterSettings, shape: JobShape, running: int, unfinished: int) -> Draws:
     amounts = _running_amounts(settings, shape, running) | _submitted_amounts(shape, unfinished)
-    return _draws(quotas_of(settings, *shape[:3]) | _licence_quotas(settings, shape), shape, amounts, running)
+    return _draws(quotas_of(settings, *shape[:4]) | _licence_quotas(settings, shape), shape, amounts, running)
 
 
 def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec, copies: int = 1) -> Draws:
@@ -215,7 +268,7 @@ def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec, cop
     if not limits_submissions(settings) or spec.service is not None:
         return ()
     shape, tasks = job_shape(owner, spec), copies * len(spec.indices())
-    return _draws(_enforced_quotas(settings, *shape[:3]), shape, _submitted_amounts(shape, tasks), 0)
+    return _draws(_enforced_quotas(settings, *shape[:4]), shape, _submitted_amounts(shape, tasks), 0)
 
 
 def _licence_quotas(settings: ClusterSettings, shape: JobShape) -> dict[str, Limits]:
@@ -234,12 +287,14 @@ def _resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) ->
 
 def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
     resources, run_s = _resource_amounts(settings, shape, tasks), shape.time_limit_s or UNTIMED_S
+    run_s *= usage_factor(settings, shape.qos)
     budgets = {
-        name + MINUTES: ceil(run_s * (amount >> 20 if name == "memory" else amount))
+        name + suffix: ceil(run_s * (amount >> 20 if name == "memory" else amount))
         for name, amount in resources.items()
+        for suffix in (MINUTES, RUN + MINUTES)
     }
     jobs = min(1, tasks) if shape.gang_size else tasks
-    return {**resources, **budgets, TASKS: tasks, JOBS: jobs, USER_JOBS: jobs}
+    return {**resources, **budgets, TASKS: tasks, JOBS: jobs, USER_JOBS: jobs, NODES: jobs * shape.nodes}
 
 
 def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, int], tasks: int) -> Draws:
@@ -282,13 +337,20 @@ def job_limit_violations(
 @derived
 def _limits_jobs(settings: ClusterSettings) -> bool:
     values = (each.value for each in settings.entries())
-    return any(isinstance(each, Limited) and (each.job_time_max_s or each.job_resources_max) for each in values)
+    fields = ("job_time_max_s", "job_resources_max", "job_resources_min")
+    return any(getattr(each, field, None) for each in values if isinstance(each, Limited) for field in fields)
+
+
+def _qos_scopes(settings: ClusterSettings, shape: JobShape) -> dict[str, Qos | None]:
+    """Return the QOS of the partition and then that of the job. As in Slurm, the first one with a limit decides."""
+    names = filter(None, (partition_qos(settings, shape.partition), shape.qos or DEFAULT_QOS))
+    return {f"qos/{name}": settings.get(Qos, name) for name in names}
 
 
 def _job_limits(settings: ClusterSettings, shape: JobShape) -> Iterator[tuple[str, str, float]]:
     """Yield (setting, dimension, maximum) for the user's own per-job limits, and for the nearest inherited ones."""
     path = association_path(settings, shape.owner, charged_account(settings, shape.owner, shape.account))
-    inherited = {f"qos/{shape.qos or DEFAULT_QOS}": qos_setting(settings, shape.qos), **path}
+    inherited = {**_qos_scopes(settings, shape), **path}
     for scopes in ({f"user/{shape.owner}": user_setting(settings, shape.owner)}, inherited):
         nearest: dict[str, tuple[str, str, float]] = {}
         for name, value in scopes.items():
@@ -301,13 +363,41 @@ def _job_limits(settings: ClusterSettings, shape: JobShape) -> Iterator[tuple[st
 
 @derived
 def _job_limit_violations(settings: ClusterSettings, shape: JobShape) -> tuple[Violation, ...]:
-    amounts = _resource_amounts(settings, shape, shape.gang_size or 1)
-    needs = {**amounts, NODES: shape.nodes, "time": shape.time_limit_s or 0}
-    return tuple(
+    needs = _job_amounts(settings, shape)
+    excesses = (
         Violation(name, dimension, _describe_excess(name, dimension, need, maximum) + " per job")
         for name, dimension, maximum in _job_limits(settings, shape)
         if (need := needs.get(dimension.removeprefix("job-"), 0)) > maximum
     )
+    scopes = ((name, qos.job_resources_min) for name, qos in _qos_scopes(settings, shape).items() if qos is not None)
+    return *excesses, *(each for name, minima in scopes for each in _shortfalls(name, minima, needs))
+
+
+def _job_amounts(settings: ClusterSettings, shape: JobShape) -> dict[str, float]:
+    amounts = _resource_amounts(settings, shape, shape.gang_size or 1)
+    return {**amounts, NODES: shape.nodes, "time": shape.time_limit_s or 0}
+
+
+def _shortfalls(name: str, minima: Mapping[str, float], needs: Mapping[str, float]) -> Iterator[Violation]:
+    for each, minimum in _scaled(minima).items():
+        if needs.get(each, 0) < minimum:
+            text = f"{name.replace('/', ' ')} requires at least {_format_quota_amount(each, minimum)} per job"
+            yield Violation(name, f"min-{each}", text)
+
+
+def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -> None:
+    """Raise LimitExceeded if a job is smaller or larger than its partition allows."""
+    partition, name = settings.get(Partition, spec.queueing.partition), f"partition/{spec.queueing.partition}"
+    if partition is None or not (partition.job_resources_min or partition.job_resources_max):
+        return
+    needs = _job_amounts(settings, job_shape(owner, spec))
+    texts = [each.text for each in _shortfalls(name, partition.job_resources_min, needs)]
+    for each, maximum in _scaled(partition.job_resources_max).items():
+        texts += (
+            [_describe_excess(name, each, needs[each], maximum) + " per job"] if needs.get(each, 0) > maximum else []
+        )
+    if texts:
+        raise LimitExceeded(f"Cannot accept the job: {texts[0]}.")
 
 
 def default_time_limit_s(

@@ -11,7 +11,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
-from scheduler.model.settings import NEWEST_FIELDS, AnySetting, Reservation, Safety, SettingEntry
+from scheduler.model.settings import AnySetting, Reservation, SettingEntry, newest_features
 from scheduler.settings.associations import check_references
 from scheduler.settings.objects import ObjectTable, Proposal
 from scheduler.settings.shared import Shared
@@ -30,10 +30,8 @@ class SettingsTable(ObjectTable[SettingEntry]):
             self._check_nodes(event.value, old)
         entry = self.settings.new_entry(event.name, event.value, self._number, event.unix_s)
         check_references(self.settings, event.name, event.value)
-        if isinstance(event.value, Safety):
-            self._cluster_version.require(CURRENT, "the safety setting")
-        for field in (each for each in NEWEST_FIELDS if getattr(event.value, each, None)):
-            self._cluster_version.require(CURRENT, field)
+        for feature in newest_features(event.value) if event.value is not None else ():
+            self._cluster_version.require(CURRENT, feature)
         if event.value is None:
             fx.notify(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
         else:

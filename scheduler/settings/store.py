@@ -9,9 +9,11 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from scheduler.core.versioned_map import TOMBSTONE_TTL_S, VersionedMap, next_version
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.settings import (
+    DEFAULT_POLICY,
     DEFAULT_RANKING,
     NO_PREEMPTION,
     AnySetting,
+    Policy,
     Preemption,
     Ranking,
     Reservation,
@@ -64,6 +66,10 @@ class ClusterSettings(VersionedMap[SettingEntry]):
     @property
     def preemption(self) -> Preemption:
         return self.get(Preemption, "default") or NO_PREEMPTION
+
+    @property
+    def policy(self) -> Policy:
+        return self.get(Policy, "default") or DEFAULT_POLICY
 
     def new_entry(self, name: str, value: AnySetting | None, author: int, unix_s: float) -> SettingEntry:
         """Return a new entry that supersedes the current one. Raises InvalidSpec if the change is not valid."""

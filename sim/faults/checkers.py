@@ -17,6 +17,7 @@ from scheduler.core.records import ALLOCATIONS, JOBS, META, RANGE, TASKS, Alloca
 from scheduler.home.task_ranges import RangeRecord
 from scheduler.model.actions import Change, Put
 from scheduler.model.codec import decode
+from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import UnknownJob
 from scheduler.model.gossip import LeaderStatus, decode_gossip
 from scheduler.model.job import JobKind, JobRecord, JobSpec, OnLost, State
@@ -419,7 +420,7 @@ class Checkers:
                 "only lower tiers are preempted", f"{id_} is frozen for job {job}, which is not in a higher tier"
             )
         is_freezable = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
-        if not is_freezable or spec.time_limit_s is not None:
+        if job != SUSPENDED and (not is_freezable or spec.time_limit_s is not None):
             self.report_violation("freezing loses no work", f"{id_} is frozen although it is not eligible for freezing")
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
 

@@ -10,11 +10,12 @@ from typing import Any, Literal
 
 import msgspec
 
+from node.api.cluster import coordinators
 from node.api.framework.forward import at_leader
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
-from node.api.schema.syntax import parse_constraints
+from node.api.schema.setting_fields import KINDS, setting
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
 from node.containers.volumes import quotas
 from node.containers.volumes.quotas import VolumeQuota
@@ -24,12 +25,9 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job import format_constraint
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import Risk, RiskCode
-from scheduler.model.settings import AnySetting, Partition, Setting
+from scheduler.model.settings import Partition, Setting
 
 SERVICES_NAMED_MAX = 10
-KINDS: dict[str, type[Setting]] = {**settings.KINDS, quotas.KIND: VolumeQuota}
-NODE_LIST_LENGTH_MAX = 65_536
-"""The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
 
 
 def _struct(kind: str, *more: tuple[str, Any], **options: Any) -> type[msgspec.Struct]:
@@ -61,14 +59,21 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
     return [document(name, value) for name, value in _all(context).items()]
 
 
+@route("GET /v1/settings/{kind}", responses=(ResponseType([DOCUMENTS]),))
+async def show_kind(context: RequestContext) -> list[dict[str, Any]]:
+    """List the settings of one kind, such as `partition`."""
+    prefix = f"{context.path('kind')}/"
+    return [document(name, value) for name, value in _all(context).items() if name.startswith(prefix)]
+
+
 @route(
     "PUT /v1/settings/{kind}/{name}",
     responses=(ResponseType(DOCUMENTS),),
     body_type=BODIES,
-    operators="change cluster settings",
 )
 async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
-    """Create or replace a setting."""
+    """Create or replace a setting. Changes need the operator role, except for those of an account's coordinator."""
+    _require_permission(context)
     return await _set(context, lambda _: body)
 
 
@@ -76,7 +81,6 @@ async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
     "PATCH /v1/settings/{kind}/{name}",
     responses=(ResponseType(DOCUMENTS),),
     body_type=dict[str, Any],
-    operators="change cluster settings",
 )
 async def patch(context: RequestContext, body: dict[str, Any]) -> Any:
     """Create a setting, or change some of its fields. A null value resets a field to its default."""
@@ -84,6 +88,7 @@ async def patch(context: RequestContext, body: dict[str, Any]) -> Any:
     def merged(old: dict[str, Any]) -> dict[str, Any]:
         return {field: each for field, each in (old | body).items() if each is not None}
 
+    _require_permission(context)
     merge = partial(_set, context, merged)
     # Without high availability, a transaction is atomic only on one node. The previous release cannot merge.
     if context.services.cluster_version.allows(CURRENT):
@@ -92,15 +97,22 @@ async def patch(context: RequestContext, body: dict[str, Any]) -> Any:
     return await merge()
 
 
-@route("DELETE /v1/settings/{kind}/{name}", status=202, operators="change cluster settings")
+@route("DELETE /v1/settings/{kind}/{name}", status=202)
 async def remove(context: RequestContext) -> SettingNameDocument:
     """Remove a setting."""
     name = f"{context.path('kind')}/{context.path('name')}"
+    _require_permission(context)
     known = _all(context)
     if name not in known:
         raise NotFound(f"Setting {name} not found.{did_you_mean(name, known)}")
     await _change(context, lambda: None)
     return SettingNameDocument(context.path("kind"), context.path("name"))
+
+
+def _require_permission(context: RequestContext) -> None:
+    if not context.principal.operator:
+        name = f"{context.path('kind')}/{context.path('name')}"
+        coordinators.require_coordinator(context.services.job_policy.settings, context.principal.name, name)
 
 
 async def _set(context: RequestContext, fields: Callable[[dict[str, Any]], dict[str, Any]]) -> dict[str, Any]:
@@ -132,9 +144,16 @@ async def _change(context: RequestContext, decide: Callable[[], Any]) -> None:
         else:
             context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
         return
+
+    def decide_as_caller() -> Any:
+        value = decide()
+        if not context.principal.operator:
+            coordinators.check_change(context.services.job_policy.settings, name, value)
+        return value
+
     refused = partial(jobs.machine.refused_services, time.time())
     before = refused()
-    await jobs.change_setting(name, decide, context.principal.name)
+    await jobs.change_setting(name, decide_as_caller, context.principal.name)
     if reasons := {key: reason for key, reason in refused().items() if key not in before}:
         names, reason = abbreviate_list(list(reasons), SERVICES_NAMED_MAX), next(iter(reasons.values()))
         danger = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."
@@ -143,24 +162,6 @@ async def _change(context: RequestContext, decide: Callable[[], Any]) -> None:
 
 def _all(context: RequestContext) -> dict[str, Setting]:
     return {**dict(context.services.jobs.machine.settings()), **context.services.volumes.quotas.settings()}
-
-
-def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
-    """Parse a setting from its fields. Raises InvalidValue for an invalid field."""
-    known = KINDS[kind].__struct_fields__
-    unknown = next((field for field in body if field not in known), None)
-    if unknown is not None:
-        raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {', '.join(known)}.")
-    if "constraints" in body:
-        parsed = (parse_constraints(str(each), NODE_LIST_LENGTH_MAX) for each in body["constraints"])
-        body = body | {"constraints": [one for each in parsed for one in each]}
-    try:
-        value: AnySetting | VolumeQuota = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
-    except msgspec.ValidationError as error:
-        text, _, path = str(error).partition(" - at `$.")
-        field = path.rstrip("`") or text.partition("field `")[2].rstrip("`") or kind
-        raise InvalidValue(field, body.get(field), text.rstrip(".") + ".") from None
-    return value
 
 
 def document(name: str, value: Setting) -> dict[str, Any]:

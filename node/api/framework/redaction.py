@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from node.api.framework.request import RequestContext
-from scheduler.model.condition import NODE_PRESSURE
+from scheduler.model.condition import NODE_PRESSURE, SUSPENDED
 from scheduler.model.errors import UnknownJob
 
 _TEXT_FIELDS = ("reason", "why", "summary", "text")
@@ -59,7 +59,7 @@ def _is_same(new: object, old: object) -> bool:
 def _changes(fields: dict[str, Any], is_own: Callable[[int], bool]) -> Iterator[tuple[str, Any]]:
     """Yield (name, new value) for each field that must be redacted."""
     for name, value in fields.items():
-        if name == "frozen_for" and value not in (None, NODE_PRESSURE) and not is_own(value):
+        if name == "frozen_for" and value not in (None, NODE_PRESSURE, SUSPENDED) and not is_own(value):
             yield name, None
         elif name in _TEXT_FIELDS and isinstance(value, str) and " job " in value:
             yield (

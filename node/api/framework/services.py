@@ -32,6 +32,9 @@ from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.job import JobSpec
+from scheduler.model.settings import Policy
+from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.user_bounds import with_strict_defaults
 
 if TYPE_CHECKING:
     from node.backup.collector import BackupCollector
@@ -141,6 +144,7 @@ class Services:
     bounds: RequestLimits = RequestLimits()
     address: str = ""
     host_network: bool = False
+    strict_defaults: bool = False
     """Whether jobs of this host's users may use the host network."""
     admin_account: HostUser | None = None
     """The account for administrators' commands on the host's file system (`host.admin_uid`)."""
@@ -164,3 +168,13 @@ class Services:
     """The stored responses for requests with the `cache` parameter (rolling_cache.py)."""
     encoded_nodes: dict[str, tuple[object, bytes]] = field(default_factory=dict)
     """A cache of each node's encoded document and the data that it was built from."""
+
+    @property
+    def job_policy(self) -> JobPolicy:
+        return self.jobs.machine.parts.job_policy
+
+    @property
+    def policy(self) -> Policy:
+        """The bounds for regular users, with this node's defaults."""
+        policy = self.job_policy.settings.policy
+        return with_strict_defaults(policy) if self.strict_defaults else policy

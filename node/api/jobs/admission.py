@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import enum
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TypeVar
 
+import trio
 from msgspec.structs import replace
 
 from node.api.framework.request import RequestContext
@@ -19,16 +21,19 @@ from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, warnings_o
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
 from node.base.errors import InvalidValue, NotPermitted, WouldWait
+from node.base.host.accounts import is_in_groups
 from node.base.security.tokens import Role
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobSpec, State
 from scheduler.model.job_warning import JobWarning
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.spec.files import Volume
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, GROUPS_MAX_IN_VERSION_4, HOST_IMAGE
 from scheduler.model.used_options import require_version
+from scheduler.settings import user_bounds
+from scheduler.settings.job_policy import NOT_A_MEMBER
 from scheduler.settings.privilege import clamp_priority
 
 Result = TypeVar("Result")
@@ -80,8 +85,10 @@ async def admit(
         spec, group_warnings = requested, list[JobWarning]()
         if kind in (Work.JOB, Work.SCHEDULE):
             spec, group_warnings = _with_allowed_groups(context, _with_defaults(context, spec))
-        specs[index], priority_warnings = _apply_permissions(context, kind, spec, previous)
-        warnings |= dict.fromkeys((*group_warnings, *priority_warnings))
+        spec, priority_warnings = _apply_permissions(context, kind, spec, previous)
+        with _as_invalid_value():
+            specs[index], policy_warnings = await _apply_policy(context, kind, owner, spec, previous)
+        warnings |= dict.fromkeys((*group_warnings, *priority_warnings, *policy_warnings))
     for spec in specs:
         require_version(spec, services.cluster_version)
     waits: list[str] = []
@@ -94,8 +101,14 @@ async def admit(
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE, Work.SERVICE, Work.EXTRA_RUN):
         waits += await _check_subdirectories(context, owner, specs, dry_run=dry_run)
         warnings |= dict.fromkeys(image_warnings(services, specs))
-    try:
+    with _as_invalid_value():
         return await commit(specs), [*waits[:WARNINGS_MAX], *list(warnings)[:WARNINGS_MAX]]
+
+
+@contextmanager
+def _as_invalid_value() -> Iterator[None]:
+    try:
+        yield
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected, code=error.error_code) from None
 
@@ -163,6 +176,28 @@ def _apply_permissions(
             f"Only operators can raise a job's priority. The priority of job {context.job.id} is {previous.priority}."
         )
     return spec, []
+
+
+async def _apply_policy(
+    context: RequestContext, kind: Work, owner: str, spec: JobSpec, previous: JobSpec | None
+) -> tuple[JobSpec, list[JobWarning]]:
+    """Apply `policy/default` and the groups of the partition to a regular user's work."""
+    if context.principal.operator or context.principal.role is Role.DOOR:
+        return spec, []
+    rules, policy = context.services.job_policy, context.services.policy
+    previous = previous if kind is Work.UPDATE else None
+    if previous is None or previous.queueing.partition != spec.queueing.partition:
+        name, groups = rules.partition_groups(spec)
+        if groups and not await trio.to_thread.run_sync(is_in_groups, owner, groups):
+            expected = f"Only members of these groups may use this partition: {', '.join(groups)}."
+            raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
+    if previous is None or spec.queueing.account != previous.queueing.account:
+        user_bounds.check_new_work(rules, policy, owner, spec)
+    elif (spec.request, spec.limit, spec.limits) == (previous.request, previous.limit, previous.limits):
+        return spec, []
+    if previous is not None and context.job.state is not State.PENDING:
+        user_bounds.check_resize(policy)
+    return user_bounds.clamp(policy, spec)
 
 
 # --- Risks

@@ -127,6 +127,8 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `unhealthy` is the message of the last health check if that check caused the stop. `last_lines` holds the last
     output lines of a failed attempt. `artifacts` is the digest of the attempt's artifacts, if it has any.
+    `frozen_s` is the time that was not charged because of suspension or preemption. `mean_request` has the mean
+    millicores and bytes of memory of an attempt that was resized.
     """
 
     exit_code: int | None
@@ -141,6 +143,8 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     unhealthy: str = ""
     last_lines: str = ""
     artifacts: str = ""
+    frozen_s: float | msgspec.UnsetType = msgspec.UNSET
+    mean_request: tuple[int, int] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -173,8 +177,9 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `health`: starting, healthy or unhealthy, if the task has a health check.
     - `health_reason`: the message of the last health check that counted.
     - `frozen`: whether the running task is suspended.
-    - `frozen_for`: the job that the task was frozen for by preemption.
-    - `frozen_times`, `frozen_s`: the number and total duration of earlier freezes by preemption.
+    - `frozen_for`: the job that the task was frozen for by preemption, or -1 if an operator has suspended it.
+    - `frozen_unix_s`: the time since which that is so.
+    - `frozen_times`, `frozen_s`: the number and total duration of earlier freezes by preemption or suspension.
     - `preempted_unix_s`: present if preemption is stopping the latest attempt, or has ended the task.
     - `previous`: the most recent earlier attempts, oldest first.
     - `time_limit_s`: present if the task's time limit differs from the job's.
@@ -193,6 +198,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     health_reason: str = ""
     frozen: bool = False
     frozen_for: int | None = None
+    frozen_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     frozen_times: int = 0
     frozen_s: float = 0.0
     started_unix_s: float = 0.0

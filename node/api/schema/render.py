@@ -168,6 +168,7 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
         health_reason=task.condition.why,
         frozen=task.condition.frozen,
         frozen_for=task.condition.frozen_for.job if task.condition.frozen_for is not None else None,
+        frozen_unix_s=task.condition.frozen_for.since_unix_s if task.condition.frozen_for else msgspec.UNSET,
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
@@ -179,7 +180,10 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
 
 
 def _result(result: Result | None) -> ResultDocument | None:
-    return None if result is None else to_document(ResultDocument, result)
+    if result is None:
+        return None
+    frozen_s = round(result.stood.sum_s, 3) if result.stood is not None else msgspec.UNSET
+    return to_document(ResultDocument, result, frozen_s=frozen_s, mean_request=result.mean_request or msgspec.UNSET)
 
 
 def explanation(explained: Explanation) -> ExplanationDocument:

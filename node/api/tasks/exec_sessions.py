@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
+import trio
 from starlette.responses import Response
 
 from node.api.framework.forward import (
@@ -45,11 +46,16 @@ from node.base.errors import (
 from node.base.security.tokens import Principal, Role
 from node.containers.allocations.sessions.exec_process import IDLE_S, ExecRequest
 from node.containers.allocations.sessions.exec_sessions import INPUT_BYTES_MAX, ExecControl, ExecOutput, check
-from scheduler.model.errors import UnknownJob
+from scheduler.model.cluster_version import CURRENT
+from scheduler.model.condition import SUSPENDED
+from scheduler.model.errors import OperationNotAllowed, UnknownJob
+from scheduler.model.events import SuspendTask
 from scheduler.model.job import State
 from scheduler.model.task import AllocationId
+from scheduler.settings.user_bounds import check_freeze
 from scheduler.views import JobView
 
+SUSPENSION_TIMEOUT_S = 4.0
 OPEN, START, USE, LIVE = "inside.open", "inside.start", "inside.use", "container.live"
 OPEN_AS, START_AS = "inside.open-as", "inside.start-as"
 """The calls for a session with another user."""
@@ -117,6 +123,9 @@ class _Use(msgspec.Struct, frozen=True, array_like=True):
 class _Live(msgspec.Struct, frozen=True, array_like=True):
     allocation: AllocationId
     frozen: bool
+    by_operator: bool = False
+    """An operator's thaw also ends a suspension."""
+    suspends: bool = False
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -208,8 +217,17 @@ async def close(context: RequestContext) -> DoneDocument:
 
 @route("POST /v1/jobs/{id}/freeze", TASK, at=at_home)
 async def freeze(context: RequestContext) -> FrozenDocument:
-    """Suspend a task's processes."""
+    """Freeze a task's processes. Its time limit keeps counting, and it is still charged."""
+    if not context.principal.operator:
+        check_freeze(context.services.policy)
     return await _set_frozen(context, True)
+
+
+@route("POST /v1/jobs/{id}/suspend", TASK, at=at_home, operators="suspend a job")
+async def suspend(context: RequestContext) -> FrozenDocument:
+    """Freeze a task's processes, and stop its time limit and its charge. Only an operator can thaw it."""
+    context.services.cluster_version.require(CURRENT, "suspension")
+    return await _set_frozen(context, True, suspends=True)
 
 
 @route("POST /v1/jobs/{id}/thaw", TASK, at=at_home)
@@ -218,10 +236,10 @@ async def thaw(context: RequestContext) -> FrozenDocument:
     return await _set_frozen(context, False)
 
 
-async def _set_frozen(context: RequestContext, frozen: bool) -> FrozenDocument:
+async def _set_frozen(context: RequestContext, frozen: bool, *, suspends: bool = False) -> FrozenDocument:
     job, index = context.job.id, chosen_task(context)
     node, id = find_running(context.services, context.principal, job, index)
-    await call_node(context.services, node, LIVE, _Live(id, frozen))
+    await call_node(context.services, node, LIVE, _Live(id, frozen, context.principal.operator, suspends))
     return FrozenDocument(id=job, task=index, node=node, frozen=frozen)
 
 
@@ -311,7 +329,19 @@ _start_here, _start_here_as = (error_preserving_call(each, _Start)(_start) for e
 
 @error_preserving_call(LIVE, _Live)
 async def _freeze_here(services: Services, request: _Live) -> bytes:
-    await services.exec_sessions.set_frozen(str(request.allocation), request.frozen)
+    id, is_suspension = request.allocation, request.suspends or (request.by_operator and not request.frozen)
+    try:
+        is_suspension = is_suspension and await services.jobs.request(SuspendTask(id, request.frozen))
+    except OperationNotAllowed as error:
+        raise CallerError(str(error)) from None
+    if not is_suspension:
+        await services.exec_sessions.set_frozen(str(id), request.frozen)
+        return b""
+    with trio.move_on_after(SUSPENSION_TIMEOUT_S):
+        while services.jobs.machine.is_changing_suspension(id):  # noqa: ASYNC110 (the state machine has no event)
+            await trio.sleep(0.02)
+    if (services.jobs.machine.frozen().get(id) == SUSPENDED) != request.frozen:
+        raise CallerError(f"Cannot {'suspend' if request.frozen else 'resume'} task {id}. See the log of its node.")
     return b""
 
 

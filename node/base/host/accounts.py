@@ -13,6 +13,7 @@ import pwd
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from node.base.host.durable_file import read_text_or_empty
@@ -121,3 +122,15 @@ def _first_regular_uid() -> int:
     lines = [line.split() for line in read_text_or_empty(LOGIN_DEFS).splitlines()]
     first_uid = next((words[1] for words in lines if len(words) > 1 and words[0] == "UID_MIN"), "1000")
     return int(first_uid) if first_uid.isdigit() else 1000
+
+
+def is_in_groups(user: str, groups: Sequence[str]) -> bool:
+    """Return whether this host has the user in one of the groups. This call blocks."""
+    wanted = set()
+    for name in groups:
+        with suppress(KeyError):  # a group that this host lacks has no members
+            wanted.add(grp.getgrnam(name).gr_gid)
+    try:
+        return not wanted.isdisjoint(os.getgrouplist(user, pwd.getpwnam(user).pw_gid))
+    except KeyError:  # a token's user need not have an account
+        return False

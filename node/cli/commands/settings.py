@@ -21,19 +21,41 @@ from node.cli import output
 from node.cli.names import SETTING
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.slurm import settings_writer
 from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 
-LISTS = {"users": ",", "accounts": ",", "nodes": ",", "qos": ",", "constraints": ";"}
+_NAME_LISTS = "users accounts nodes qos groups denied_accounts allowed_qos denied_qos partitions coordinators"
+LISTS = {**dict.fromkeys((*_NAME_LISTS.split(), "service_users"), ","), "constraints": ";"}
 """The separator for each field that holds a list."""
-DURATIONS = ("time_limit_max", "time_limit_default", "half_life", "run_min", "patience", "grace", "job_time_max")
-RESOURCE_LISTS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
+DURATIONS = (
+    "time_limit_max",
+    "time_limit_default",
+    "half_life",
+    "run_min",
+    "patience",
+    "grace",
+    "job_time_max",
+    "stop_grace_max",
+    "service_stop_grace_max",
+)
+RESOURCE_LISTS = (
+    "resources_max",
+    "minutes_max",
+    "job_resources_max",
+    "user_resources_max",
+    "billing",
+    "run_minutes_max",
+    "job_resources_min",
+    "account_resources_max",
+)
 """The fields that hold an amount for each resource."""
 FILE_BYTES_MAX = 16 << 20
 FIELDS = {
     "cpu_max": "cpu_milli_max",
     "memory_max": "memory_bytes_max",
     "size_max": "size_bytes_max",
+    **{f"memory_per_{unit}{end}": f"memory_per_{unit}_bytes{end}" for unit in ("cpu", "node") for end in ("", "_max")},
     "priority_worth": "priority_s",
     "share_worth": "share_s",
     **{name: f"{name}_s" for name in DURATIONS},
@@ -51,8 +73,8 @@ SUSPICIOUS_CPU_MILLI = 100
 def settings() -> None:
     """Manage cluster-wide settings.
 
-    The kinds are partition, account, user, association, qos, licence, reservation, ranking, preemption, safety and
-    volumes.
+    The kinds are partition, account, user, association, qos, licence, reservation, ranking, preemption, policy,
+    safety and volumes.
 
     \b
     fofoca settings set licence/matlab count=5
@@ -64,6 +86,7 @@ def settings() -> None:
     fofoca settings set partition/urgent tier=10
     fofoca settings set preemption/default mode=requeue run_min=5m patience=30s times_max=3
     fofoca settings set preemption/default mode=freeze run_min=1m
+    fofoca settings set policy/default require_association=true services=operators stop_grace_max=30s
     fofoca settings set safety/default refuse_risky=true
     fofoca settings set volumes/ssd size_max=100G constraints=disk=ssd accounts=physics
     """
@@ -71,7 +94,7 @@ def settings() -> None:
 
 @settings.command("show", short_help="Show all settings.")
 @output.json_option(
-    output.table(SETTING=lambda each: f"{each['kind']}/{each['name']}", FIELDS=lambda each: _format_fields(each))
+    output.table(SETTING=lambda each: f"{each['kind']}/{each['name']}", FIELDS=lambda each: format_fields(each))
 )
 @connect.connection_options
 def show_settings() -> Any:
@@ -79,7 +102,7 @@ def show_settings() -> Any:
     return connect.agents().get("/v1/settings").json()
 
 
-def _format_fields(setting: dict[str, Any]) -> str:
+def format_fields(setting: dict[str, Any]) -> str:
     return " ".join(_format_field(*each) for each in _fields_of(setting).items() if _has_effect(*each))
 
 
@@ -94,6 +117,8 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     Write amounts in the usual notation: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
     """
     path, values = f"/v1/settings/{_path(name)}", dict(_parse_field(each) for each in fields)
+    if name.startswith("partition/") and values.get("qos"):  # Other kinds have a list.
+        values["qos"] = ",".join(values["qos"])
     agents = connect.agents()
     if not replace:
         if _patch(agents, path, values):
@@ -125,25 +150,14 @@ def load_settings(file: Any) -> None:
     expected = f"{file.name} is not a valid settings file. Use a JSON list as printed by `fofoca settings show --json`."
     try:
         entries = parse_json(read_stream(file, FILE_BYTES_MAX))
-        named = [(f"{each['kind']}/{each['name']}", _fields_of(each)) for each in entries]
+        named = {(str(each["kind"]), str(each["name"])): _fields_of(each) for each in entries}
     except BadText as error:
         raise CommandError(f"{expected} The file {str(error).removesuffix('.')}.") from None
     except (ValueError, KeyError, TypeError):
         raise CommandError(expected) from None
     agents = connect.agents()
-    parents = {name: f"account/{fields.get('parent')}" for name, fields in named if name.startswith("account/")}
-    for name, fields in sorted(named, key=lambda each: _load_order(each[0], parents)):
-        agents.put(f"/v1/settings/{_path(name)}", fields)
-
-
-def _load_order(name: str, parents: dict[str, str]) -> int:
-    """Return a sort key that puts each setting after those that it refers to: QOS, accounts from the top, the rest."""
-    if name not in parents:
-        return 0 if name.startswith("qos/") else len(parents) + 1
-    depth = 0
-    while name in parents and depth < len(parents):
-        name, depth = parents[name], depth + 1
-    return depth
+    for kind, name in settings_writer.in_order(named):
+        agents.put(f"/v1/settings/{_path(f'{kind}/{name}')}", named[kind, name])
 
 
 @settings.command("remove", short_help="Remove a setting.")
@@ -253,7 +267,7 @@ def _parse_amount(name: str, field: str, value: str) -> float:
     """Parse an amount. For `cpu_milli_max`, a whole number is in millicores."""
     if value == "0":
         return 0
-    if field.endswith("_bytes_max"):
+    if "_bytes" in field:
         return parse_size(value, name)
     if field != "cpu_milli_max":
         return parse_duration(value, name)
@@ -267,7 +281,7 @@ def _parse_amount(name: str, field: str, value: str) -> float:
 
 def _has_effect(field: str, value: Any) -> bool:
     """Return whether a field has any effect. Most limits of 0 have none."""
-    allows_none = field == "times_max" or field.endswith(("running_jobs_max", "submitted_jobs_max"))
+    allows_none = field == "times_max" or field.endswith(("running_jobs_max", "submitted_jobs_max", "grace_max_s"))
     is_unset = value == 0 and (field.endswith("_max") or field == "usage_reset_unix_s") and not allows_none
     return value not in ("", [], {}, None) and not is_unset
 
@@ -281,7 +295,7 @@ def _format_field(field: str, value: Any) -> str:
         text = ",".join(f"{name}={sized.get(name) or format(amount, '.15g')}" for name, amount in value.items())
     elif field == "cpu_milli_max":
         text = output.cores(value)
-    elif field.endswith("_bytes_max"):
+    elif "_bytes" in field:
         text = output.size(value)
     elif field in NAMES:
         units = (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1))

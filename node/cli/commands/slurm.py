@@ -1,14 +1,17 @@
-"""`fofoca slurm`: install Slurm-compatible commands in a directory."""
+"""`fofoca slurm`: install Slurm-compatible commands, and import a Slurm site's configuration."""
 
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 
 import click
 
 from node.base.host import public_programs
 from node.base.host.slurm_commands import SLURM_COMMANDS
+from node.base.plain_text import printable
+from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
 PROGRAM = "fofoca-slurm"
@@ -40,6 +43,36 @@ def install(directory: Path) -> None:
             f"Cannot install {', '.join(foreign)} in {directory}: other files with these names exist. "
             "Remove them first, or use another directory."
         )
+
+
+@slurm.command("import", short_help="Apply a Slurm site's partitions, accounts and limits.")
+@click.argument("conf", metavar="SLURM.CONF")
+@click.option("--sacctmgr-dump", "dump", metavar="FILE", help="Output of `sacctmgr dump`, for accounts and limits.")
+@click.option("--qos", metavar="FILE", help="Output of `sacctmgr --parsable2 show qos`, which older dumps lack.")
+@click.option("--plan", is_flag=True, help="Print the changes without making them.")
+@connect.connection_options
+def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> None:
+    """Apply the partitions, defaults, accounts, QOS and limits of a Slurm site to this cluster.
+
+    Each directive that cannot be honoured is listed. A partition with an access rule that Fofoca lacks is closed.
+    Nothing is removed, and the command can be repeated.
+    """
+    from node.cli.commands.settings import format_fields
+    from node.cli.slurm_import import site_settings
+    from node.slurm import settings_writer
+    from node.slurm.associations import AccountTree
+
+    agents = connect.agents()
+    tree = AccountTree(agents.get("/v1/settings").json())
+    settings, skipped = site_settings(conf, dump, qos, tree)
+    changes = list(settings_writer.changes(settings, tree.settings))
+    for each in skipped:
+        print(printable(f"not imported: {each}"), file=sys.stderr)
+    for key, fields in changes:
+        if not plan:
+            settings_writer.write(agents.put, key, fields)
+        print(printable(f"{'change' if tree.has(*key) else 'create'} {'/'.join(key)} {format_fields(fields)}"))
+    print(f"{len(changes)} of {len(settings)} settings {'would be' if plan else 'were'} changed.")
 
 
 def _link(link: Path) -> bool:

@@ -9,20 +9,21 @@ outcome that the kernel reports. Operations on the same container are serialized
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from math import inf
 
 import trio
 
 from node.base import logs
-from node.base.errors import CallerError, NotFound
+from node.base.errors import CallerError, NotFound, NotPermitted
 from node.base.host.cgroups import CgroupError
 from node.base.keyed_locks import KeyedLocks
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
 from node.containers.runtime.runtime import Runtime
 from scheduler.model.actions import FreezeContainer, ThawContainer
-from scheduler.model.condition import NODE_PRESSURE
+from scheduler.model.condition import NODE_PRESSURE, SUSPENDED
 from scheduler.model.events import ContainerEvent, ContainerFrozen, ContainerThawed
-from scheduler.model.task import AllocationId
+from scheduler.model.task import Allocation, AllocationId
 
 log = logs.get("freezer")
 
@@ -34,6 +35,7 @@ class Freezer:
     """Freezes and thaws the containers of one node.
 
     `live` returns whether a container is still running. `frozen` is called whenever a container is frozen or thawed.
+    `apply_time_limit` sets a container's time limit to that of `time_limit_s`, and returns the reason for a failure.
     """
 
     def __init__(
@@ -43,6 +45,7 @@ class Freezer:
         live: Callable[[AllocationId], bool],
         frozen: Callable[[str, bool], None],
         nursery: trio.Nursery,
+        apply_time_limit: Callable[[AllocationId], Awaitable[str]],
     ) -> None:
         self._runtime = runtime
         self._post = post
@@ -50,16 +53,26 @@ class Freezer:
         self._on_frozen = frozen
         self._nursery = nursery
         self._preempted: dict[AllocationId, int] = {}
+        self._suspended_s: dict[AllocationId, float] = {}
+        self._apply_time_limit = apply_time_limit
         self._locks = KeyedLocks()
 
-    def recover(self, preempted: Mapping[AllocationId, int]) -> None:
+    def recover(self, preempted: Mapping[AllocationId, int], suspended_s: Mapping[AllocationId, float]) -> None:
         """Restore which containers are frozen by preemption, and for which jobs. Call this before any other method."""
         self._preempted = dict(preempted)
+        self._suspended_s = dict(suspended_s)
+
+    def time_limit_s(self, allocation: Allocation) -> float | None:
+        """Return a container's time limit from its start, which suspensions extend. It has none while suspended."""
+        limit_s = (allocation.spec.time_limit_s or inf) + self._suspended_s.get(allocation.id, 0.0)
+        return limit_s if limit_s < inf else None
 
     async def set_frozen(self, container: str, frozen: bool) -> None:
         """Freeze or thaw a container at its owner's request. Raises NotFound or CallerError."""
         async with self._locks.acquire(container):
             job = self._preempted.get(AllocationId.parse(container))
+            if job == SUSPENDED:
+                raise NotPermitted(f"An operator has suspended container {container}. Only an operator can resume it.")
             if job is not None:
                 cause = (
                     f"because job {job} preempted it"
@@ -82,11 +95,12 @@ class Freezer:
         if isinstance(action, FreezeContainer):
             self._nursery.start_soon(self._freeze, action)
         else:
-            self._nursery.start_soon(self._thaw, action.id)
+            self._nursery.start_soon(self._thaw, action.id, action.suspended_s)
 
     async def _freeze(self, action: FreezeContainer) -> None:
         name = str(action.id)
         self._preempted = {id: job for id, job in self._preempted.items() if self._live(id)}
+        self._suspended_s = {id: each_s for id, each_s in self._suspended_s.items() if self._live(id)}
         async with self._locks.acquire(name):
             reason = await self._try_freeze(name, action)
             if reason:
@@ -106,9 +120,16 @@ class Freezer:
         except _FREEZE_ERRORS as error:
             del self._preempted[action.id]
             return str(error)
+        if action.job == SUSPENDED:
+            await self._extend_time_limit(action.id, inf)
         return ""
 
-    async def _thaw(self, id: AllocationId) -> None:
+    async def _extend_time_limit(self, id: AllocationId, suspended_s: float) -> None:
+        self._suspended_s[id] = suspended_s
+        if reason := await self._apply_time_limit(id):
+            log.warning("cannot change the time limit of a suspended container", container=str(id), why=reason)
+
+    async def _thaw(self, id: AllocationId, suspended_s: float) -> None:
         """Thaw a container, retrying until it succeeds or the container has exited."""
         name = str(id)
         async with self._locks.acquire(name):
@@ -119,7 +140,8 @@ class Freezer:
                 except _FREEZE_ERRORS as error:
                     log.warning("cannot thaw a container, retrying", container=name, why=str(error))
                     await trio.sleep(THAW_RETRY_S)
-            self._preempted.pop(id, None)
+            if self._preempted.pop(id, None) == SUSPENDED:
+                await self._extend_time_limit(id, suspended_s)
             self._on_frozen(name, False)
         log.info("container resumed after preemption", container=name)
         self._post(ContainerThawed(id))

@@ -108,7 +108,9 @@ class AllocationRunner:
         self.logs = LogReader(services.runtime, services.output, self._running)
         self.conditions = Conditions(post, self._live.__contains__)
         self._health = HealthChecker(services.runtime, self.conditions)
-        self.freezer = Freezer(services.runtime, post, self._live.__contains__, self.conditions.set_frozen, nursery)
+        self.freezer = Freezer(
+            services.runtime, post, self._live.__contains__, self.conditions.set_frozen, nursery, self._apply_time_limit
+        )
         self.ranges = RangeRunner(services, self._spec, self._adopt, self._remove_soon, post, nursery)
 
     def _adopt(self, spec: ContainerSpec) -> None:
@@ -351,6 +353,10 @@ class AllocationRunner:
         self.conditions.set(allocation.id, health=HealthState.NONE, why="", uses_image_check=False)
         self._start_checks(live)
 
+    async def _apply_time_limit(self, id: AllocationId) -> str:
+        allocation = allocation_of(self._services.limiter.spec(str(id)))
+        return await self._change(allocation) if allocation is not None and allocation.spec.time_limit_s else ""
+
     async def _change(self, allocation: Allocation) -> str:
         """Apply an allocation's limits.
 
@@ -361,7 +367,9 @@ class AllocationRunner:
             return "it is not running"
         limits = base_limits(allocation.spec, services.settings, services.offered)
         try:
-            spec = replace(current, labels=labels_of(allocation), time_limit_s=allocation.spec.time_limit_s, **limits)
+            spec = replace(
+                current, labels=labels_of(allocation), time_limit_s=self.freezer.time_limit_s(allocation), **limits
+            )
             services.limiter.reclaim(spec, allocation.spec)
             await services.limiter.change(without_unsupported(spec, services.runtime.features), allocation.spec.limits)
         except EXPECTED_ERRORS as error:

@@ -98,7 +98,7 @@ def _initial_config() -> AgentConfig:
     """Return the configuration of a new host. Its container ids are above the subordinate ids of local users."""
     config = AgentConfig()
     runtime, host = replace(config.runtime, first_user_id=FIRST_USER_ID), replace(config.host, isolation=LOGIN)
-    return replace(config, runtime=runtime, host=host)
+    return replace(config, runtime=runtime, host=host, limits=replace(config.limits, strict_defaults=True))
 
 
 def write(path: Path, existing: AgentConfig, name: str | None, address: str, welcome: Welcome) -> None:
@@ -118,6 +118,8 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
         config = replace(config, limits=replace(existing.limits, dedicated_cores=True))
     if existing.host.isolation != SANDBOX:  # a new installation follows its cluster, which may be older
         config = replace(config, host=replace(existing.host, isolation=LOGIN if welcome.login_profile else None))
+    if existing.limits.strict_defaults is not False:
+        config = replace(config, limits=replace(config.limits, strict_defaults=welcome.strict_defaults or None))
     write_key(key_file, welcome.keys)
     _save_former(path)
     write_durably(path, (HEADER + reference.to_toml(config)).encode(), mode=0o644)

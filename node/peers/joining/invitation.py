@@ -47,6 +47,7 @@ class Welcome(msgspec.Struct, frozen=True):
     routed: bool
     dedicated_cores: bool = False
     login_profile: bool = False
+    strict_defaults: bool = False
 
 
 Message = TypeVar("Message", Newcomer, Welcome)

@@ -41,6 +41,7 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
     routed: bool
     dedicated_cores: bool = False
     login_profile: bool = False
+    strict_defaults: bool = False
     api_port: int
 
 
@@ -118,7 +119,7 @@ class Invitations:
         pool = self._free_pool(newcomer.networks)
         port = int(members[0]["port"])
         facts = self._facts
-        features = facts.routed, facts.dedicated_cores, facts.login_profile
+        features = facts.routed, facts.dedicated_cores, facts.login_profile, facts.strict_defaults
         return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, *features)
 
     def _free_pool(self, networks: Iterable[str]) -> str:

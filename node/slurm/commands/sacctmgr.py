@@ -11,6 +11,8 @@ from node.slurm.cluster_name import GENERIC_NAME, cluster_name
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.sacctmgr_changes import change
+from node.slurm.commands.sacctmgr_files import dump, load
+from node.slurm.commands.sacctmgr_history import event_rows, transaction_rows
 from node.slurm.limit_words import UNSUPPORTED, WORDS, format_word, tres_name
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
@@ -26,7 +28,8 @@ _WIDTHS = {
     "Account": 10, "Admin": 9, "Cluster": 10, "ControlHost": 15, "ControlPort": 12, "DefaultAccount": 10, "Descr": 20,
     "DefaultQOS": 10, "FairShare": 9, "Flags": 20, "GrpCPUs": 8, "GrpJobs": 7, "GrpTRES": 20, "MaxJobs": 7,
     "MaxWall": 11, "Name": 10, "Org": 20, "ParentName": 10, "Partition": 10, "Priority": 10, "QOS": 20, "Share": 9,
-    "Type": 8, "User": 10, "WithSubaccounts": 5,
+    "Type": 8, "User": 10, "WithSubaccounts": 5, "NodeName": 15, "TimeStart": 19, "TimeEnd": 19, "State": 6,
+    "Reason": 30, "Time": 19, "Action": 20, "Actor": 12, "Where": 20, "Info": 40, "Coordinators": 20,
 }  # fmt: skip
 
 
@@ -46,11 +49,13 @@ DEFAULTS = {
     "cluster": "cluster,controlhost,controlport",
     "qos": f"name,priority,flags,{_LIMITS},maxtrespu,maxjobspu,maxsubmitpu",
     "tres": "type,name",
+    "event": "cluster,nodename,timestart,timeend,state,reason,user",
+    "transaction": "time,action,actor,where,info",
 }
 FLAGS = ("withassoc", "withassociations", "withdeleted", "wopinfo", "wolimits", "woplimits", "tree", "onlydefaults",
-         "withsubaccounts")  # fmt: skip
+         "withsubaccounts", "withcoordinator", "withcoord")  # fmt: skip
 VERBS = {"add": "add", "create": "add", "modify": "modify", "update": "modify", "delete": "delete", "remove": "delete",
-         "show": "show", "list": "show"}  # fmt: skip
+         "show": "show", "list": "show", "load": "load", "dump": "dump"}  # fmt: skip
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -62,14 +67,20 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sacctmgr: --{name} is ignored: {IGNORED[name]}", file=sys.stderr)
     typed, *words = parsed.words
     verbs = {verb for name, verb in VERBS.items() if name.startswith(typed.lower())}
+    verbs = verbs - {"load", "dump"} or verbs  # `l` and `d` mean list and delete.
     if len(verbs) != 1:
-        print(f"sacctmgr: Unknown command {typed!r}. Use show, add, modify or delete.", file=sys.stderr)
+        print(f"sacctmgr: Unknown command {typed!r}. Use show, add, modify, delete, load or dump.", file=sys.stderr)
         return 1
-    verb, kind = verbs.pop(), _kind(words[0] if words else "")
+    if (verb := verbs.pop()) == "dump":
+        return dump(words)
     if verb == "show":
-        return _show(kind, words[1:], parsed)
+        return _show(_kind(words[0] if words else ""), words[1:], parsed)
     if "readonly" in parsed:
         raise OptionError(f"error: Cannot {verb} anything with --readonly.")
+    if verb == "load":
+        return load(words, quiet="quiet" in parsed)
+    is_coordinator = words and len(words[0]) > 1 and "coordinators".startswith(words[0].lower())
+    kind = "coordinator" if is_coordinator else _kind(words[0] if words else "")
     return change(verb, kind, words[1:], quiet="quiet" in parsed)
 
 
@@ -96,6 +107,7 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     if named := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
         given["name"] = ",".join(named)
     default_format = DEFAULTS[kind] + (f",{DEFAULTS['association']}" if joined and kind in ("account", "user") else "")
+    default_format += ",coordinators" if flags & {"withcoordinator", "withcoord"} else ""
     columns = by_widths(given.pop("format", "") or default_format, COLUMNS)
     if unknown := [name for name in given if name not in COLUMNS and name.removesuffix("s") not in COLUMNS]:
         raise OptionError(f"error: Unknown condition: {unknown[0]}={given[unknown[0]]}")
@@ -120,6 +132,8 @@ def _matches(row: Row, name: str, value: str, flags: set[str]) -> bool:
 def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
     if kind == "cluster":
         return [{"cluster": cluster_name(), "name": cluster_name(), "controlhost": "127.0.0.1", "controlport": "8642"}]
+    if kind in ("event", "transaction"):
+        return list((event_rows if kind == "event" else transaction_rows)(AgentClient()))
     if kind == "tres":
         extras = {name for node in AgentClient().list_nodes() for name in node["allocatable"].get("extra", {})}
         names = (tres_name(each).partition("/") for each in ("cpu", "memory", "nodes", "billing", *sorted(extras)))
@@ -127,7 +141,7 @@ def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
     tree = AccountTree(AgentClient().get("/v1/settings"))
     if kind == "qos":
         return [
-            {**_values({"priority": 0} | tree.fields("qos", name)), "qos": name, "name": name}
+            {**_values({"priority": 0, "usage_factor": 1.0} | tree.fields("qos", name)), "qos": name, "name": name}
             for name in dict.fromkeys(("normal", *tree.names("qos")))
         ]
     if kind == "user" and not joined:
@@ -142,7 +156,8 @@ def _values(fields: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _user(tree: AccountTree, user: str) -> dict[str, str]:
-    return {"user": user, "defaultaccount": tree.fields("user", user).get("account", ""), "admin": "None"}
+    own = {"user": user, "defaultaccount": tree.fields("user", user).get("account", ""), "admin": "None"}
+    return own | {"coordinators": ",".join(tree.coordinated_by(user))}
 
 
 def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator[Row]:
@@ -158,5 +173,7 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
             | _user(tree, user)
             | {"cluster": cluster_name(), "account": account, "path": ",".join(path)}
         )
+        row["partition"] = ",".join(fields.get("partitions", ()))
+        row |= {} if user else {"coordinators": ",".join(of_account.get("coordinators", ()))}
         if "onlydefaults" not in flags or row["defaultaccount"] == account:
             yield row | {"name": row[named_by], "indent": " " * (len(path) + bool(user))}

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from node.base.errors import ApiProblem, InvalidValue
-from node.slurm.associations import AccountTree
+from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import GENERIC_NAME, cluster_name
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.limit_words import Fields, find_word, limited_gres, set_word, tres_name
@@ -29,6 +29,8 @@ class Change(NamedTuple):
     kind: str
     name: str
     fields: Fields | None
+    is_optional: bool = False
+    """Whether the command still has its main effect if a coordinator's role or an upgrade prevents this change."""
 
 
 class Command:
@@ -39,6 +41,7 @@ class Command:
         self.names: list[str] = []
         self.accounts: list[str] = []
         self.default_account = ""
+        self.partitions: list[str] = []
         self.assignments: list[tuple[str, str, str]] = []
         is_setting = verb == "add"
         for word in words:
@@ -56,8 +59,10 @@ class Command:
                 print(f"sacctmgr: Cluster={text} is ignored: there is only one cluster", file=sys.stderr)
         elif selects and key in ("name", self.kind.removesuffix("s")):
             self.names += self._names(self.kind, text)
-        elif selects and (self.kind, key) == ("user", "account"):
+        elif selects and key == "account" and self.kind in ("user", "coordinator"):
             self.accounts += self._names("account", text)
+        elif (self.verb, self.kind, key) == ("add", "user", "partition"):
+            self.partitions += text.split(",")
         elif not is_setting:
             raise OptionError(f"error: Unknown condition: {name}{operator}{text}. Put changes after the word `set`.")
         elif self.kind == "user" and key in ("defaultaccount", "account"):
@@ -66,6 +71,7 @@ class Command:
             self.assignments.append((name, operator, text))
 
     def _names(self, kind: str, text: str) -> list[str]:
+        kind = "user" if kind == "coordinator" else kind
         names = [self.tree.canonical(kind, each.strip()) for each in text.split(",") if each.strip()]
         for name in names:
             if kind == "user" and name != "*" and not USER_NAME.fullmatch(name):
@@ -90,24 +96,24 @@ class Command:
 
 def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
     """Add, modify or delete accounts, users or QOS, and return the exit code."""
-    if kind not in ("account", "user", "qos"):
-        raise OptionError(f"error: Cannot change {kind} entries. Only accounts, users and QOS can be changed.")
+    if kind not in ("account", "user", "qos", "coordinator"):
+        raise OptionError(f"error: Cannot change {kind} entries. Use account, user, coordinator or qos.")
     agent = AgentClient()
     command = Command(verb, kind, words, AccountTree(agent.get("/v1/settings")))
     if not command.names and not (command.accounts and verb != "add"):
         raise OptionError(f"error: Specify the name of the {kind} to {verb}.")
     try:
-        changes = list(_deletions(command) if verb == "delete" else _writes(command))
+        compute = _coordinators if kind == "coordinator" else _deletions if verb == "delete" else _writes
+        changes = list(compute(command))
     except InvalidValue as error:
         raise OptionError(f"error: Unknown option: {error}") from None
     if not changes:
         print({"add": " Nothing new added.", "modify": " Nothing modified", "delete": " Nothing deleted"}[verb])
         return 1
-    if verb == "delete" and kind != "qos":
+    if verb == "delete" and kind in ("account", "user"):
         _require_no_jobs(agent, command)
     for each in changes:
-        _send(agent, each)
-        if not quiet:
+        if _send(agent, each) and not quiet:
             # A deletion also modifies the settings that refer to the deleted entry.
             action = "modify" if verb == "delete" and each.fields is not None else verb
             print(f" {action.capitalize()} {each.kind} {each.name}")
@@ -140,9 +146,29 @@ def _warn_about_unknown_gres(agent: AgentClient, command: Command) -> None:
             )
 
 
-def _send(agent: AgentClient, each: Change) -> None:
+def _send(agent: AgentClient, each: Change) -> bool:
+    """Make a change, and return whether it was made."""
     path = f"/v1/settings/{each.kind}/{quote(each.name, safe=':*')}"
-    agent.request("DELETE" if each.fields is None else "PUT", path, each.fields)
+    try:
+        agent.request("DELETE" if each.fields is None else "PUT", path, each.fields)
+    except ApiProblem as problem:
+        if not each.is_optional or problem.code not in ("not-permitted", "version-too-low", "invalid-value"):
+            raise
+        print(f"sacctmgr: warning: {each.kind} {each.name} was not changed: {problem}", file=sys.stderr)
+        return False
+    return True
+
+
+def _coordinators(command: Command) -> Iterator[Change]:
+    if command.verb == "modify" or not command.accounts or not command.names:
+        raise OptionError("error: Use `add coordinator` or `delete coordinator` with Account=LIST and Names=LIST.")
+    for account in command.accounts:
+        if not command.tree.has("account", account):
+            raise OptionError(f"error: This account '{account}' doesn't exist.")
+        fields = command.tree.fields("account", account)
+        old = set(fields.get("coordinators", ()))
+        if (new := old | {*command.names} if command.verb == "add" else old - {*command.names}) != old:
+            yield Change("account", account, fields | {"coordinators": sorted(new), "members_only": True})
 
 
 def _writes(command: Command) -> Iterator[Change]:
@@ -153,10 +179,16 @@ def _writes(command: Command) -> Iterator[Change]:
         yield from _add_users(command) if command.verb == "add" else _modify_users(command)
         return
     for name in command.names:
-        if (kind, name) == ("account", "root") and not tree.has(kind, name):
-            raise OptionError("error: Cannot change the account root. Put the accounts below a common parent instead.")
-        if (tree.has(kind, name) or (kind, name) == ("qos", "normal")) == (command.verb == "modify"):
-            yield command.apply(kind, name, tree.effective(name, "")["qos"])
+        is_root = (kind, name) == ("account", ROOT)
+        if (tree.has(kind, name) or is_root or (kind, name) == ("qos", "normal")) != (command.verb == "modify"):
+            continue
+        fields = command.apply(kind, name, tree.effective(name, "")["qos"]).fields or {}
+        if kind == "account" and not is_root and tree.has(kind, ROOT) and not fields.get("parent"):
+            fields["parent"] = ROOT
+        yield Change(kind, name, fields | ({"members_only": True} if is_root and not tree.has(kind, name) else {}))
+        for top in tree.names(kind) if is_root else ():  # Its limits apply to the accounts below it.
+            if top != ROOT and not tree.fields(kind, top).get("parent"):
+                yield Change(kind, top, tree.fields(kind, top) | {"parent": ROOT})
 
 
 def _add_users(command: Command) -> Iterator[Change]:
@@ -168,11 +200,16 @@ def _add_users(command: Command) -> Iterator[Change]:
         raise OptionError(f"error: This account '{missing[0]}' doesn't exist. Add it with `sacctmgr add account`.")
     for user in command.names:
         for account in accounts:
-            if not tree.has("association", f"{account}:{user}"):
-                yield command.apply("association", f"{account}:{user}", tree.effective(account, "")["qos"])
+            name = f"{account}:{user}"
+            partitions = set(tree.fields("association", name).get("partitions", ()))
+            if not tree.has("association", name) or (partitions and not partitions >= {*(command.partitions or [""])}):
+                added = command.apply("association", name, tree.effective(account, "")["qos"]).fields or {}
+                added.pop("partitions", None)
+                limited = {"partitions": sorted({*partitions, *command.partitions})} if command.partitions else {}
+                yield Change("association", name, added | limited)
         fields = tree.fields("user", user)
         if (default := command.default_account or fields.get("account") or accounts[0]) != fields.get("account"):
-            yield Change("user", user, fields | {"account": default})
+            yield Change("user", user, fields | {"account": default}, is_optional=not command.default_account)
 
 
 def _selected(command: Command) -> dict[str, list[str]]:
@@ -232,6 +269,12 @@ def _without_qos(tree: AccountTree, qos: str) -> Iterator[Change]:
 
 def _delete_users(command: Command) -> Iterator[Change]:
     tree, selected = command.tree, _selected(command)
+    staying = {account for account, user in tree.pairs if user and account not in selected.get(user, ())}
+    closed: dict[str, Fields] = {}
+    for name in sorted({account for accounts in selected.values() for account in accounts} - staying):
+        if tree.has("account", name) and not (fields := tree.fields("account", name)).get("members_only"):
+            closed[name] = fields | {"members_only": True}  # Otherwise it would be open to all users.
+            yield Change("account", name, closed[name], is_optional=True)
     for user, accounts in selected.items():
         remaining = [account for account, each in tree.pairs if each == user and account not in accounts]
         if remaining and tree.fields("user", user).get("account") in accounts:
@@ -241,9 +284,9 @@ def _delete_users(command: Command) -> Iterator[Change]:
         names = (f"{account}:{user}" for account in accounts)
         yield from (Change("association", name, None) for name in names if tree.has("association", name))
         if not remaining and tree.has("user", user):
-            yield Change("user", user, None)
+            yield Change("user", user, None, is_optional=bool(accounts))
     for account in tree.names("account"):
-        fields = tree.fields("account", account)
+        fields = closed.get(account) or tree.fields("account", account)
         users = [user for user in fields.get("users", ()) if account not in selected.get(user, ())]
         if len(users) < len(fields.get("users", ())):
             yield Change("account", account, fields | {"users": users})

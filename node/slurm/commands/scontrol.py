@@ -50,6 +50,8 @@ MORE_HELP = (
     "values\n  create reservation <SPECIFICATIONS>\n  delete ReservationName=<NAME>\n"
     "  top <JOB_LIST>\n  wait_job <JOB>\n  write batch_script <JOB> [<FILE>]\n  ping, reconfigure, version\n"
 )
+CANNOT_SUSPEND = ("not-permitted", "unknown-route", "not-found", "version-too-low")
+"""The error codes for a caller who is not an operator, and for a cluster whose upgrade is not finished."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -66,7 +68,7 @@ def main(arguments: Sequence[str]) -> int:
         "release": lambda words: _each_job(words, "release"),
         "requeue": lambda words: _each_job(words, "requeue"),
         "requeuehold": lambda words: _each_job(words, "hold") or _each_job(words, "requeue"),
-        "suspend": lambda words: _each_job(words, "freeze"),
+        "suspend": lambda words: _each_job(words, "suspend"),
         "resume": lambda words: _each_job(words, "thaw"),
         "top": top,
         "reboot": _reboot,
@@ -112,7 +114,7 @@ def _each_job(words: Sequence[str], action: str) -> int:
             for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
                 signal.signal(each, signal.SIG_IGN)
         try:
-            if action in ("freeze", "thaw"):
+            if action in ("suspend", "thaw"):
                 _set_frozen(AgentClient(), job, ranges, action)
             elif action == "requeue":
                 _requeue(AgentClient(), word, job, ranges)
@@ -151,7 +153,13 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: str) -> No
     for index in [each for each in running if not ranges or ranges_contain(ranges, each)] or [
         ranges[0][0] if ranges else 0
     ]:
-        agent.control_job(job, action, task=index)
+        try:
+            agent.control_job(job, action, task=index)
+        except ApiProblem as problem:
+            if action != "suspend" or problem.code not in CANNOT_SUSPEND:
+                raise
+            agent.control_job(job, action := "freeze", task=index)
+            print(f"scontrol: Job {job} is only frozen, so its time limit keeps counting. {problem}", file=sys.stderr)
 
 
 def _selector(word: str) -> str:

@@ -55,7 +55,8 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
     listed = [task for task in job["listed"] if not ranges or ranges_contain(ranges, task["index"])]
     if not shown:
         return [f"Job not found: {job['id']}"]
-    line, use = next((each for each in shown if each.state in FAILURES), shown[0]), summarize_usage(listed)
+    line = next((each for each in shown if each.state in FAILURES), shown[0])
+    use = summarize_usage(listed, line.asked.get("cpu_milli", 0))
     code, _, signal = line.exit_code.partition(":")
     code = code if signal == "0" else line.exit_code
     report = [f"Job ID: {line.id if ranges else job['id']}", f"Cluster: {cluster_name()}"]
@@ -76,7 +77,7 @@ def _efficiency(line: JobRow, use: JobUsage) -> list[str]:
     CPU time is summed over tasks. Memory is the highest peak, since it is requested per task.
     """
     cores = max(1, line.cpus // line.node_count)
-    reserved_s, requested_bytes = use.run_s * line.asked.get("cpu_milli", 0) / 1000, line.asked.get("memory_bytes", 0)
+    reserved_s, requested_bytes = use.core_s, line.asked.get("memory_bytes", 0)
     return [
         *([f"Tasks: {use.tasks}"] if use.tasks > 1 else []),
         *(["Cores: 1"] if line.cpus == 1 else [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]),

@@ -36,6 +36,7 @@ class UsageRow(NamedTuple):
     user: str
     used_s: int
     tres: str = "cpu"
+    capacity_s: int = 0
 
 
 class ReportDefinition(NamedTuple):
@@ -73,9 +74,10 @@ REPORTS = {
         lambda used, tree: list(_by_user(used, tree))[:TOP],
     ),
 }
-MORE_HELP = (
-    f"\n\nReports: {', '.join(REPORTS)}\nReport options: start=TIME end=TIME accounts=LIST users=LIST format=LIST\n"
-)
+UTILIZATION = "cluster utilization"
+_UTILIZATION = ReportDefinition("Cluster Utilization", "cluster,allocated,idle,reported", _by_user)
+_NAMES = ", ".join((*REPORTS, UTILIZATION))
+MORE_HELP = f"\n\nReports: {_NAMES}\nReport options: start=TIME end=TIME accounts=LIST users=LIST format=LIST\n"
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -86,7 +88,9 @@ def main(arguments: Sequence[str]) -> int:
     }
     if unknown := sorted(given.keys() - {"start", "end", "accounts", "account", "users", "user", "format"}):
         print(f"sreport: {unknown[0]}={given[unknown[0]]} is ignored: it is not supported", file=sys.stderr)
-    report = _report([word.lower() for word in parsed.words if "=" not in word])
+    names = [word.lower() for word in parsed.words if "=" not in word]
+    is_total = len(names) == 2 and len(names[1]) > 1 and all(map(str.startswith, UTILIZATION.split(), names))
+    report = _UTILIZATION if is_total else _report(names)
     now_s = time.time()
     today = parse_timestamp("today", "end", now_s, past=True)
     yesterday = parse_timestamp("today", "start", today - 1, past=True)
@@ -100,10 +104,10 @@ def main(arguments: Sequence[str]) -> int:
     agent = AgentClient()
     usage = agent.get("/v1/usage", first=_day(start_s), last=_day(end_s - 1))
     tree = AccountTree(agent.get("/v1/settings"))
-    rows = _rows(
-        report, tree, {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
-    )
+    used = {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
+    rows = _totals(agent, used, min(end_s, now_s) - start_s) if is_total else _rows(report, tree, used)
     default_format = report.columns.replace("used,energy", "tresname,used") if "tres" in parsed else report.columns
+    default_format = "cluster,tresname,allocated,idle,reported" if is_total and "tres" in parsed else default_format
     if "noheader" not in parsed:
         line = "-" * 80
         span = f"{_day(start_s)}T00:00:00 - {_day(end_s - 1)}T23:59:59 ({end_s - start_s:.0f} secs)"
@@ -122,7 +126,7 @@ def _report(words: Sequence[str]) -> ReportDefinition:
     for names, report in REPORTS.items():
         if len(words) == 2 and all(map(str.startswith, names.split(), words)):
             return report
-    raise OptionError(f"error: Not valid report {' '.join(words)!r}. Available reports: {', '.join(REPORTS)}")
+    raise OptionError(f"error: Not valid report {' '.join(words)!r}. Available reports: {_NAMES}")
 
 
 def _day_boundary(unix_s: float, name: str, now_s: float) -> float:
@@ -166,7 +170,7 @@ def _used(
     counter, per_s = _COUNTERS.get(resource, ("", 1000))
     used: Counter[tuple[str, str]] = Counter()
     for row in usage:
-        if (not users or row["user"] in users) and (not accounts or accounts & set(tree.path(row["account"]))):
+        if (not users or row["user"] in users) and (not accounts or accounts & {"root", *tree.path(row["account"])}):
             used[row["account"], row["user"]] += row[counter] if counter else row.get("extra_ms", {}).get(resource, 0)
     return Counter({pair: amount // per_s for pair, amount in used.items()})
 
@@ -183,6 +187,18 @@ def _rows(report: ReportDefinition, tree: AccountTree, used: Mapping[str, Counte
     ]
 
 
+def _totals(agent: AgentClient, used: Mapping[str, Counter[tuple[str, str]]], period_s: float) -> list[UsageRow]:
+    """Return the cluster's total for each resource. The capacity has no history, so it is that of today's nodes."""
+    capacity: Counter[str] = Counter()
+    for size in (node["allocatable"] for node in agent.list_nodes()):
+        capacity.update(cpu=size["cpu_milli"] / 1000, memory=size["memory_bytes"] >> 20)
+        capacity.update(size.get("extra", {}))
+    return [
+        UsageRow("", "", each.total(), tres_name(name), max(each.total(), round(capacity[name] * period_s)))
+        for name, each in used.items()
+    ]
+
+
 def _columns(unit_s: int) -> dict[str, tuple[Column[UsageRow], int]]:
     table: tuple[tuple[str, int, Callable[[UsageRow], str]], ...] = (
         ("Cluster", 9, lambda _: cluster_name()),
@@ -190,6 +206,9 @@ def _columns(unit_s: int) -> dict[str, tuple[Column[UsageRow], int]]:
         ("Login", 9, lambda row: row.user),
         ("Proper Name", 15, lambda row: row.user),
         ("Used", 10, lambda row: str(round(row.used_s / unit_s))),
+        ("Allocated", 10, lambda row: str(round(row.used_s / unit_s))),
+        ("Idle", 10, lambda row: str(round(max(0, row.capacity_s - row.used_s) / unit_s))),
+        ("Reported", 10, lambda row: str(round(row.capacity_s / unit_s))),
         ("Energy", 8, lambda _: "0"),
         ("TRES Name", 14, lambda row: row.tres),
     )

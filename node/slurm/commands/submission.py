@@ -51,6 +51,24 @@ def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) ->
     return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
 
 
+def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
+    """Return the options with the default memory of the job's partition, if they request none."""
+    if not options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu")):
+        return dict(options)
+    try:
+        partitions = FunctionApi(send_request).get("/v1/settings/partition")
+    except ApiProblem as problem:
+        if problem.status not in (404, 405):  # The previous release has no such defaults.
+            raise
+        return dict(options)
+    name = options.get("partition", "").partition(",")[0]
+    for partition in (each for each in partitions if (each["name"] == name if name else each.get("default"))):
+        for option, field in (("mem-per-cpu", "memory_per_cpu_bytes"), ("mem", "memory_per_node_bytes")):
+            if size := partition.get(field):
+                return {**options, option: f"{max(1, size >> 20)}M"}
+    return dict(options)
+
+
 def on_enough_nodes(
     send_request: SendRequest, options: Mapping[str, str], send: Callable[[Mapping[str, str], bool], int]
 ) -> int:
@@ -58,7 +76,7 @@ def on_enough_nodes(
 
     The second argument of `send` is `may_wait_for_nodes` of `submit`. Raises SubmissionRejected.
     """
-    options = supported_by_nodes(send_request, options)
+    options = with_default_memory(send_request, supported_by_nodes(send_request, options))
     try:
         return send(options, False)
     except SubmissionRejected as rejected:

@@ -42,7 +42,7 @@ def test_webhook_and_seff_recommend_resource_requests(ana: User, tmp_path: Path)
     assert message_lines[-1] == "  too bad"
     lines = ana.shell(f"seff {job}").out.splitlines()
     assert lines[:4] == [
-        f"Job ID: {job}", "Cluster: fofoca", f"User/Group: {ana.name}/{ana.name}", "State: FAILED (exit code 3)",
+        f"Job ID: {job}", "Cluster: lab", f"User/Group: {ana.name}/{ana.name}", "State: FAILED (exit code 3)",
     ]  # fmt: skip
     assert [line for line in (*message_lines, *lines) if "requested 1G of memory but used" in line][1].startswith(
         "Advice: "

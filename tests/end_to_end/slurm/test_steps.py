@@ -369,9 +369,7 @@ SLURM_MPI_TYPE={served} each 2 srun -n2 -N1 env ./program | cut -c-4  # as a pro
 
 
 def test_tasks_on_every_node_get_their_grace_period(ana: User) -> None:
-    task = (
-        "trap 'sleep 3; touch saved.$SLURM_PROCID; exit' TERM; touch began.$SLURM_PROCID; while :; do sleep 1; done"
-    )
+    task = "trap 'sleep 3; touch saved.$SLURM_PROCID; exit' TERM; touch began.$SLURM_PROCID; while :; do sleep 1; done"
     ana.write("task.sh", f"#!/bin/sh\n{task}\n", 0o755)
     job = ana.shell("sbatch --parsable -N2 --mem=100M -o /dev/null --wrap 'srun ./task.sh'").out.strip()
     eventually("both run", lambda: len(list(ana.home.glob("began.?"))) == 2)

@@ -37,12 +37,14 @@ from node.peers.rpc import Peers, body_cipher
 from node.store.store import Store
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
+from scheduler.core.clock import WallClock
 from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
 from scheduler.home.history import EndedPage, EndedTask
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
 from scheduler.job_list import EVERY_JOB, JobFilter
+from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.events import (
     CancelJob,
@@ -53,6 +55,7 @@ from scheduler.model.events import (
     RequeueJob,
     SetAccepting,
     StopOrphans,
+    SuspendTask,
     UpdateJob,
 )
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
@@ -64,6 +67,8 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.validate import validate
 from scheduler.placement.diagnosis import ExhaustedDimension
 from scheduler.placement.node import Membership
+from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.store import ClusterSettings
 from scheduler.snapshot import JobCopy, NodeSnapshot
 from scheduler.views import HeldTask, JobSummary, JobView, NodeStatus, QueueLength, TaskView, WaitingView
 
@@ -76,7 +81,10 @@ class FakeJobs:
 
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
-        self.parts = SimpleNamespace(schedules=SimpleNamespace(definitions=SimpleNamespace(all=lambda owner: [])))
+        self.parts = SimpleNamespace(
+            schedules=SimpleNamespace(definitions=SimpleNamespace(all=lambda owner: [])),
+            job_policy=JobPolicy(SchedulerConfig(), ClusterSettings(), WallClock()),
+        )
         self.name, self.number, self.others = name, number, others
         self.specs: dict[int, tuple[str, JobSpec]] = {}
         self.held_summaries: list[JobSummary] = []
@@ -148,6 +156,8 @@ class FakeJobs:
                 self.control_calls.append(("release", job_id, operator, *tasks))
             case RequeueJob(job_id, tasks):
                 self.control_calls.append(("requeue", job_id, False, *tasks))
+            case SuspendTask(_, False):
+                return False
             case Drain(deadline_s):
                 self.drained.append(deadline_s)
             case SetAccepting(accepting):

@@ -18,6 +18,7 @@ from scheduler.job_list import JobFilter
 from scheduler.model.cluster_version import CURRENT, PREVIOUS, ActiveVersion
 from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
+from scheduler.model.settings import Partition
 from scheduler.model.spec.user import GROUPS_MAX, GROUPS_MAX_IN_VERSION_4, HostUser
 from scheduler.views import HeldTask, JobSummary, TaskView
 
@@ -521,6 +522,8 @@ async def test_internal_error_is_logged_without_leaking_details(cluster, caplog)
 
 
 async def test_requested_spec_is_in_list_and_detail_and_bad_filter_is_named(cluster):
+    settings = cluster["n1"].services.job_policy.settings
+    settings.merge([settings.new_entry("partition/long", Partition(), 1, 1.0)], 1.0)
     async with cluster["n1"].client() as client:
         await client.post("/v1/jobs", json={**JOB, "array": "0-9%3", "queueing": {"partition": "long"}})
         (line,) = (await client.get("/v1/jobs?limit=1&order=newest&tasks=all")).json()

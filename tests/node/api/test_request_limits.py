@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster import KeyRing
-from node.api.cluster.settings import setting
 from node.api.schema.job_schema import read_submission
+from node.api.schema.setting_fields import setting
 from node.base.errors import InvalidValue
 from node.base.security.job_secrets import JobSecrets
 from scheduler.model.errors import InvalidSpec, Overloaded

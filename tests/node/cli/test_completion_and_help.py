@@ -110,6 +110,7 @@ service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm
     secret.create secret.rm token.create token.revoke
 keys.create keys.add keys.use keys.remove agent app.check node.restore node.repair node.shutdown slurm.install
+slurm.import
 cluster.remove site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
 container.restore container.rm login logout

@@ -188,8 +188,8 @@ def test_settings_load_sets_each_entry(agent, fofoca, tmp_path):
     agent.prepare("PUT", "/v1/settings/user/ana", {})
     assert fofoca("settings", "load", str(path)).code == 0
     assert [each[1:] for each in agent.requests] == [
-        ("/v1/settings/partition/gpu", {"constraints": ["gpu"]}),
         ("/v1/settings/user/ana", {}),
+        ("/v1/settings/partition/gpu", {"constraints": ["gpu"]}),
     ]
     path.write_text('{"kind": "user"}')
     refused = fofoca("settings", "load", str(path))

@@ -124,7 +124,7 @@ def test_suspending_array_freezes_all_running_elements(monkeypatch: pytest.Monke
     for words, tasks in (("1001", [0, 1]), ("1001_1", [1]), ("2001", [0]), ("3001", [1])):
         paths.clear()
         assert scontrol.main(["suspend", words]) == 0
-        assert paths == [f"/v1/jobs/1001/freeze?task={index}" for index in tasks]
+        assert paths == [f"/v1/jobs/1001/suspend?task={index}" for index in tasks]
 
 
 def test_sacct_state_filter_finds_cancelled_elements_of_unfinished_array(

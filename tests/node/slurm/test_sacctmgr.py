@@ -67,7 +67,7 @@ def test_every_word_is_stored_and_shown(
     for name in word.names.split():
         assert run(f"modify {TARGETS[kind]} set {name}={value}") == 0
         shown = show(capsys, f"{TARGETS[kind]} {'withassoc' * (kind == 'association')} format={name}")
-        assert shown == ["" if word.syntax == "reset" else value]
+        assert [each.removesuffix(".000000") for each in shown] == ["" if word.syntax == "reset" else value]
     assert {each.name: each.value for each in store.entries()} != before
 
 

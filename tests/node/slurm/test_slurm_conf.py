@@ -107,13 +107,13 @@ def test_associations_import_shares_and_limits_and_report_the_rest() -> None:
     ]
     site = SlurmSite("hopper")
     add_associations(site, csv.DictReader(lines, delimiter="|"))
-    limits = {"cpu_milli_max": 48_000, "memory_bytes_max": 1 << 40, "resources_max": {"gpu": 4}}
+    limits = {"cpu_milli_max": 48_000, "memory_bytes_max": 1 << 40, "resources_max": {"gpu": 4, "nodes": 2}}
     assert site.settings == [
         {"kind": "account", "name": "physics", "shares": 3, "parent": "science", **limits},
-        {"kind": "association", "name": "physics:ana", "user_running_jobs_max": 20},
+        {"kind": "association", "name": "physics:ana", "user_running_jobs_max": 20, "shares_parent": True},
         {"kind": "user", "name": "ana", "account": "physics"},
     ]
-    assert [each.split()[2] for each in site.not_taken] == ["node", "GrpWall", "Share=parent", "limits"]
+    assert [each.split()[2] for each in site.not_taken] == ["GrpWall", "limits"]
     with pytest.raises(InvalidValue, match="Share"):
         add_associations(site, [{"Account": "physics", "User": "", "Share": "3e0"}])
 

@@ -138,7 +138,7 @@ def test_freeze_totals_survive_restart_and_task_exit() -> None:
         cluster.run(lasted_s - 5)
         cluster.finish(high)
         cluster.run(2)
-    expected_text = "frozen by preemption 2 times, for 6"
+    expected_text = "suspended 2 times, for 6"
     assert expected_text in task(cluster, low).reason
     assert expected_text in cluster.agent("n1").explain(low).placed[0].reason
     third = cluster.submit("n1", spec("high"))
@@ -154,7 +154,7 @@ def test_freeze_totals_survive_restart_and_task_exit() -> None:
     cluster.run(2)
     cluster.finish(low)
     cluster.run(5)
-    assert "frozen by preemption 3 times, for 8" in task(cluster, low).reason
+    assert "suspended 3 times, for 8" in task(cluster, low).reason
     assert task(cluster, low).freeze_totals.times == 3
     assert task(cluster, low).freeze_totals.sum_s == pytest.approx(80, abs=6)
 
@@ -167,11 +167,11 @@ def test_freeze_totals_include_exit_while_frozen_and_are_empty_if_never_frozen()
     cluster.finish(low)
     cluster.run(5)
     assert (task(cluster, low).freeze_totals.times, round(task(cluster, low).freeze_totals.sum_s, -1)) == (1, 10)
-    assert "frozen by preemption 1 time," in task(cluster, low).reason
+    assert "suspended 1 time," in task(cluster, low).reason
     cluster.finish(high)
     cluster.run(5)
     assert task(cluster, high).freeze_totals == FreezeTotals()
-    assert "frozen by preemption" not in task(cluster, high).reason
+    assert "suspended" not in task(cluster, high).reason
 
 
 def test_frozen_task_releases_cpu_but_not_memory() -> None:
@@ -404,7 +404,7 @@ def test_cancelled_frozen_task_gets_no_grace_period() -> None:
 
 
 def test_checker_detects_grace_period_for_cancelled_frozen_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PreemptionFreezer, "grace_s", lambda _, held: held.allocation.spec.stop_grace_s)
+    monkeypatch.setattr(PreemptionFreezer, "grace_s", lambda _, held, _grace_s: held.allocation.spec.stop_grace_s)
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
     cluster.submit("n1", spec("high"))

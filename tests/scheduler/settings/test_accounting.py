@@ -128,7 +128,7 @@ def test_usage_of_a_sibling_lowers_the_fair_share_of_the_whole_subtree() -> None
         ("account/new", Account(qos=("missing",)), "Create qos/missing"),
         ("association/missing:ana", Association(), "Create account/missing"),
         ("association/lab", Association(), "ACCOUNT:USER"),
-        ("qos/q", Qos(resources_max={"nodes": 1}), "only per job"),
+        ("qos/q", Qos(minutes_max={"nodes": 1}), "Nodes have no budget"),
         ("qos/q", Qos(minutes_max={"cpu": -1}), "from 0"),
     ],
 )

@@ -60,6 +60,7 @@ class Bench:
             self.live.__contains__,
             lambda _, frozen: self.frozen_updates.append(frozen),
             nursery,
+            lambda _: trio.to_thread.run_sync(str),
         )
 
 
@@ -99,7 +100,7 @@ async def test_owner_cannot_thaw_preempted_container_after_agent_restart(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
     bench.containers.frozen = True
-    bench.freezer.recover({ALLOCATION_ID: 9})
+    bench.freezer.recover({ALLOCATION_ID: 9}, {})
     with pytest.raises(CallerError, match="job 9"):
         await bench.freezer.set_frozen(str(ALLOCATION_ID), False)
     bench.freezer.perform(FreezeContainer(ALLOCATION_ID, 9, recovering=True))
@@ -134,7 +135,7 @@ async def test_failed_freeze_is_reported_and_returns_control_to_owner(
 async def test_thaw_is_retried_until_success_or_container_is_gone(
     bench: Bench, autojump_clock: trio.testing.MockClock
 ) -> None:
-    bench.freezer.recover({ALLOCATION_ID: 9})
+    bench.freezer.recover({ALLOCATION_ID: 9}, {})
     bench.containers.fails = 3
     bench.freezer.perform(ThawContainer(ALLOCATION_ID))
     await trio.sleep(20)

@@ -1,0 +1,36 @@
+"""Convert the fields of a request to a cluster setting."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from node.api.schema.syntax import parse_constraints
+from node.base.errors import InvalidValue
+from node.containers.volumes import quotas
+from node.containers.volumes.quotas import VolumeQuota
+from scheduler.model import settings
+from scheduler.model.settings import AnySetting, Setting
+
+KINDS: dict[str, type[Setting]] = {**settings.KINDS, quotas.KIND: VolumeQuota}
+NODE_LIST_LENGTH_MAX = 65_536
+"""The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
+
+
+def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
+    """Parse a setting from its fields. Raises InvalidValue for an invalid field."""
+    known = KINDS[kind].__struct_fields__
+    unknown = next((field for field in body if field not in known), None)
+    if unknown is not None:
+        raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {', '.join(known)}.")
+    if "constraints" in body:
+        parsed = (parse_constraints(str(each), NODE_LIST_LENGTH_MAX) for each in body["constraints"])
+        body = body | {"constraints": [one for each in parsed for one in each]}
+    try:
+        value: AnySetting | VolumeQuota = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
+    except msgspec.ValidationError as error:
+        text, _, path = str(error).partition(" - at `$.")
+        field = path.rstrip("`") or text.partition("field `")[2].rstrip("`") or kind
+        raise InvalidValue(field, body.get(field), text.rstrip(".") + ".") from None
+    return value

@@ -1,0 +1,44 @@
+"""Read the files of a Slurm site for `fofoca slurm import`."""
+
+from __future__ import annotations
+
+from node.base.errors import InvalidValue
+from node.cli.sim.site import read_site
+from node.command_support.exit_codes import CommandError
+from node.slurm.account_dump import Settings, read_dump
+from node.slurm.associations import AccountTree
+from node.slurm.live_import import add_live_rules, close_references
+from sim.text_files import read_text
+
+OWN_FIELDS = ("default_for_services", "sandbox")
+"""The fields of an existing partition that an import keeps, because slurm.conf has no equivalent."""
+
+
+def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTree) -> tuple[Settings, list[str]]:
+    """Return a site's settings merged with the cluster's own, and what they lack. Raises CommandError."""
+    site = read_site(conf, None, qos)
+    named = {(each.pop("kind"), each.pop("name")): each for each in site.settings if each["kind"] != "account"}
+    path = conf
+    try:
+        skipped = list(add_live_rules(site, named))
+        settings: Settings = {key: _kept_fields(tree, *key) | fields for key, fields in named.items()}
+        if dump is not None:
+            path = dump
+            merged = ({"kind": key[0], "name": key[1], **each} for key, each in {**tree.settings, **settings}.items())
+            of_dump, notes = read_dump(read_text(dump), AccountTree(merged))
+            settings, skipped = settings | of_dump, skipped + notes
+    except InvalidValue as error:
+        raise CommandError(f"{path}: {error}") from None
+    has_members = any(kind == "association" for kind, _ in (*settings, *tree.settings))
+    if settings["policy", "default"]["require_association"] and not has_members:
+        skipped.append("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)")
+    skipped += close_references(settings, tree.settings)
+    if any(kind == "partition" and fields["default"] for (kind, _), fields in settings.items()):
+        for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
+            settings["partition", name] = tree.fields("partition", name) | {"default": False}
+    return settings, skipped
+
+
+def _kept_fields(tree: AccountTree, kind: str, name: str) -> dict[str, object]:
+    fields = tree.fields(kind, name)
+    return {each: fields[each] for each in fields if kind != "partition" or each in OWN_FIELDS}

@@ -1,0 +1,186 @@
+"""Read and write the file format of `sacctmgr dump` and `sacctmgr load`.
+
+A line has the form `KIND - 'NAME':WORD=VALUE:...`. A `Parent` line selects the account below which the following
+accounts and users are.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from node.base.errors import InvalidValue
+from node.slurm.association_import import convert_fields
+from node.slurm.associations import ROOT, AccountTree
+from node.slurm.limit_words import WORDS, Fields, format_word
+
+Settings = dict[tuple[str, str], Fields]
+_LINE = re.compile(r"(cluster|parent|account|user|qos)\s*-\s*(.*)", re.IGNORECASE)
+_SEPARATOR = re.compile(r"""'[^']*'|"[^"]*"|(?<![^=,])gres/[\w.-]+:[\w.-]+(?==)|(:)(?=\s*[A-Za-z]|\s*$)""")
+"""Captures the colons between words, and skips those in quotes, typed GRES and times."""
+_OF_USER = ("defaultaccount", "coordinator", "partition", "adminlevel")
+
+
+class _Reader:
+    """Collects the settings of a file on top of those in `tree`."""
+
+    def __init__(self, tree: AccountTree) -> None:
+        self._tree = tree
+        self._parent = ROOT
+        self._coordinators: list[tuple[str, str]] = []
+        self.settings: Settings = {}
+        self.skipped: Counter[str] = Counter()
+
+    def _entry(self, kind: str, name: str) -> Fields:
+        return self.settings.setdefault((kind, name), self._tree.fields(kind, name))
+
+    def _has(self, kind: str, name: str) -> bool:
+        return (kind, name) in self.settings or self._tree.has(kind, name)
+
+    def read(self, kind: str, name: str, words: dict[str, str]) -> None:
+        name = name if kind == "user" else name.lower()
+        if kind == "parent":
+            if name != ROOT and not self._has("account", name):
+                raise InvalidValue("Parent", name, "Define the account on an earlier line.")
+            self._parent = name
+        elif kind == "qos":
+            self._entry(kind, name).update(convert_fields(kind, words, self.skipped))
+        elif kind == "user":
+            self._user(name, words)
+        elif kind == "account" and name != ROOT:
+            parent = self._parent if self._has("account", self._parent) else ""
+            self._entry(kind, name).update(self._limits(kind, words), parent=parent, members_only=True)
+        elif (limits := self._limits("account", words)).keys() - {"shares", "qos"} or limits.get("qos", ["normal"]) != [
+            "normal"
+        ]:
+            self._entry("account", ROOT).update(limits, members_only=True)
+
+    def _limits(self, kind: str, words: Mapping[str, str]) -> Fields:
+        """Convert a line's words. A QOS list with + or - changes the list that it inherits."""
+        fields = convert_fields(kind, words, self.skipped)
+        listed = next((text for word, text in words.items() if word.lower() in ("qos", "qoslevel")), "").lower()
+        if any(each.startswith(("+", "-")) for each in listed.split(",")):
+            removed = {each[1:] for each in listed.split(",") if each.startswith("-")}
+            fields["qos"] = sorted({*self._inherited_qos(), *fields["qos"]} - removed)
+        for qos in sorted({*fields.get("qos", ()), fields.get("default_qos", "")} - {"", "normal"}):
+            if not self._has("qos", qos):
+                self._entry("qos", qos)
+                self.skipped[f"the limits of QOS {qos}, which the file does not define"] = 1
+        return fields
+
+    def _inherited_qos(self) -> list[str]:
+        name, seen = self._parent, set[str]()
+        while name and name not in seen:
+            fields = self.settings.get(("account", name)) or self._tree.fields("account", name)
+            if fields.get("qos"):
+                return list(fields["qos"])
+            seen.add(name)
+            name = fields.get("parent", "")
+        return ["normal"]
+
+    def _user(self, user: str, words: dict[str, str]) -> None:
+        own = {word.lower(): words.pop(word) for word in list(words) if word.lower() in _OF_USER}
+        if (user, self._parent) == (ROOT, ROOT):
+            return
+        if own.get("adminlevel", "none").lower() != "none":
+            self.skipped[f"AdminLevel of {user} (create a token with the operator role)"] = 1
+        self._coordinators += [(each.lower(), user) for each in own.get("coordinator", "").split(",") if each]
+        if not self._has("account", self._parent):
+            self._entry("account", ROOT).update(members_only=True)
+        name, partition = f"{self._parent}:{user}", own.get("partition", "")
+        limits, earlier = self._limits("association", words), self.settings.get(("association", name))
+        entry = self._entry("association", name)
+        if earlier is None:
+            entry.update(limits, partitions=[partition] if partition else [])
+        else:
+            entry["partitions"] = [*entry["partitions"], partition] if partition and entry["partitions"] else []
+            if any(entry.get(field) != value for field, value in limits.items()):
+                self.skipped["different limits per partition (the user's first ones apply in all partitions)"] += 1
+        of_user = self._entry("user", user)
+        of_user["account"] = own.get("defaultaccount", "").lower() or of_user.get("account") or self._parent
+
+    def finish(self) -> None:
+        for account, user in self._coordinators:
+            if self._has("account", account):
+                entry = self._entry("account", account)
+                entry["coordinators"] = sorted({*entry.get("coordinators", ()), user})
+            else:
+                self.skipped[f"the coordinators of {account}, which the file does not define"] = 1
+        for (kind, name), fields in self.settings.items():
+            if kind == "account" and name != ROOT and not fields.get("parent") and self._has(kind, ROOT):
+                fields["parent"] = ROOT
+
+
+def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
+    """Return the settings that a dump adds to `tree` or changes, and what they lack. Raises InvalidValue."""
+    reader, clusters = _Reader(tree), set[str]()
+    for number, line in enumerate(map(str.strip, text.splitlines()), 1):
+        if not line or line.startswith("#"):
+            continue
+        if (match := _LINE.fullmatch(line)) is None:
+            raise InvalidValue(
+                f"line {number}", line, "Begin it with Cluster, Parent, Account, User or QOS, and a dash."
+            )
+        name, *words = _split(match[2])
+        if bad := [each for each in words if "=" not in each] or [line] * (not _unquoted(name)):
+            raise InvalidValue(f"line {number}", bad[0], "Use 'NAME':WORD=VALUE, with a colon before each word.")
+        kind = match[1].lower()
+        if kind == "cluster" and len(clusters := clusters | {_unquoted(name)}) > 1:
+            raise InvalidValue(f"line {number}", line, "A file can describe only one cluster.")
+        pairs = (each.partition("=") for each in words)
+        try:
+            reader.read(kind, _unquoted(name), {word.strip(): _unquoted(value) for word, _, value in pairs})
+        except InvalidValue as error:
+            raise error.for_field(f"line {number}: {error.field}") from None
+    if not clusters and not reader.settings:
+        raise InvalidValue("file", "", "It has no accounts. Use the output of `sacctmgr dump CLUSTER`.")
+    reader.finish()
+    return reader.settings, [
+        text if count == 1 else f"{text} ({count} times)" for text, count in reader.skipped.items()
+    ]
+
+
+def _split(text: str) -> list[str]:
+    marked = _SEPARATOR.sub(lambda match: "\0" if match[1] else match[0], text)
+    return [each for each in marked.split("\0") if each.strip()] or [""]
+
+
+def _unquoted(text: str) -> str:
+    text = text.strip()
+    return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else text
+
+
+def format_dump(cluster: str, tree: AccountTree) -> Iterator[str]:
+    """Yield the lines of a dump that `read_dump` converts back to the same accounts, associations and QOS."""
+    yield from (_line("QOS", name, "qos", tree.fields("qos", name)) for name in tree.names("qos"))
+    yield _line("Cluster", cluster, "association", tree.fields("account", ROOT))
+    members: dict[str, list[str]] = {ROOT: []}
+    for account, user in tree.pairs:
+        if user:
+            members.setdefault(account, []).extend(_user_lines(tree, account, user))
+        elif account != ROOT:
+            fields = tree.fields("account", account)
+            line = _line("Account", account, "account", fields | {"parent": None})
+            members.setdefault(fields.get("parent") or ROOT, []).append(line)
+            members.setdefault(account, [])
+    for parent, lines in members.items():
+        yield from (f"Parent - '{parent}'", *lines) if lines or parent == ROOT else ()
+
+
+def _user_lines(tree: AccountTree, account: str, user: str) -> Iterator[str]:
+    fields = tree.own(account, user)
+    own = f":DefaultAccount='{tree.fields('user', user).get('account') or account}'"
+    own += f":Coordinator='{','.join(accounts)}'" if (accounts := tree.coordinated_by(user)) else ""
+    for partition in fields.get("partitions") or [""]:
+        yield _line("User", user, "association", fields) + own + (f":Partition='{partition}'" if partition else "")
+
+
+def _line(label: str, name: str, kind: str, fields: Mapping[str, Any]) -> str:
+    written: dict[str, str] = {}
+    for word in (each for each in WORDS if kind in each.kinds and each.field not in written):
+        if text := format_word(word, fields):
+            quote = '"' if "'" in text else "'"
+            written[word.field] = f":{word.dump_name}=" + (f"{quote}{text}{quote}" if word.is_quoted else text)
+    return f"{label} - '{name}'{''.join(written.values())}"

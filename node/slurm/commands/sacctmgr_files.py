@@ -1,0 +1,74 @@
+"""The `load` and `dump` commands of sacctmgr."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from node.base.errors import InvalidValue
+from node.slurm import settings_writer
+from node.slurm.associations import AccountTree
+from node.slurm.cluster_name import cluster_name
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.option_parser import OptionError
+
+FILE_BYTES_MAX = 16 << 20
+
+
+def _arguments(words: Sequence[str]) -> tuple[str, list[str]]:
+    """Return the value of `File=`, and the words without a name."""
+    pairs = [word.partition("=") for word in words]
+    if unknown := [name for name, equals, _ in pairs if equals and name.lower() not in ("file", "cluster")]:
+        raise OptionError(f"error: Unknown option: {unknown[0]}")
+    path = next((value for name, equals, value in pairs if equals and name.lower() == "file"), "")
+    return path, [name for name, equals, _ in pairs if not equals]
+
+
+def load(words: Sequence[str], *, quiet: bool) -> int:
+    """Add and change the accounts, users and QOS of a file. Nothing is removed."""
+    from node.slurm.account_dump import read_dump
+    from scheduler.text_encoding import BadText, decode_text
+
+    path, plain = _arguments(words)
+    if "clean" in map(str.lower, plain):
+        raise OptionError("error: `clean` is not supported. Delete the obsolete accounts and users instead.")
+    if len(paths := [*filter(None, [path]), *plain]) != 1:
+        raise OptionError("error: Specify one file, as in `sacctmgr load file=cluster.cfg`.")
+    agent = AgentClient()
+    tree = AccountTree(agent.get("/v1/settings"))
+    try:
+        with open(paths[0], "rb") as file:
+            if len(content := file.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
+                raise OptionError(f"error: {paths[0]} is larger than {FILE_BYTES_MAX >> 20} MiB.")
+        settings, skipped = read_dump(decode_text(content), tree)
+        changes = list(settings_writer.changes(settings, tree.settings))
+    except OSError as error:
+        raise OptionError(f"error: Cannot read {paths[0]}: {error.strerror}.") from None
+    except (InvalidValue, BadText) as error:
+        raise OptionError(f"error: {paths[0]}: {error}") from None
+    for each in skipped:
+        print(f"sacctmgr: not imported: {each}", file=sys.stderr)
+    for key, fields in changes:
+        settings_writer.write(partial(agent.request, "PUT"), key, fields)
+        if not quiet:
+            print(f" {'Modify' if tree.has(*key) else 'Add'} {key[0]} {key[1]}")
+    if not changes and not quiet:
+        print(" Nothing new added.")
+    return 0
+
+
+def dump(words: Sequence[str]) -> int:
+    """Write the accounts, users and QOS to a file, by default CLUSTER.cfg."""
+    from node.slurm.account_dump import format_dump
+
+    path, plain = _arguments(words)
+    name = plain[0] if plain else cluster_name()
+    path = path or f"{name}.cfg"
+    lines = format_dump(name, AccountTree(AgentClient().get("/v1/settings")))
+    try:
+        Path(path).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+    except OSError as error:
+        raise OptionError(f"error: Cannot write {path}: {error.strerror}.") from None
+    return 0

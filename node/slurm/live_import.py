@@ -1,0 +1,120 @@
+"""Convert the parts of slurm.conf that matter to a live cluster, and not to a simulation: access rules and bounds.
+
+Nothing is dropped silently. Every directive is imported, reported, or listed here as configuring only Slurm's daemons.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from node.slurm.account_dump import Settings
+from node.slurm.conf_keys import IMPORTED
+from node.slurm.slurm_conf import NEUTRAL_AT_ONE, NEUTRAL_VALUES, SlurmSite, parse_number
+from node.slurm.syntax import parse_time
+
+MIB = 1 << 20
+_LISTS = {
+    "allowgroups": "groups",
+    "allowqos": "allowed_qos",
+    "denyqos": "denied_qos",
+    "denyaccounts": "denied_accounts",
+}
+_MEMORY = ("defmempercpu", "defmempernode", "maxmempercpu", "maxmempernode")
+_IMPORTED_LIVE = {
+    "partitionname": {*_LISTS, *_MEMORY, "qos", "maxnodes", "minnodes", "rootonly", "gracetime"},
+    "": {*_MEMORY, "accountingstorageenforce", "killwait"},
+}
+_RESTRICTIONS = ("reqresv", "allocnodes")
+"""Fofoca cannot enforce these, so a partition that has one is closed."""
+_OF_DAEMONS = re.compile(
+    "(slurm|auth|backup|control|cred|debug|jobacctgather|jobcomp|jobcredential|proctrack|log|plugindir|communication"
+    "|crypto|accountingstor|defaultstorage|statesave|schedlog|slurmsched).*|.*timeout|grestypes|minjobage|fastschedule"
+    "|firstjobid|maxjobid|treewidth|cachegroups|schedulerport|switchtype|returntoservice|waittime|enforcepartlimits"
+)
+_ADVICE = {
+    "prolog|epilog|healthcheck.*": "set [hooks] in each node's agent.toml",
+    "taskplugin.*": "set limits.dedicated_cores in each node's agent.toml",
+    "topology.*": "set node.topology_file in each node's agent.toml",
+    "mail.*": "set [notify] in each node's agent.toml",
+    "privatedata": "users always see only their own jobs",
+    "reqresv|allocnodes": "the partition is closed until you set open=true",
+    "preemptmode": "preemption/default applies to all partitions",
+}
+
+
+def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
+    """Complete the settings of a site, and yield what cannot be honoured. Raises InvalidValue."""
+    for pairs in site.partitions:
+        name = pairs["partitionname"]
+        _restrict(settings["partition", name], {key: site.rules[key] for key in _MEMORY if key in site.rules} | pairs)
+        yield from _unused(f"partition {name}: ", "partitionname", pairs)
+    yield from _unused("", "", site.rules)
+    yield from site.not_taken_live
+    if grace_s := max((parse_number(each, "gracetime", 0) for each in site.partitions), default=0):
+        settings.setdefault(("preemption", "default"), {})["grace_s"] = grace_s
+    enforced = {each.strip() for each in site.rules.get("accountingstorageenforce", "").lower().split(",")}
+    enforced -= {"", "0", "none"}
+    policy = settings["policy", "default"] = {
+        "require_association": bool(enforced - {"nojobs", "nosteps"}),
+        "stop_grace_max_s": parse_time(f"0:{parse_number(site.rules, 'killwait', 30)}") or 0,
+    }
+    if enforced & {"limits", "safe", "all", "2"}:
+        policy |= {"services": "unlimited", "freeze": "operators", "resize": "operators", "bursting": False}
+    else:
+        yield "AccountingStorageEnforce without limits (the limits of accounts and QOS always apply)"
+    yield from (f"AccountingStorageEnforce={each}" for each in sorted(enforced & {"wckeys", "nojobs", "nosteps"}))
+    if features := sorted({each for nodes in site.nodes for each in nodes.features}):
+        yield f"the node features {', '.join(features)} (set node.labels in each node's agent.toml)"
+
+
+def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
+    for key, field in _LISTS.items():
+        if pairs.get(key, "").lower() not in ("", "all"):
+            partition[field] = (pairs[key] if field == "groups" else pairs[key].lower()).split(",")
+    # As in Slurm, an Allow list replaces the Deny list.
+    for allowed, denied in (("accounts", "denied_accounts"), ("allowed_qos", "denied_qos")):
+        if allowed in partition:
+            partition[allowed] = [each.lower() for each in partition[allowed]]
+            partition.pop(denied, None)
+    if pairs.get("qos", "").lower() not in ("", "n/a"):
+        partition["qos"] = pairs["qos"].lower()
+    if pairs.get("rootonly", "").upper() == "YES":
+        partition |= {"users": ["root"], "accounts": []}
+    if any(pairs.get(key, "").lower() not in ("", *NEUTRAL_VALUES) for key in _RESTRICTIONS):
+        partition["open"] = False
+    amounts = {key: parse_number(pairs, key, 0) for key in ("maxnodes", "minnodes", *_MEMORY) if _is_set(pairs, key)}
+    if nodes := amounts.get("maxnodes"):
+        partition["job_resources_max"] = {"nodes": nodes}
+    if (nodes := amounts.get("minnodes", 0)) > 1:
+        partition["job_resources_min"] = {"nodes": nodes}
+    for key, field in (("maxmempercpu", "memory_per_cpu_bytes_max"), ("maxmempernode", "memory_per_node_bytes_max")):
+        if key in amounts:
+            partition[field] = amounts[key] * MIB
+
+
+def _is_set(pairs: Mapping[str, str], key: str) -> bool:
+    return pairs.get(key, "").lower() not in ("", "0", "unlimited", "infinite")
+
+
+def _unused(where: str, kind: str, pairs: Mapping[str, str]) -> Iterator[str]:
+    for key, value in pairs.items():
+        is_known = key in IMPORTED[kind] or key in _IMPORTED_LIVE[kind] or (not kind and _OF_DAEMONS.fullmatch(key))
+        neutral = ("1",) if key in NEUTRAL_AT_ONE else NEUTRAL_VALUES
+        if value and not is_known and value.lower() not in neutral and not value.lower().endswith("/none"):
+            advice = next((f" ({text})" for names, text in _ADVICE.items() if re.fullmatch(names, key)), "")
+            yield f"{where}{key}={value}{advice}"
+
+
+def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]) -> Iterator[str]:
+    """Create the accounts and QOS that partitions name, without members, and yield a note for each such QOS."""
+    for (kind, name), fields in list(settings.items()):
+        if kind != "partition":
+            continue
+        for account in fields.get("accounts", ()):
+            settings.setdefault(("account", account), dict(existing.get(("account", account), {})))
+            settings["account", account]["members_only"] = True
+        if (qos := fields.get("qos")) and ("qos", qos) not in settings and ("qos", qos) not in existing:
+            fields["open"] = False
+            yield f"partition {name}: the limits of its QOS {qos} (it is closed until you add --qos FILE)"

@@ -1,0 +1,53 @@
+"""Write many settings to a cluster, after checking all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+from urllib.parse import quote
+
+from node.base.errors import InvalidValue
+
+Named = Mapping[tuple[str, str], Mapping[str, Any]]
+_ORDER = ("qos", "account", "association", "user")
+
+
+def in_order(settings: Named) -> list[tuple[str, str]]:
+    """Return the keys so that each setting follows those that it refers to, and the policy comes last."""
+
+    def depth(name: str) -> int:
+        count = 0
+        while ("account", name) in settings and count < len(settings):
+            name, count = settings["account", name].get("parent", ""), count + 1
+        return count
+
+    def rank(key: tuple[str, str]) -> tuple[int, int]:
+        kind, name = key
+        return _ORDER.index(kind) if kind in _ORDER else len(_ORDER) + (kind == "policy"), depth(name) * (
+            kind == "account"
+        )
+
+    return sorted(settings, key=rank)
+
+
+def changes(settings: Named, existing: Named) -> Iterator[tuple[tuple[str, str], dict[str, Any]]]:
+    """Yield the settings that differ from the existing ones, in the order for writing. Raises InvalidValue."""
+    from node.api.schema.setting_fields import setting
+    from scheduler.model.errors import InvalidSpec
+    from scheduler.model.settings import check_setting
+    from scheduler.settings.store import ENTRIES_MAX
+
+    if len({*settings, *existing}) > ENTRIES_MAX:
+        raise InvalidValue("settings", len({*settings, *existing}), f"A cluster can have at most {ENTRIES_MAX:,}.")
+    for kind, name in in_order(settings):
+        fields = dict(settings[kind, name])
+        try:
+            check_setting(f"{kind}/{name}", value := setting(kind, fields))  # type: ignore[arg-type]
+        except (InvalidSpec, InvalidValue) as error:
+            raise InvalidValue(f"{kind}/{name}: {error.field}", error.value, error.expected) from None
+        if (kind, name) not in existing or setting(kind, dict(existing[kind, name])) != value:
+            yield (kind, name), fields
+
+
+def write(put: Callable[[str, dict[str, Any]], object], key: tuple[str, str], fields: dict[str, Any]) -> None:
+    put(f"/v1/settings/{key[0]}/{quote(key[1], safe=':*')}", fields)

@@ -1,0 +1,192 @@
+"""Meter what each attempt holds while it runs. `usage.py` adds up the intervals that this module closes.
+
+An attempt's time is divided into intervals, in each of which it holds a constant amount. A resize closes an interval,
+and so does the passing of `INTERVAL_S`, which bounds the usage that is lost with a home's disk. The time for which the
+node has frozen the attempt belongs to no interval.
+
+Until an attempt exits, its time is the home's estimate. The node's result then corrects the last interval, so the total
+does not depend on message delays, clock differences or restarts of the home.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from scheduler.core.effects import Effects
+from scheduler.core.records import META, METER, Rows
+from scheduler.home.jobs import Job
+from scheduler.home.usage import UsageCounters, interval_usage
+from scheduler.model.allocated import task_request
+from scheduler.model.cluster_version import CURRENT
+from scheduler.model.condition import NO_CONDITION
+from scheduler.model.job import State
+from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.task import AllocationId, Result
+from scheduler.model.usage import UsageTotals
+from scheduler.settings.exclusive_jobs import ExclusiveJobs
+from scheduler.settings.shared import Component, Shared
+
+INTERVAL_S = 300.0
+CLOSED_AT_ONCE_MAX = 500
+"""This bounds the size of one commit. The other intervals are closed by the following calls."""
+
+
+class Meter(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The closed intervals of one attempt. It has a row in the ledger once there is one."""
+
+    started_unix_s: float
+    counted_s: float = 0.0
+    request: Resources | None = None
+    """The attempt's request if it was resized, which can differ from its job's."""
+    cpu_milli_s: float = 0.0
+    memory_bytes_s: float = 0.0
+
+    def until(self, held_s: float, amount: Resources) -> Meter:
+        """Return the meter after an interval with `amount`."""
+        length_s = held_s - self.counted_s
+        cpu_milli_s = self.cpu_milli_s + length_s * amount.cpu_milli
+        memory_bytes_s = self.memory_bytes_s + length_s * amount.memory_bytes
+        return replace(self, counted_s=held_s, cpu_milli_s=cpu_milli_s, memory_bytes_s=memory_bytes_s)
+
+
+_UNSTARTED = Meter(0.0)
+_encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder(Meter).decode
+
+
+class Meters(Component):
+    def __init__(
+        self, shared: Shared, jobs: Mapping[int, Job], counters: UsageCounters, exclusive: ExclusiveJobs
+    ) -> None:
+        super().__init__(shared)
+        self._jobs, self._counters, self._exclusive = jobs, counters, exclusive
+        self._live: dict[AllocationId, Meter] = {}
+        self._stored: set[AllocationId] = set()
+        self._awaited: dict[int, dict[AllocationId, Meter]] = {}
+        """By job, the attempts that were counted before their results arrived."""
+        counters.open_intervals = self._open_intervals
+
+    def restore(self, fx: Effects, rows: Rows) -> None:
+        """Load the meters. Call this after the tasks have been loaded."""
+        for key, row in rows.get(META, {}).items():
+            if key.startswith(METER):
+                id_ = AllocationId.parse(key.removeprefix(METER))
+                job = self._jobs.get(id_.job)
+                if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
+                    self._live[id_] = _decode(row)
+                    self._stored.add(id_)
+                else:
+                    fx.delete(META, key)
+
+    def on_started(self, now: float, job: Job, id_: AllocationId) -> None:
+        """Start an attempt's meter. Only its node has the start time of an attempt from before this home's restart."""
+        reported_unix_s = job.started_unix_s.get(id_.index) if id_.index in job.resumed else None
+        self._live.setdefault(id_, Meter(reported_unix_s or self._wall.unix_s(now)))
+
+    def held_s(self, now: float, job: Job, id_: AllocationId) -> float:
+        """Estimate for how long a live attempt has held its resources."""
+        meter = self._live.get(id_, _UNSTARTED)
+        if meter is _UNSTARTED or job.tasks[id_.index].state is not State.RUNNING:
+            return meter.counted_s  # After a restart of the home, the node may have failed long ago.
+        condition = job.conditions.get(id_.index, NO_CONDITION)
+        until_unix_s = condition.frozen_for.since_unix_s if condition.frozen_for else self._wall.unix_s(now)
+        frozen_s = condition.freeze_totals.sum_s if condition.freeze_totals else 0.0
+        return max(meter.counted_s, until_unix_s - meter.started_unix_s - frozen_s)
+
+    def close_long_intervals(self, fx: Effects) -> list[Job]:
+        """Close the intervals that have reached `INTERVAL_S`, and return their jobs."""
+        due = (
+            id_
+            for id_, meter in self._live.items()
+            if self.held_s(fx.now, self._jobs[id_.job], id_) - meter.counted_s >= INTERVAL_S
+        )
+        return [self._close(fx, id_) for id_ in list(islice(due, CLOSED_AT_ONCE_MAX))]
+
+    def on_resized(self, fx: Effects, id_: AllocationId, request: Resources) -> None:
+        """Close an attempt's interval if its request has changed. Call this before the job's spec changes."""
+        if id_ in self._live and request != self._request(self._jobs[id_.job], id_.index, self._live[id_]):
+            self._close(fx, id_, request)
+
+    def _close(self, fx: Effects, id_: AllocationId, request: Resources | None = None) -> Job:
+        job, meter = self._jobs[id_.job], self._live[id_]
+        if self._cluster_version.allows(CURRENT):  # After a rollback, the previous release would count this time again.
+            meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), None, attempts=0)
+            self._live[id_] = replace(meter, request=request or meter.request)
+            self._stored.add(id_)
+            fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
+        return job
+
+    def with_mean_request(self, job: Job, id_: AllocationId, result: Result) -> Result:
+        """Return a result with the attempt's mean request, if the attempt was resized."""
+        meter = self._live.get(id_) or self._awaited.get(job.id, {}).get(id_, _UNSTARTED)
+        if meter.request is None or not result.held_s:
+            return result
+        meter = meter.until(result.held_s, meter.request)
+        mean = (max(0, round(each / result.held_s)) for each in (meter.cpu_milli_s, meter.memory_bytes_s))
+        return replace(result, mean_request=(next(mean), next(mean)))
+
+    def ended(self, fx: Effects, job: Job, id_: AllocationId, estimate_s: float, result: Result | None) -> None:
+        """Close the last interval of an attempt. One that never ran adds only to the number of attempts."""
+        held_s = result.held_s if result is not None and result.run_s else estimate_s
+        meter = self._count(fx, job, id_, self._live.get(id_, _UNSTARTED), held_s, result, attempts=1)
+        self.forget(fx, id_)
+        if result is None:
+            self._awaited.setdefault(job.id, {})[id_] = meter
+
+    def ended_late(self, fx: Effects, job: Job, id_: AllocationId, result: Result) -> None:
+        """Correct the estimate for an attempt that was cancelled, released or given up before its result arrived."""
+        meter = self._awaited.get(job.id, {}).pop(id_, Meter(0.0, result.held_s))
+        self._count(fx, job, id_, meter, result.held_s if result.run_s else meter.counted_s, result, attempts=0)
+
+    def forget(self, fx: Effects, id_: AllocationId) -> None:
+        """Discard an attempt's meter without closing its interval."""
+        self._live.pop(id_, None)
+        if id_ in self._stored:
+            self._stored.remove(id_)
+            fx.delete(META, f"{METER}{id_}")
+
+    def drop(self, job_id: int) -> None:
+        self._awaited.pop(job_id, None)
+
+    def standing(self, job: Job) -> tuple[Resources | None, float]:
+        """Return the total request of a job's live tasks if any was resized, and their mean counted time."""
+        if not self._stored or not job.live:
+            return None, 0.0
+        ids = (AllocationId(job.id, index, job.tasks[index].attempt) for index in job.live)
+        meters = {id_.index: self._live.get(id_, _UNSTARTED) for id_ in ids}
+        counted_s = sum(each.counted_s for each in meters.values()) / len(meters)
+        if all(each.request is None for each in meters.values()):
+            return None, counted_s
+        return sum((self._request(job, *each) for each in meters.items()), NOTHING), counted_s
+
+    def _open_intervals(self) -> Iterator[tuple[Job, UsageTotals]]:
+        for id_, meter in self._live.items():
+            job = self._jobs[id_.job]
+            length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
+            yield job, interval_usage(self._settings, job.spec, self._amount(job, id_.index, meter), length_s, None, 0)
+
+    def _count(
+        self,
+        fx: Effects,
+        job: Job,
+        id_: AllocationId,
+        meter: Meter,
+        held_s: float,
+        result: Result | None,
+        attempts: int,
+    ) -> Meter:
+        amount, length_s = self._amount(job, id_.index, meter), held_s - meter.counted_s
+        self._counters.add(fx, job, interval_usage(self._settings, job.spec, amount, length_s, result, attempts))
+        return meter.until(held_s, amount) if result is None else meter
+
+    @staticmethod
+    def _request(job: Job, index: int, meter: Meter) -> Resources:
+        return meter.request or task_request(job.spec, index)
+
+    def _amount(self, job: Job, index: int, meter: Meter) -> Resources:
+        if job.spec.queueing.exclusive:
+            return self._exclusive.amount_on(job.spec, [(index, job.task(index).node)])
+        return self._request(job, index, meter)

@@ -1,0 +1,82 @@
+"""Apply the setting `policy/default`, which bounds what regular users may choose.
+
+The caller determines whether the user is an operator. Work that was admitted earlier is not checked again, so a
+stricter policy stops no running service.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from scheduler.model.errors import InvalidSpec, OperatorRequired
+from scheduler.model.formatting import format_duration
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.resources import Resources
+from scheduler.model.settings import Allowed, Policy
+from scheduler.settings.associations import charged_account
+from scheduler.settings.job_policy import NOT_A_MEMBER, JobPolicy
+from scheduler.settings.quotas import default_time_limit_s
+
+KILL_WAIT_S = 30.0
+"""The grace period of a batch script, and the longest one with strict defaults."""
+MEMORY_LIMIT_BYTES_MIN = 32 << 20
+"""The Slurm commands set this limit for smaller requests, because a shell needs it to start."""
+_DEFAULT_GRACE_S = (KILL_WAIT_S, JobSpec(name="job", argv=("true",), request=Resources()).stop_grace_s)
+
+
+def with_strict_defaults(policy: Policy) -> Policy:
+    """Return a policy whose unset fields have the defaults of new installations."""
+    grace_s = KILL_WAIT_S if policy.stop_grace_max_s is None else policy.stop_grace_max_s
+    return replace(policy, services=policy.services or Allowed.UNLIMITED, stop_grace_max_s=grace_s)
+
+
+def check_new_work(rules: JobPolicy, policy: Policy, owner: str, spec: JobSpec) -> None:
+    """Raise InvalidSpec or OperatorRequired if a user may not submit this kind of work."""
+    if not policy.require_association and (spec.kind is not JobKind.SERVICE or owner in policy.service_users):
+        return
+    spec = rules.with_default_account(owner, spec)
+    if policy.require_association and not charged_account(rules.settings, owner, spec.queueing.account):
+        expected = "This cluster requires an account that you belong to. Ask an operator to add you to one."
+        raise InvalidSpec("queueing.account", spec.queueing.account, expected, code=NOT_A_MEMBER)
+    if spec.kind is not JobKind.SERVICE or owner in policy.service_users:
+        return
+    remedy = f"An operator can allow it with `fofoca settings set policy/default service_users={owner}`."
+    if policy.services is Allowed.OPERATORS:
+        raise OperatorRequired(f"Only operators can run services, containers and sites on this cluster. {remedy}")
+    is_unlimited = spec.time_limit_s is None and policy.services is Allowed.UNLIMITED
+    if is_unlimited and default_time_limit_s(rules.settings, owner, spec) is not None:
+        raise OperatorRequired(
+            f"Cannot run a service: it has no end, and your jobs have a time limit or a budget. {remedy}"
+        )
+
+
+def check_resize(policy: Policy) -> None:
+    if policy.resize is Allowed.OPERATORS:
+        raise OperatorRequired("Only operators can resize a running job on this cluster. Submit the job again.")
+
+
+def check_freeze(policy: Policy) -> None:
+    if policy.freeze is Allowed.OPERATORS:
+        raise OperatorRequired("Only operators can freeze a job on this cluster.")
+
+
+def clamp(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
+    """Return the spec within the policy's bounds, and a warning for each value that the user chose in vain."""
+    changed = []
+    grace_max_s = policy.service_stop_grace_max_s if spec.kind is JobKind.SERVICE else policy.stop_grace_max_s
+    if grace_max_s is not None and spec.stop_grace_s > grace_max_s:
+        if spec.stop_grace_s not in _DEFAULT_GRACE_S:
+            changed.append(f"the stop grace period was lowered to {format_duration(grace_max_s)}")
+        spec = replace(spec, stop_grace_s=grace_max_s)
+    if not policy.bursting and not spec.queueing.exclusive:  # An exclusive job is charged for its whole node.
+        request, limit = spec.request, spec.limit
+        memory_bytes = min(limit.memory_bytes, max(request.memory_bytes, MEMORY_LIMIT_BYTES_MIN))
+        cpu_milli = min(limit.cpu_milli or request.cpu_milli, request.cpu_milli)
+        if cpu_milli < limit.cpu_milli or memory_bytes < limit.memory_bytes or spec.limits.swap_bytes:
+            changed.append("the limits for CPU, memory and swap were lowered to the request")
+        limits = replace(spec.limits, swap_bytes=0) if spec.limits.swap_bytes else spec.limits
+        spec = replace(spec, limit=Resources(cpu_milli, memory_bytes), limits=limits)
+    return spec, [
+        JobWarning(f"{each}, as this cluster's policy requires", WarningCode.OPERATORS_ONLY) for each in changed
+    ]

@@ -1,0 +1,89 @@
+"""An imported site's rules hold for real users, and its reports count what their jobs held."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.command_line import CommandResult, eventually
+from tests.end_to_end.slurm.accounts import User
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
+
+
+def operator(user: User, line: str) -> CommandResult:
+    return user.fofoca("lab", "exec", "n1", "--", "sh", "-c", f'PATH="{user.commands}:$PATH"; {line}')
+
+
+@pytest.fixture
+def site(ana: User, ben: User, tmp_path: Path) -> Iterator[None]:
+    (tmp_path / "slurm.conf").write_text(
+        "NodeName=n[1-3] CPUs=2\nAccountingStorageEnforce=safe\nDefMemPerCPU=150\n"
+        f"PartitionName=main Nodes=n[1-3] Default=YES\nPartitionName=staff Nodes=n1 AllowGroups={ben.name}\n"
+    )
+    (tmp_path / "site.cfg").write_text(
+        "Cluster - 'site'\nParent - 'root'\nAccount - 'one'\nAccount - 'two'\n"
+        f"Parent - 'one'\nUser - '{ana.name}':Coordinator='one'\nParent - 'two'\nUser - '{ana.name}'\n"
+    )
+    command = ("slurm", "import", tmp_path / "slurm.conf", "--sacctmgr-dump", tmp_path / "site.cfg")
+    before = ana.fofoca.ok("settings", "show", "--json").json
+    try:
+        assert "would be changed" in ana.fofoca.ok(*command, "--plan").out
+        assert ana.fofoca.ok("settings", "show", "--json").json == before
+        ana.fofoca.ok(*command)
+        assert ana.fofoca.ok(*command).out.startswith("0 of ")
+        yield
+    finally:
+        operator(ana, f"scancel -u {ana.name},{ben.name}")
+        for each in reversed(ana.fofoca.ok("settings", "show", "--json").json):
+            if each not in before:
+                ana.fofoca.ok("settings", "remove", f"{each['kind']}/{each['name']}")
+
+
+@pytest.mark.usefixtures("site")
+def test_imported_site_admits_only_its_members(ana: User, ben: User) -> None:
+    submit = "sbatch --parsable --hold -o /dev/null --wrap true"
+    assert "requires an account" in ben.shell(submit).err
+    assert ana.shell(f"sacctmgr -i add user {ben.name} account=two").code == 1
+    assert ana.shell(f"sacctmgr -i add user {ben.name} account=one").code == 0
+    assert ana.shell(f"sacctmgr -i modify user {ben.name} set MaxWall=9-0").code == 1
+    assert [each.shell(f"{submit} -p staff").code for each in (ana, ben)] == [1, 0]
+    job = ana.shell(f"{submit} -c2").out.strip()
+    assert ana.shell(f"scontrol update JobId={job} Partition=staff").code == 1
+    assert ana.shell(f"scontrol update JobId={job} Account=two; squeue -h -j {job} -o '%a %m'").out == "two 300M\n"
+    assert "policy/default" in operator(ana, "sacctmgr -nP show transactions").out
+
+
+@pytest.mark.usefixtures("site")
+def test_only_an_operator_suspends_a_job_and_that_stops_its_clock(ana: User) -> None:
+    job = ana.shell("sbatch --parsable -t9 -o /dev/null --wrap 'until [ -e resumed ]; do sleep 0.1; done'").out.strip()
+    eventually("it runs", lambda: ana.shell(f"squeue -h -j {job} -o %T").out == "RUNNING\n")
+    assert [ana.shell(each).code for each in (f"scontrol suspend {job}", f"scontrol update JobId={job} NumCPUs=2")] == [
+        1,
+        1,
+    ]
+    ana.fofoca.ok("update", job, "--time", "10s")
+    assert operator(ana, f"scontrol suspend {job}").code == 0
+    assert "Only an operator can resume" in ana.shell(f"scontrol resume {job}").err
+    ana.write("resumed", "")
+    time.sleep(11)
+    assert operator(ana, f"scontrol resume {job}").code == 0
+    ana.fofoca.ok("wait", job)
+    state, elapsed, suspended = ana.shell(f"sacct -nXP -j {job} -o state,elapsed,suspended").out.strip().split("|")
+    assert (state, elapsed < "00:00:10" < suspended) == ("COMPLETED", True)
+    (usage,) = (each for each in ana("usage", "--by", "job", "--json").json if each["job"] == int(job))
+    assert usage["core_ms"] < 10_000
+
+
+def test_seff_and_sacct_count_every_node_of_a_script(ana: User) -> None:
+    task = "test $SLURM_PROCID = 0 || head -c 150M /dev/zero | tail -n1 >/dev/null"
+    job = ana.shell(f"sbatch --parsable -W -N2 --mem=600M -o /dev/null --wrap 'srun sh -c '\"'{task}'\"").out.strip()
+
+    def peak_mb() -> float:
+        return float(ana.shell(f"seff {job}").out.partition("Memory Utilized: ")[2].split()[0])
+
+    eventually("the second node has reported", lambda: peak_mb() > 150)
+    assert int(ana.shell(f"sacct -nP -j {job}.batch -o maxrss").out.strip("K\n")) > 150 << 10

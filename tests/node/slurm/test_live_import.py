@@ -1,0 +1,113 @@
+"""`fofoca slurm import`, `sacctmgr load` and `sacctmgr dump` convert a site's files without dropping a rule."""
+
+from pathlib import Path
+
+import pytest
+
+from node.base.errors import InvalidValue
+from node.cli.slurm_import import site_settings
+from node.slurm import settings_writer
+from node.slurm.account_dump import format_dump, read_dump
+from node.slurm.associations import AccountTree
+
+NOTHING = AccountTree([])
+DUMP = """\
+# comment
+QOS - 'Long':MaxWallDurationPerJob=2-00:00:00:MaxTRESPerAccount=cpu=8,gres/gpu:a100=2:UsageFactor=0.5
+Cluster - 'site':Fairshare=1:QOS='normal':GrpTRES=node=4
+Parent - 'root'
+User - 'root':DefaultAccount='root':AdminLevel='Administrator':Fairshare=1
+Account - 'science':Description='a: b':Fairshare=100:QOS='+long':GrpWall=5
+Parent - 'science'
+Account - 'physics':Fairshare=2147483647:GrpTRESRunMins=cpu=600
+Parent - 'physics'
+User - 'Ana':Partition='gpu':DefaultAccount='physics':Coordinator='science':Fairshare=parent
+User - 'Ana':Partition='cpu':DefaultAccount='physics':Fairshare=parent
+"""
+
+
+def tree_of(settings) -> AccountTree:
+    return AccountTree({"kind": kind, "name": name, **fields} for (kind, name), fields in settings.items())
+
+
+def test_dump_is_converted_and_its_unsupported_words_are_listed():
+    settings, skipped = read_dump(DUMP, NOTHING)
+    assert skipped == ["GrpWall"]
+    assert settings["qos", "long"] == {
+        "job_time_max_s": 172_800, "account_resources_max": {"cpu": 8, "gpu/a100": 2}, "usage_factor": 0.5,
+    }  # fmt: skip
+    assert settings["account", "root"]["resources_max"] == {"nodes": 4}
+    assert settings["account", "science"] == {
+        "description": "a: b", "shares": 100, "qos": ["long", "normal"], "parent": "root", "members_only": True,
+        "coordinators": ["Ana"],
+    }  # fmt: skip
+    assert settings["association", "physics:Ana"] == {"shares_parent": True, "partitions": ["gpu", "cpu"]}
+    assert [key for key, _ in settings_writer.changes(settings, {})][:4] == [
+        ("qos", "long"), ("account", "root"), ("account", "science"), ("account", "physics"),
+    ]  # fmt: skip
+
+
+def test_written_dump_is_read_back_unchanged():
+    settings, _ = read_dump(DUMP, NOTHING)
+    again, skipped = read_dump("\n".join(format_dump("site", tree_of(settings))), NOTHING)
+    assert (list(settings_writer.changes(again, settings)), again.keys(), skipped) == ([], settings.keys(), [])
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("Acount - 'a'", "line 1"),
+        ("Parent - 'a'", "earlier line"),
+        ("\nAccount - 'a':GrpJobs=many", "line 2: GrpJobs"),
+        ("Account - 'a':Fairshare", "WORD=VALUE"),
+        ("", "no accounts"),
+    ],
+)
+def test_mistake_in_a_dump_names_its_cause(text: str, cause: str):
+    with pytest.raises(InvalidValue, match=cause):
+        read_dump(text, NOTHING)
+
+
+def imported(directory: Path, *lines: str):
+    (directory / "slurm.conf").write_text("\n".join(("NodeName=n1 CPUs=4", *lines)))
+    return site_settings(str(directory / "slurm.conf"), None, None, NOTHING)
+
+
+@pytest.mark.parametrize(
+    ("rule", "field", "value"),
+    [
+        ("AllowGroups=Admins", "groups", ["Admins"]),
+        ("AllowAccounts=Physics", "accounts", ["physics"]),
+        ("DenyAccounts=guests", "denied_accounts", ["guests"]),
+        ("AllowQos=long", "allowed_qos", ["long"]),
+        ("DenyQos=low", "denied_qos", ["low"]),
+        ("RootOnly=YES", "users", ["root"]),
+        ("ReqResv=YES", "open", False),
+        ("AllocNodes=login1", "open", False),
+        ("QOS=undefined", "open", False),
+        ("MaxNodes=2", "job_resources_max", {"nodes": 2}),
+        ("MaxMemPerCPU=2", "memory_per_cpu_bytes_max", 2 << 20),
+    ],
+)
+def test_restricted_partition_stays_restricted(tmp_path: Path, rule: str, field: str, value: object):
+    settings, skipped = imported(tmp_path, f"PartitionName=p Nodes=n1 {rule}")
+    assert settings["partition", "p"][field] == value
+    assert any(each.startswith("partition p") for each in skipped) == (field == "open")
+    assert all(fields["members_only"] for (kind, _), fields in settings.items() if kind == "account")
+    assert list(settings_writer.changes(settings, {}))
+
+
+def test_every_directive_is_imported_or_listed(tmp_path: Path):
+    rules = (
+        "DefMemPerCPU=7150",
+        "KillWait=60",
+        "AccountingStorageEnforce=limits",
+        "Prolog=/x",
+        "Novel=1",
+        "SlurmdPort=1",
+    )
+    settings, skipped = imported(tmp_path, *rules, "PartitionName=p Nodes=n1 OverSubscribe=FORCE")
+    assert settings["partition", "p"]["memory_per_cpu_bytes"] == 7150 << 20
+    policy = settings["policy", "default"]
+    assert (policy["require_association"], policy["stop_grace_max_s"], policy["bursting"]) == (True, 60, False)
+    assert [each.split()[0] for each in skipped] == ["partition", "prolog=/x", "novel=1", "the"]

@@ -1,0 +1,147 @@
+"""The charged usage equals what the containers held over time, and all reports agree."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.executor.freezing import PreemptionFreezer
+from scheduler.home import meters
+from scheduler.model.events import CancelJob, RequeueJob, SetSetting, SuspendTask, UpdateJob
+from scheduler.model.job import ArrayRange, Constraint, Operator, State
+from scheduler.model.resources import Resources
+from scheduler.model.settings import User
+from scheduler.model.spec.gang import Gang
+from sim.faults.host import Host
+from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
+
+CHANGES = ("_run_container", "_amend_container", "_freeze_container", "_resume", "_end_container")
+
+
+class Truth:
+    """Integrates the CPU request of the simulated containers that run and are not frozen."""
+
+    def __init__(self, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._world, self._until_s = cluster.world, 0.0
+        self.core_s: Counter[int] = Counter()
+        monkeypatch.setattr(meters, "INTERVAL_S", 10.0)
+        monkeypatch.setattr(PreemptionFreezer, "_host_can_freeze", True)
+        for name in CHANGES:
+            monkeypatch.setattr(Host, name, self._observed(name, getattr(Host, name)))
+
+    def _observed(self, name: str, change):
+        def observe(host: Host, *arguments):
+            self.advance()
+            if name == "_end_container" and (container := host.containers.get(arguments[0])) is not None:
+                times = {"started_unix_s": container.started_unix_s, "ended_unix_s": host.unix()}
+                arguments = arguments[0], replace(arguments[1], **times)
+            return change(host, *arguments)
+
+        return observe
+
+    def advance(self) -> None:
+        length_s, self._until_s = self._world.kernel.now - self._until_s, self._world.kernel.now
+        for host in self._world.hosts.values():
+            for id_, each in host.containers.items():
+                if each.running and not each.frozen:
+                    self.core_s[id_.job] += length_s * each.allocation.spec.request.cpu_milli / 1000
+
+
+def sized(cpu_milli: int, **fields: object):
+    return replace(SPEC, request=Resources(cpu_milli, 64 * MIB), stop_grace_s=0.5, **fields)
+
+
+def request(cluster: Cluster, node: str, event) -> None:
+    cluster.world.hosts[node].request(event, lambda _: None)
+    cluster.run(1.5)
+
+
+def set_suspended(cluster: Cluster, suspended: bool, chosen=lambda _: True) -> None:
+    for name, host in cluster.world.hosts.items():
+        for id_ in filter(chosen, list(host.containers)):
+            request(cluster, name, SuspendTask(id_, suspended))
+
+
+def act(cluster: Cluster, rng: random.Random, job: int) -> None:
+    home = f"n{job % 1000}"
+    match rng.choice(("resize", "resize", "resize one", "suspend", "resume", "crash", "crash", "requeue", "cancel")):
+        case "resize" | "resize one" as action:
+            spec = replace(cluster.agent(home).job(job).spec, request=Resources(rng.choice((10, 200, 400)), 64 * MIB))
+            request(cluster, home, UpdateJob(job, spec, ((0, 0),) if action == "resize one" else ()))
+        case "suspend" | "resume" as action:
+            set_suspended(cluster, action == "suspend", lambda id_: id_.job == job)
+        case "crash":
+            host = cluster.world.hosts[rng.choice(sorted(cluster.world.hosts))]
+            host.crash()
+            cluster.run(rng.uniform(1, 25))
+            host.start()
+            cluster.run(5)
+        case "requeue":
+            request(cluster, home, RequeueJob(job))
+        case "cancel":
+            request(cluster, home, CancelJob(job, 0.0))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_charges_equal_the_resources_held_over_time(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, cluster = random.Random(seed), Cluster(run_mean_s=120.0, usage_interval_s=5.0)
+    truth = Truth(cluster, monkeypatch)
+    shapes = ({}, {}, {"gang": Gang(2)}, {"array": ArrayRange(0, 1)})
+    jobs = [cluster.submit(f"n{rng.randint(1, 3)}", sized(300, **each)) for each in shapes]
+    for _ in range(14):
+        cluster.run(rng.uniform(1, 8))
+        act(cluster, rng, rng.choice(jobs))
+    set_suspended(cluster, False)
+    for job in jobs:
+        request(cluster, f"n{job % 1000}", CancelJob(job, 0.0))
+    cluster.run(10)
+    homes = [cluster.agent(name).parts.home for name in cluster.world.hosts]
+    by_job = {each.job: each.used.core_ms / 1000 for home in homes for each in home.usage.of_jobs(home.jobs)}
+    assert by_job == pytest.approx(dict(truth.core_s), abs=0.3)
+    daily = sum(row.used.core_ms for home in homes for row in home.usage.rows()) / 1000
+    assert daily == pytest.approx(sum(by_job.values()))
+    assert not [key for host in cluster.world.hosts.values() for key in host.agent.parts.home._meters._stored]
+
+
+def test_running_job_is_reported_and_its_result_has_its_mean_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    Truth(cluster, monkeypatch)
+    job = cluster.submit("n1", sized(1000))
+    cluster.run(20)
+    (row,) = cluster.agent("n1").usage()
+    assert row.used.core_ms == pytest.approx(20_000, abs=2500)
+    request(cluster, "n1", UpdateJob(job, sized(10)))
+    cluster.run(18)
+    request(cluster, "n1", CancelJob(job, 0.0))
+    (task,) = cluster.agent("n1").job(job).tasks
+    assert task.result.mean_request[0] == pytest.approx(505, abs=15)
+
+
+def test_new_leader_holds_limited_jobs_until_the_usage_of_every_home_is_known() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    request(cluster, "n1", SetSetting("user/user", User(cpu_milli_max=1000), cluster.world.hosts["n1"].unix()))
+    first = cluster.submit("n1", sized(1000, constraints=(Constraint("node", Operator.IN, ("n3",)),)))
+    cluster.run(3)
+    second = cluster.submit("n2", sized(1000))
+    cluster.world.hosts["n1"].crash()
+    cluster.run(60)
+    assert cluster.agent("n2").job_state(second) is State.PENDING
+    assert "is unknown until an unreachable node returns" in cluster.agent("n2").explain(second).summary
+    cluster.world.hosts["n1"].start()
+    cluster.run(15)
+    request(cluster, "n1", CancelJob(first, 0.0))
+    cluster.run(5)
+    assert cluster.agent("n2").job_state(second) is State.RUNNING
+
+
+def test_lost_home_without_running_tasks_holds_no_job() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    request(cluster, "n1", SetSetting("user/user", User(cpu_milli_max=1000), cluster.world.hosts["n1"].unix()))
+    cluster.world.hosts["n1"].crash()
+    cluster.run(30)
+    job = cluster.submit("n2", sized(1000))
+    cluster.run(5)
+    assert cluster.agent("n2").job_state(job) is State.RUNNING
