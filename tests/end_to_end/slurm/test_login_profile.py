@@ -49,6 +49,10 @@ def test_job_cannot_see_the_agents_data_or_leave_its_cgroup(ana: User) -> None:
     assert ana.run(script).out == "2\n2\n"
 
 
+def test_setup_prints_nothing_in_the_jobs_output(ana: User) -> None:
+    assert ana.shell("sbatch -W -o quiet.txt --wrap true >/dev/null; cat quiet.txt").out == ""
+
+
 def test_job_can_read_the_copied_modules(ana: User) -> None:
     """The commands import a copy in the data directory if only root can read the installation."""
     copy = Path(f"/var/lib/fofoca-lab-{ana.fofoca.lab}/n1/programs/copy")
