@@ -29,6 +29,9 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
             settings, skipped = settings | of_dump, skipped + notes
     except InvalidValue as error:
         raise CommandError(f"{path}: {error}") from None
+    if site.rules.get("preempttype", "").lower() != "preempt/qos":
+        lists = [name for (_, name), fields in settings.items() if fields.pop("preempts", None)]
+        skipped += [f"the Preempt list of QOS {each} (PreemptType is not preempt/qos)" for each in lists]
     has_members = any(kind == "association" for kind, _ in (*settings, *tree.settings))
     if settings["policy", "default"]["require_association"] and not has_members:
         skipped.append("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)")

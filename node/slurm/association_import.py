@@ -17,6 +17,7 @@ ASSOCIATION_MAY_HAVE = ("Cluster", "Partition", "Par Name", "ParentName", "MaxJo
 QOS_NEEDS = ("Name",)
 QOS_MAY_HAVE = ("Flags", "Preempt", "UsageFactor", "UsageThres", "MaxTRESPU", "MaxJobsPU", "MaxSubmitPU", "MaxTRESPA",
                 "MaxJobsPA", "MaxSubmitPA", "MinTRES", *_LIMITS)  # fmt: skip
+_DEFAULTS = (("UsageFactor", "1.000000"), ("PreemptMode", "cluster"))
 _IDENTITY = ("Account", "User", "Cluster", "Partition", "Name")
 
 
@@ -69,7 +70,7 @@ def convert_fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> 
     fields: Fields = {}
     for column, value in row.items():
         text, name = value.removesuffix(".0"), column.replace(" ", "")
-        if not text or column in _IDENTITY or (name, text) == ("UsageFactor", "1.000000"):
+        if not text or column in _IDENTITY or (name, text) in _DEFAULTS:
             continue
         if name.lower() in ("share", "fairshare") and text == "0":
             skipped[f"Share={text} (imported as 1)"] += 1

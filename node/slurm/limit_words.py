@@ -39,7 +39,7 @@ class Word(NamedTuple):
     @property
     def dump_name(self) -> str:
         """The spelling in the files of `sacctmgr dump`, which is the longest."""
-        return "QOS" if self.syntax == "qos" else max(self.names.split(), key=len)
+        return "QOS" if self.field == "qos" else max(self.names.split(), key=len)
 
     @property
     def is_quoted(self) -> bool:
@@ -74,6 +74,7 @@ WORDS = (
     Word("MinTRES MinTRESPerJob", "job_resources_min", "tres", ("qos",)),
     Word("MinCPUs", "job_resources_min", "cpu", ("qos",)),
     Word("UsageFactor", "usage_factor", "number", ("qos",)),
+    Word("Preempt", "preempts", "qos", ("qos",)),
     Word("Priority", "priority", "count", ("qos",)),
     Word("Flags", "", "flags", ("qos",)),
     Word("RawUsage", "usage_reset_unix_s", "reset"),
@@ -91,7 +92,7 @@ UNSUPPORTED = {
         "Use MaxTRES and MaxWall.": "MaxTRESMins MaxTRESMinsPerJob MaxCPUMins MaxCPUMinsPerJob MaxTRESPerNode",
         "All pending jobs gain priority with age.": "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePerAccount "
         "MaxJobsAccruePerUser MinPrioThreshold",
-        "Set the tier of the QOS, and the preemption setting.": "Preempt PreemptMode PreemptExemptTime",
+        "The setting preemption/default applies to every QOS.": "PreemptMode PreemptExemptTime",
         "Run `fofoca settings set preemption/default grace=2m`.": "GraceTime",
         "Use billing weights.": "UsageThreshold UsageThres LimitFactor",
         "Only `sacctmgr add user` takes it.": "Partition Partitions",

@@ -28,6 +28,8 @@ _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4
 _SELECT_OPTIONS = re.compile("(cr_(cpu|core)(_memory)?|cr_memory|cr_core_default_dist_block)?", re.IGNORECASE)
 """The values of SelectTypeParameters that are imported or irrelevant."""
 DEFAULT_MEMORY = {"defmempercpu": "memory_per_cpu_bytes", "defmempernode": "memory_per_node_bytes"}
+NO_DECAY_S = 1e9
+"""The longest half-life, about 32 years. It replaces Slurm's 0, which turns decay off."""
 NEUTRAL_VALUES = ("none", "no", "all", "preempt/none", "0", "unlimited")
 NEUTRAL_AT_ONE = ("weight", "priorityjobfactor", "minnodes", "jobrequeue", "fairsharedampeningfactor", "fastschedule")
 """The keys whose default in Slurm is 1. For other keys, such as MaxNodes, 1 changes the schedule."""
@@ -171,6 +173,10 @@ def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
     """Return the parameters of a line, and report any other text in it."""
     if line.lower().startswith("include "):
         return {"include": line[8:].strip()}
+    if re.search(r"\{[{%]|<%", line):
+        raise InvalidValue(
+            "line", line[:80], "The file is a template. Use the file that is installed on the controller."
+        )
     if rest := " ".join(_PAIR.sub("", line).split()):
         site.skip(f"{rest[:60]!r} in the line {line[:40]!r} (not in the form KEY=VALUE)")
     return {name.lower(): value.strip('"') for name, value in _PAIR.findall(line)}
@@ -317,7 +323,7 @@ def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
     """
     if not rules.get("prioritytype", "priority/multifactor").lower().endswith("multifactor"):
         return {"share_s": 0.0}
-    half_life_s = parse_time(rules.get("prioritydecayhalflife", "7-0"), "PriorityDecayHalfLife") or 7 * DAY_S
+    half_life_s = parse_time(rules.get("prioritydecayhalflife", "7-0"), "PriorityDecayHalfLife") or NO_DECAY_S
     return {"share_s": _worth_s(rules, "priorityweightfairshare"), "half_life_s": half_life_s}
 
 
@@ -329,12 +335,15 @@ def _worth_s(rules: Mapping[str, str], name: str) -> float:
 
 
 def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
-    """Import preemption by partition tier with requeueing. Other kinds of preemption are reported as not imported."""
+    """Import preemption with requeueing. Other kinds of preemption are reported as not imported."""
     kind = rules.get("preempttype", "preempt/none").lower()
     if kind in ("", "preempt/none"):
         return
     mode = rules.get("preemptmode", "OFF")
-    if kind != "preempt/partition_prio" or "requeue" not in mode.lower():
+    # Fofoca's partition tiers always preempt, which a site that preempts by QOS does not expect.
+    tiers = {each.get("tier", 0) for each in site.settings if each["kind"] == "partition"}
+    is_by_qos = kind == "preempt/qos" and len(tiers) <= 1
+    if not (is_by_qos or kind == "preempt/partition_prio") or "requeue" not in mode.lower():
         site.skip(f"preempttype={kind}, preemptmode={mode} (preemption)")
         return
     exempt_s = parse_time(rules.get("preemptexempttime", "0"), "PreemptExemptTime") or 0.0

@@ -116,8 +116,8 @@ class Qos(Group, frozen=True, tag="qos"):
     deny_on_limit: bool = False
     """Whether a job that exceeds a limit on its own is rejected at submission instead of waiting."""
     description: str = ""
-    tier: int = 0
-    """The preemption tier of its jobs, which is added to that of their partition."""
+    preempts: tuple[str, ...] = ()
+    """The QOS whose jobs get a lower preemption tier than those of this one."""
     usage_factor: float = 1.0
     """The weight of its jobs' usage in budgets and fair share."""
     job_resources_min: dict[str, float] = msgspec.field(default_factory=dict)
@@ -283,7 +283,7 @@ RESOURCE_FIELDS = (
 )  # fmt: skip
 _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     Partition: Partition.__struct_fields__[Partition.__struct_fields__.index("default_for_services") :],
-    Qos: ("run_minutes_max", *Qos.__struct_fields__[Qos.__struct_fields__.index("tier") :]),
+    Qos: ("run_minutes_max", *Qos.__struct_fields__[Qos.__struct_fields__.index("preempts") :]),
     Association: ("run_minutes_max", "shares_parent", "partitions"),
     Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
     User: ("run_minutes_max",),
@@ -355,7 +355,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
         require(amount is None or low <= amount <= high, field, amount, expected)
     _check_names(getattr(value, "users", ()), getattr(value, "accounts", ()))
     _check_names(getattr(value, "coordinators", getattr(value, "service_users", ())), ())
-    for field in ("groups", "denied_accounts", "allowed_qos", "denied_qos", "partitions"):
+    for field in ("groups", "denied_accounts", "allowed_qos", "denied_qos", "partitions", "preempts"):
         names = getattr(value, field, ())
         is_valid = len(names) <= NAMES_MAX and all(0 < len(each) <= 256 and each.isprintable() for each in names)
         require(is_valid, field, names, f"List at most {NAMES_MAX} names.")

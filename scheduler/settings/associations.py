@@ -20,6 +20,8 @@ from scheduler.model.settings import (
 from scheduler.model.spec.part import require
 from scheduler.settings.store import ClusterSettings, derived
 
+QOS_TIERS_MAX = 16
+
 
 def user_setting(settings: ClusterSettings, owner: str) -> User | None:
     """Return a user's own setting, or else the setting for all other users."""
@@ -121,6 +123,23 @@ def resolve_qos(settings: ClusterSettings, owner: str, account: str, requested: 
 def qos_setting(settings: ClusterSettings, qos: str) -> Qos | None:
     """Return the setting of the QOS in a job's spec."""
     return settings.get(Qos, qos or DEFAULT_QOS)
+
+
+@derived
+def qos_tier(settings: ClusterSettings, qos: str) -> int:
+    """Return the preemption tier that a QOS adds. One that no other QOS preempts has the highest, so it is safe."""
+    depths = _preemption_depths(settings)
+    return max(depths.values(), default=0) - depths.get(qos or DEFAULT_QOS, 0)
+
+
+@derived
+def _preemption_depths(settings: ClusterSettings) -> dict[str, int]:
+    """Return the longest chain of preemptors above each QOS. The members of a cycle get equal depths."""
+    pairs = [(name, victim) for name, each in settings.of_kind(Qos) for victim in each.preempts]
+    depths: dict[str, int] = {}
+    for depth in range(1, QOS_TIERS_MAX + 1):
+        depths |= {victim: depth for name, victim in pairs if depths.get(name, 0) >= depth - 1}
+    return depths
 
 
 @derived

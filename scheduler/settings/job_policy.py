@@ -31,6 +31,7 @@ from scheduler.settings.associations import (
     first_account,
     is_member,
     qos_setting,
+    qos_tier,
     resolve_qos,
     user_setting,
 )
@@ -345,8 +346,7 @@ class JobPolicy:
     def tier(self, spec: JobSpec) -> int:
         """Return the job's preemption tier, which is the sum of those of its partition and its QOS."""
         partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
-        qos = qos_setting(self.settings, spec.queueing.qos)
-        return (partition.tier if partition is not None else 0) + (qos.tier if qos is not None else 0)
+        return (partition.tier if partition is not None else 0) + qos_tier(self.settings, spec.queueing.qos)
 
     def priority(self, spec: JobSpec) -> int:
         """Return the priority by which the job is ranked, which includes the current priority of its QOS."""

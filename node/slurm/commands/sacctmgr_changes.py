@@ -87,7 +87,7 @@ class Command:
             field = find_word("association" if kind == "user" else kind, word).field
             if field == "qos" and not fields.get("qos"):
                 fields["qos"] = list(inherited_qos)
-            if field in ("qos", "default_qos", "parent"):
+            if field in ("qos", "default_qos", "parent", "preempts"):
                 named = "account" if field == "parent" else "qos"
                 text = ",".join(self.tree.canonical(named, each) for each in text.split(","))
             set_word(kind, fields, word, operator, text)

@@ -130,3 +130,13 @@ def test_qos_and_billing_weights_are_imported() -> None:
     limits = {"deny_on_limit": True, "job_time_max_s": 600, "user_resources_max": {"cpu": 4}}
     assert site.settings[-1] == {"kind": "qos", "name": "short", "priority": 10, **limits}
     assert site.not_taken == ["billing weight Node=1", "1 QOS: NoReserve of Flags"]
+
+
+def test_half_life_of_zero_turns_decay_off() -> None:
+    (ranking,) = read_slurm_conf("NodeName=n1\nPriorityDecayHalfLife=0").settings
+    assert ranking["half_life_s"] > 30 * 365 * 86_400
+
+
+def test_template_is_refused_as_such() -> None:
+    with pytest.raises(InvalidValue, match="is a template"):
+        read_slurm_conf("NodeName=n1\nPartitionName=p AllowGroups={{ groups }}")

@@ -15,6 +15,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Account, AnySetting, Association, Qos, Ranking, SettingEntry, User
 from scheduler.queue.fair_share import FairShare
 from scheduler.queue.quotas import QuotaTracker
+from scheduler.settings.associations import qos_tier
 from scheduler.settings.store import ClusterSettings
 from tests.scheduler.queue.test_rule_matrix import LAB, TASK, RuleCluster, queued
 
@@ -167,3 +168,19 @@ def test_default_time_limit_that_needs_the_whole_budget_causes_a_warning(
     cluster = RuleCluster({**LAB, "account/lab": account})
     warnings = cluster.agent("n1").warnings("user", replace(GPU_TASK, time_limit_s=time_limit_s), 0.0)
     assert any("needs the whole budget of account/lab" in each for each in warnings) == warns
+
+
+@pytest.mark.parametrize(
+    ("lists", "tiers"),
+    [
+        ({}, {"": 0, "low": 0}),
+        ({"high": ("low",)}, {"high": 1, "": 1, "low": 0}),
+        ({"high": ("normal", "low"), "normal": ("low",)}, {"high": 2, "": 1, "low": 0, "unknown": 2}),
+        ({"a": ("b",), "b": ("a",)}, {"a": 0, "b": 0}),
+    ],
+)
+def test_only_a_qos_in_a_preempt_list_gets_a_lower_tier(lists: dict, tiers: dict) -> None:
+    store = ClusterSettings()
+    for name, victims in lists.items():
+        store.merge([store.new_entry(f"qos/{name}", Qos(preempts=victims), 1, 1.0)], 1.0)
+    assert {name: qos_tier(store, name) for name in tiers} == tiers
