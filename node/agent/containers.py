@@ -207,6 +207,8 @@ class NodeContainers:
             return
         directory, library = self.users_socket.parent / PROGRAMS_DIRECTORY, self._directory.root / MODULES_DIRECTORY
         try:
+            # Login jobs mount it, and LXC would report a missing source in their output.
+            await trio.Path(library).mkdir(exist_ok=True)
             await trio.to_thread.run_sync(user_programs.install, directory, library)
         except (NodeError, OSError) as error:
             log.warning("cannot install the fofoca and Slurm commands for this host's users", why=str(error))

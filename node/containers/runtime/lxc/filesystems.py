@@ -195,7 +195,7 @@ class ContainerFilesystems:
             agent_mounts.append((programs, launcher.AGENT_DIRECTORY))
         if spec.login is not None and spec.session is not None:
             shutil.rmtree(paths.delta / "etc")
-            login_mounts.make_directories(paths, spec.session, host_network=spec.host_network)
+            login_mounts.make_directories(paths.delta, spec.session, host_network=spec.host_network)
             return replace(
                 paths,
                 host_folders=tuple(agent_mounts),

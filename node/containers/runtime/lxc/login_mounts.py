@@ -32,11 +32,8 @@ _MODULES = f"{_DATA}/{MODULES_DIRECTORY}"
 _EMPTY = "ro,nosuid,nodev,noexec,size=4k,mode=755"
 
 
-def make_directories(paths: LxcPaths, session: Session, *, host_network: bool) -> None:
+def make_directories(delta: Path, session: Session, *, host_network: bool) -> None:
     """Create the container's /tmp and /run in its layer. Raises OSError on failure."""
-    delta = paths.delta
-    # LXC reports a missing source in the job's output, even for an optional mount.
-    (paths.data / MODULES_DIRECTORY).mkdir(exist_ok=True)
     private = (RUN, HOST_RUN, SESSIONS, OWN_QUEUES, launcher.JOB_DIRECTORY, launcher.AGENT_DIRECTORY)
     for path in (*private, _DATA, _MODULES):
         host_user.make_directory(delta / path[1:], 0o755, 0)
@@ -84,5 +81,5 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     for target in sorted((RUN, TEMPORARY), key=paths.data.is_relative_to):
         yield mount_entry(f"{layer}{target}", target, "none", "rbind")
     if not any(map(paths.data.is_relative_to, (RUN, TEMPORARY))):
-        yield mount_entry(paths.data / MODULES_DIRECTORY, f"{layer}{_MODULES}", "none", "bind,ro")
+        yield mount_entry(paths.data / MODULES_DIRECTORY, f"{layer}{_MODULES}", "none", "bind,ro,optional")
         yield mount_entry(f"{layer}{_DATA}", str(paths.data), "none", "rbind")
