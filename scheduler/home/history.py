@@ -1,6 +1,6 @@
 """List the finished tasks that a home still stores, page by page, for accounting and replays.
 
-Each task has one row, for its last attempt. The usage of earlier attempts is only in the counters of usage.py.
+Each task has one row, for its last attempt. Only `held_s` includes the earlier ones.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import msgspec
 
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import FINAL, phase_of
+from scheduler.model.allocated import occupied, task_request
 from scheduler.model.task import Result
 
 TASKS_PER_PAGE_MAX = 10_000
@@ -20,7 +21,7 @@ NEVER_RAN = Result()
 class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The request and result of a finished task. The times are 0 if the task never ran.
 
-    A task that was resized has its mean request.
+    A task that was resized has its mean request, and an exclusive one has the amount that it occupied.
     """
 
     job: int
@@ -50,8 +51,8 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The task's number of GPUs of all types."""
     qos: str = ""
     """The job's QOS, or "" for the default."""
-    frozen_s: float = 0.0
-    """The time between start and end that was not charged."""
+    held_s: float = 0.0
+    """The charged time of all stored attempts, which excludes suspensions."""
 
 
 class EndedPage(msgspec.Struct, frozen=True):
@@ -95,7 +96,7 @@ def _make_row(job: Job, index: int) -> EndedTask:
     # A task that was cancelled while it waited for a retry is described by its last attempt.
     last = task.previous[-1] if task.previous and not task.node else task
     result = last.result or NEVER_RAN
-    cpu_milli, memory_bytes = result.mean_request or (spec.request.cpu_milli, spec.request.memory_bytes)
+    cpu_milli, memory_bytes = result.mean_request or occupied(spec, task_request(spec, index), result.whole_node)
     return EndedTask(
         job=job.id,
         index=index,
@@ -120,5 +121,5 @@ def _make_row(job: Job, index: int) -> EndedTask:
         nodes=spec.gang.nodes if spec.gang is not None else 1,
         gpus=spec.request.get("gpu"),
         qos=spec.queueing.qos,
-        frozen_s=result.run_s - result.held_s,
+        held_s=sum(each.held_s for each in (task.result, *(old.result for old in task.previous)) if each is not None),
     )

@@ -128,6 +128,13 @@ class Meters(Component):
         mean = (max(0, round(each / result.held_s)) for each in (meter.cpu_milli_s, meter.memory_bytes_s))
         return replace(result, mean_request=(next(mean), next(mean)))
 
+    def without_outage(self, job: Job, id_: AllocationId, result: Result) -> Result:
+        """End a lost attempt when its home gave it up. Its node reports the time at which it returned."""
+        meter = self._awaited.get(job.id, {}).get(id_)
+        if meter is None or not result.lost or result.held_s <= meter.counted_s:
+            return result
+        return replace(result, ended_unix_s=result.ended_unix_s - (result.held_s - meter.counted_s))
+
     def ended(self, fx: Effects, job: Job, id_: AllocationId, estimate_s: float, result: Result | None) -> None:
         """Close the last interval of an attempt. One that never ran adds only to the number of attempts."""
         held_s = result.held_s if result is not None and result.run_s else estimate_s

@@ -210,7 +210,7 @@ class TaskActions(Component):
 
     def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Record the times and usage of an attempt that exited after it was cancelled or replaced."""
-        old = job.task(id_.index)
+        old, result = job.task(id_.index), self._meters.without_outage(job, id_, result)
         new = with_late_result(old, id_.attempt, node, self._meters.with_mean_request(job, id_, result))
         if new is not old:
             job.put(id_.index, new)

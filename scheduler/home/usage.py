@@ -20,6 +20,7 @@ from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects
 from scheduler.core.records import USAGE, Rows, read_table
 from scheduler.home.jobs import Job
+from scheduler.model.allocated import occupied
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
@@ -197,7 +198,7 @@ def interval_usage(
 ) -> UsageTotals:
     """Return the usage of one interval. `run_s` is negative if it corrects an estimate that was too long."""
     run_ms = round(run_s * 1000)
-    cpu_milli, memory_bytes = _occupied_resources(spec, amount, result)
+    cpu_milli, memory_bytes = occupied(spec, amount, result.whole_node if result is not None else None)
     cores_milli = billing_milli(settings, spec.queueing.partition, Resources(cpu_milli, memory_bytes, amount.extra))
     extra = (each for each in amount.extra if each[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
     return UsageTotals(
@@ -210,15 +211,3 @@ def interval_usage(
         cpu_ms=(result.cpu_ns // 1_000_000) if result is not None else 0,
         extra_ms=tuple((name, count * run_ms) for name, count in extra),
     )
-
-
-def _occupied_resources(spec: JobSpec, amount: Resources, result: Result | None) -> tuple[int, int]:
-    """Return the millicores and memory that a task denied to others.
-
-    For an exclusive task, this is its share of the whole node.
-    """
-    if result is None or result.whole_node is None:
-        return amount.cpu_milli, amount.memory_bytes
-    members = spec.gang.tasks_per_node if spec.gang is not None else 1
-    cpu_milli, memory_bytes = result.whole_node
-    return cpu_milli // members, memory_bytes // members

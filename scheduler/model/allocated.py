@@ -40,6 +40,17 @@ def exclusive_amount(spec: JobSpec, request: Resources, node: Resources) -> Reso
     return Resources(cpu_milli, memory_bytes, tuple(sorted((dict(request.extra) | gpus).items())))
 
 
+def occupied(spec: JobSpec, amount: Resources, node: tuple[int, int] | None) -> tuple[int, int]:
+    """Return the millicores and memory for which a task is charged. `node` is the size that its result reports.
+
+    The tasks of an exclusive gang share what the job gets on their node.
+    """
+    if node is not None:
+        amount = exclusive_amount(spec, spec.request, Resources(*node))
+    members = spec.gang.tasks_per_node if spec.gang is not None and spec.queueing.exclusive else 1
+    return amount.cpu_milli // members, amount.memory_bytes // members
+
+
 def component_requests(spec: JobSpec) -> list[tuple[int, Resources]]:
     """Return (node count, request per node) for each component of a heterogeneous gang, or [] for any other job."""
     components = spec.gang.components if spec.gang is not None else ()

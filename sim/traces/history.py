@@ -28,7 +28,7 @@ COLUMNS = (
     "job", "index", "name", "owner", "account", "kind", "batch", "state", "node", "attempt", "exit_code",
     "submit_unix_s", "start_unix_s", "end_unix_s", "run_s", "limit_s", "processors", "cpu_milli", "memory_bytes",
     "gang", "cpu_used_s", "memory_peak_bytes", "ran", "partition", "nodes", "gpus", "job_memory_bytes", "job_gpus",
-    "qos",
+    "qos", "held_s",
 )  # fmt: skip
 BATCH = Mapping(
     submit=TraceColumn("submit_unix_s", unit="s"),
@@ -124,6 +124,7 @@ def _row(task: EndedTask) -> Iterator[object]:
     yield from (round(task.cpu_ns / 1e9, 3), task.memory_peak_bytes, int(run_s > 0))
     ranks = max(1, task.gang)
     yield from (task.partition, task.nodes, task.gpus, task.memory_bytes * ranks, task.gpus * ranks, task.qos)
+    yield round(task.held_s, 3)
 
 
 def _time(unix_s: float) -> object:

@@ -10,11 +10,17 @@ from msgspec.structs import replace
 
 from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.home import meters
-from scheduler.model.events import CancelJob, RequeueJob, SetSetting, SuspendTask, UpdateJob
+from scheduler.home.usage import interval_usage
+from scheduler.model import codec
+from scheduler.model.events import CancelJob, MessagesReceived, RequeueJob, SetSetting, SuspendTask, UpdateJob
 from scheduler.model.job import ArrayRange, Constraint, Operator, State
+from scheduler.model.messages import Ended
 from scheduler.model.resources import Resources
 from scheduler.model.settings import User
 from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.queueing import Queueing
+from scheduler.model.task import Result
+from scheduler.settings.store import ClusterSettings
 from sim.faults.host import Host
 from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 
@@ -145,3 +151,31 @@ def test_lost_home_without_running_tasks_holds_no_job() -> None:
     job = cluster.submit("n2", sized(1000))
     cluster.run(5)
     assert cluster.agent("n2").job_state(job) is State.RUNNING
+
+
+def test_outage_of_a_host_is_not_charged() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    job = cluster.submit("n1", sized(1000, constraints=(Constraint("node", Operator.IN, ("n3",)),)))
+    cluster.run(20)
+    host, home = cluster.world.hosts["n3"], cluster.agent("n1").parts.home
+    ((id_, container),) = host.containers.items()
+    host.lose_power()
+    cluster.run(900)
+    (before,) = cluster.agent("n1").usage()
+    result = Result(started_unix_s=container.started_unix_s, ended_unix_s=host.unix(), error="restarted")
+    cluster.world.hosts["n1"].post(MessagesReceived("n3", next(codec.encode([Ended(id_, result)]))))
+    cluster.run(1)
+    (after,) = cluster.agent("n1").usage()
+    assert after.used.core_ms == pytest.approx(before.used.core_ms, abs=1)
+    assert home.jobs[job].tasks[0].previous[0].result.run_s == pytest.approx(before.used.core_ms / 1000, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("variable", "amount"),
+    [("SLURM_CPUS_ON_NODE", (1000, 4096 * MIB)), ("SLURM_MEM_PER_NODE", (4000, 64 * MIB)), ("A", (4000, 4096 * MIB))],
+)
+def test_exclusive_script_is_charged_for_what_limits_count(variable: str, amount: tuple[int, int]) -> None:
+    spec = sized(1000, env=((variable, "1"),), queueing=Queueing(exclusive=True))
+    result = Result(whole_node=(4000, 4096 * MIB))
+    used = interval_usage(ClusterSettings(), spec, spec.request, 1.0, result, 1)
+    assert (used.core_ms, used.memory_mib_s * MIB) == amount
