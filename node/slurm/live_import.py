@@ -11,7 +11,7 @@ from typing import Any
 
 from node.slurm.account_dump import Settings
 from node.slurm.conf_keys import IMPORTED
-from node.slurm.slurm_conf import NEUTRAL_AT_ONE, NEUTRAL_VALUES, SlurmSite, parse_number
+from node.slurm.slurm_conf import NEUTRAL_AT_ONE, NEUTRAL_VALUES, SlurmSite, is_true, parse_number
 from node.slurm.syntax import parse_time
 
 MIB = 1 << 20
@@ -26,8 +26,7 @@ _IMPORTED_LIVE = {
     "partitionname": {*_LISTS, *_MEMORY, "qos", "maxnodes", "minnodes", "rootonly", "gracetime"},
     "": {*_MEMORY, "accountingstorageenforce", "killwait"},
 }
-_RESTRICTIONS = ("reqresv", "allocnodes")
-"""Fofoca cannot enforce these, so a partition that has one is closed."""
+_RESTRICTIONS = "reqresv|allocnodes|allow.*|deny.*"
 _OF_DAEMONS = re.compile(
     "(slurm|auth|backup|control|cred|debug|jobacctgather|jobcomp|jobcredential|proctrack|log|plugindir|communication"
     "|crypto|accountingstor|defaultstorage|statesave|schedlog|slurmsched).*|.*timeout|grestypes|minjobage|fastschedule"
@@ -39,7 +38,7 @@ _ADVICE = {
     "topology.*": "set node.topology_file in each node's agent.toml",
     "mail.*": "set [notify] in each node's agent.toml",
     "privatedata": "users always see only their own jobs",
-    "reqresv|allocnodes": "the partition is closed until you set open=true",
+    _RESTRICTIONS: "the partition is closed until you set open=true",
     "preemptmode": "preemption/default applies to all partitions",
 }
 
@@ -80,9 +79,9 @@ def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
             partition.pop(denied, None)
     if pairs.get("qos", "").lower() not in ("", "n/a"):
         partition["qos"] = pairs["qos"].lower()
-    if pairs.get("rootonly", "").upper() == "YES":
+    if is_true(pairs, "rootonly"):
         partition |= {"users": ["root"], "accounts": []}
-    if any(pairs.get(key, "").lower() not in ("", *NEUTRAL_VALUES) for key in _RESTRICTIONS):
+    if any(_is_unknown_restriction(*each) for each in pairs.items()):
         partition["open"] = False
     amounts = {key: parse_number(pairs, key, 0) for key in ("maxnodes", "minnodes", *_MEMORY) if _is_set(pairs, key)}
     if nodes := amounts.get("maxnodes"):
@@ -92,6 +91,16 @@ def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
     for key, field in (("maxmempercpu", "memory_per_cpu_bytes_max"), ("maxmempernode", "memory_per_node_bytes_max")):
         if key in amounts:
             partition[field] = amounts[key] * MIB
+
+
+def _is_unknown_restriction(key: str, value: str) -> bool:
+    """Return whether a parameter may restrict a partition in a way that Fofoca cannot enforce, or is misspelled."""
+    is_imported = key in IMPORTED["partitionname"] or key in _IMPORTED_LIVE["partitionname"]
+    return (
+        not is_imported
+        and bool(re.fullmatch(_RESTRICTIONS, key))
+        and value.lower() not in ("", "false", *NEUTRAL_VALUES)
+    )
 
 
 def _is_set(pairs: Mapping[str, str], key: str) -> bool:

@@ -135,6 +135,20 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     return site
 
 
+def _accounts(partition: str, text: str) -> list[str]:
+    if not all(names := text.split(",")):
+        raise InvalidValue(f"AllowAccounts of partition {partition}", text, "List accounts, or use ALL.")
+    return names
+
+
+def is_true(pairs: Mapping[str, str], key: str) -> bool:
+    """Return the value of a boolean parameter, in any of Slurm's spellings. Raises InvalidValue."""
+    text = pairs.get(key, "no").lower()
+    if text not in ("yes", "up", "true", "1", "no", "down", "false", "0"):
+        raise InvalidValue(key, text, "Use YES or NO.")
+    return text in ("yes", "up", "true", "1")
+
+
 def _counts_memory(rules: Mapping[str, str]) -> bool:
     """Return whether Slurm allocates memory. The default of select/cons_res and select/cons_tres is CR_Core_Memory."""
     default = "CR_Core_Memory" if rules.get("selecttype", "").lower().startswith("select/cons_") else ""
@@ -281,8 +295,8 @@ def _partition(
         partition["time_limit_default_s"] = partition["time_limit_max_s"]
     accounts = pairs.get("allowaccounts", "ALL")
     if accounts.upper() != "ALL":
-        partition["accounts"] = accounts.split(",")
-    partition["default"] = pairs.get("default", "NO").upper() == "YES"
+        partition["accounts"] = _accounts(pairs["partitionname"], accounts)
+    partition["default"] = is_true(pairs, "default")
     partition["open"] = pairs.get("state", "UP").upper() == "UP"
     if tier := parse_number(pairs, "prioritytier", parse_number(pairs, "priority", 1)) - 1:
         partition["tier"] = max(0, tier)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from node.base.terminal.streams import verbatim
-from node.slurm.associations import AccountTree
+from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient, current_user
@@ -99,12 +99,13 @@ def _rows(tree: AccountTree, view: Mapping[str, Any]) -> Iterator[Share]:
     for each in view["quotas"]:
         if each["dimension"].endswith("-minutes"):
             spent.setdefault(each["quota"], {})[each["dimension"].removesuffix("-minutes")] = round(each["used"])
-    for pair in pairs:
+    has_root = tree.has("account", ROOT)  # It then represents the cluster.
+    for pair in pairs[has_root:]:
         (account, user), used_s, above = pair, used.get(pair, 0), parents.get(pair, "")
         yield Share(
             account,
             user,
-            len(tree.path(account)) + bool(user),
+            len(tree.path(account)) + bool(user) - (ROOT in tree.path(account) and has_root),
             shares[pair],
             shares[pair] / siblings[above] if pair in parents else 1.0,
             used_s,

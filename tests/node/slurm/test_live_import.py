@@ -30,6 +30,13 @@ def tree_of(settings) -> AccountTree:
     return AccountTree({"kind": kind, "name": name, **fields} for (kind, name), fields in settings.items())
 
 
+@pytest.mark.parametrize("rule", ["RootOnly=TRUE", "RootOnly=1", "AllowAcounts=chem", "ReqResv=yes"])
+def test_restricted_partition_is_not_open_to_all(rule, tmp_path: Path):
+    (path := tmp_path / "slurm.conf").write_text(f"NodeName=n1\nPartitionName=p Nodes=n1 {rule}")
+    partition = site_settings(str(path), None, None, NOTHING)[0]["partition", "p"]
+    assert partition.get("users") == ["root"] or not partition["open"]
+
+
 def test_dump_is_converted_and_its_unsupported_words_are_listed():
     settings, skipped = read_dump(DUMP, NOTHING)
     assert skipped == ["GrpWall"]

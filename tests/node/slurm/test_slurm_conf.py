@@ -140,3 +140,8 @@ def test_half_life_of_zero_turns_decay_off() -> None:
 def test_template_is_refused_as_such() -> None:
     with pytest.raises(InvalidValue, match="is a template"):
         read_slurm_conf("NodeName=n1\nPartitionName=p AllowGroups={{ groups }}")
+
+
+@pytest.mark.parametrize("word", ["YES", "true", "1"])
+def test_every_spelling_of_a_boolean_is_read(word: str) -> None:
+    assert read_slurm_conf(f"NodeName=n1\nPartitionName=p Default={word}").settings[0]["default"]
