@@ -86,7 +86,7 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
     deadline_s = trio.current_time() + BUSY_WAIT_S
     while True:
         try:
-            outcome = await _update_once(context, change, chosen)
+            outcome, warnings = await _update_once(context, change, chosen)
             break
         except JobBusy:
             if trio.current_time() >= deadline_s:
@@ -94,10 +94,12 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
         await trio.sleep(BUSY_POLL_S)
     if outcome.refusals:
         raise OperationNotAllowed(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
-    return TasksChangedDocument(job_id, outcome.tasks)
+    return TasksChangedDocument(job_id, outcome.tasks, warnings or UNSET)
 
 
-async def _update_once(context: RequestContext, change: msgspec.Struct, chosen: Ranges) -> UpdateStatus:
+async def _update_once(
+    context: RequestContext, change: msgspec.Struct, chosen: Ranges
+) -> tuple[UpdateStatus, list[str]]:
     """Apply the change to the job's current spec, which another update may have replaced since the request arrived."""
     job_id = context.job.id
     previous = get_visible_job(context.services, context.principal, job_id).spec
@@ -107,8 +109,7 @@ async def _update_once(context: RequestContext, change: msgspec.Struct, chosen: 
         event = UpdateJob(job_id, specs[0], chosen, caller.name, sets_time_limit=timed, operator=caller.operator)
         return await context.services.jobs.update_job(event)
 
-    status, _ = await admit(context, Work.UPDATE, apply_update(previous, change), commit, previous=previous)
-    return status
+    return await admit(context, Work.UPDATE, apply_update(previous, change), commit, previous=previous)
 
 
 def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:

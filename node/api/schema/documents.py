@@ -443,10 +443,11 @@ class JobStateDocument(msgspec.Struct, frozen=True):
 
 
 class TasksChangedDocument(msgspec.Struct, frozen=True):
-    """The number of a job's running tasks that a request affected."""
+    """The number of a job's running tasks that a request affected, and the parts of it that were not honoured."""
 
     id: int
     tasks: int
+    warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class FrozenDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -54,6 +54,10 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
     if "image" in named:
         changes["image_digest"] = ""
     request = _amounts(old.request, new.request, named)
+    for name in ("cpu_milli", "memory_bytes"):  # A limit that equals the request grows with it.
+        is_tied = getattr(old.limit, name) == getattr(old.request, name) > 0 and name not in named.get("limit", {})
+        if is_tied and getattr(request, name) > getattr(old.limit, name):
+            changes["limit"] = replace(changes["limit"], **{name: getattr(request, name)})
     if "files" in named:
         changes["files"] = _with_inherited_access(old.files, changes["files"], named["files"])
     changed = replace(old, **changes, request=with_exclusive_cores(request, changes.get("limits", old.limits)))
