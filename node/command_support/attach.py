@@ -55,7 +55,7 @@ def _raw_terminal(enabled: bool) -> Iterator[None]:
         return
     descriptor = sys.stdin.fileno()
     before = termios.tcgetattr(descriptor)
-    terminals.setraw(descriptor)
+    terminals.setraw(descriptor, termios.TCSANOW)  # The default would discard what was typed ahead.
     try:
         yield
     finally:

@@ -97,6 +97,8 @@ def _batch(line: JobRow) -> JobRow:
 
 def _exit_code(record: AccountingRecord) -> str:
     """Format the exit code. As in Slurm, the code is taken modulo 128."""
+    if record.line.state == "OUT_OF_MEMORY":
+        return "0:125"
     of_script = not record.step or (record.step == "batch" and record.line.crash)
     code, _, number = (record.line.exit_code if of_script else record.line.step_exit_code).partition(":")
     return f"{int(code) % 128}:{number}"
@@ -107,6 +109,8 @@ def _step(line: JobRow, step_report: Mapping[str, Any]) -> AccountingRecord:
     code = step_report["code"]
     end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
     state = "CANCELLED" if code == 128 + signal.SIGKILL else "FAILED" if code else "COMPLETED"
+    if state == "CANCELLED" and line.state == "OUT_OF_MEMORY":
+        state = line.state
     if not step_report["ended_unix_s"]:
         state = "CANCELLED" if line.end_unix_s else "RUNNING"
     result = {

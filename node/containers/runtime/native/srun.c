@@ -308,6 +308,7 @@ static void set_step_environment(void) {
     umask(mask);
     snprintf(text, sizeof text, "%04o", mask & 0777);
     setenv("SLURM_UMASK", text, 1);
+    setenv("TMPDIR", "/tmp", 0);
 }
 
 static int run_here(int count, char **arguments) {
