@@ -131,7 +131,7 @@ class Meters(Component):
     def without_outage(self, job: Job, id_: AllocationId, result: Result) -> Result:
         """End a lost attempt when its home gave it up. Its node reports the time at which it returned."""
         meter = self._awaited.get(job.id, {}).get(id_)
-        if meter is None or not result.lost or result.held_s <= meter.counted_s:
+        if meter is None or not (result.lost and result.error) or result.held_s <= meter.counted_s:
             return result
         return replace(result, ended_unix_s=result.ended_unix_s - (result.held_s - meter.counted_s))
 
