@@ -15,6 +15,7 @@ from node.api.framework.forward import at_leader
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
+from node.api.schema.job_schema import decode
 from node.api.schema.setting_fields import KINDS, setting
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
 from node.containers.volumes import quotas
@@ -28,6 +29,7 @@ from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.settings import Partition, Setting
 
 SERVICES_NAMED_MAX = 10
+_decode = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 def _struct(kind: str, *more: tuple[str, Any], **options: Any) -> type[msgspec.Struct]:
@@ -71,9 +73,9 @@ async def show_kind(context: RequestContext) -> list[dict[str, Any]]:
     responses=(ResponseType(DOCUMENTS),),
     body_type=BODIES,
 )
-async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
+async def put(context: RequestContext) -> dict[str, Any]:
     """Create or replace a setting. Changes need the operator role, except for those of an account's coordinator."""
-    _require_permission(context)
+    body = await _permitted_body(context)
     return await _set(context, lambda _: body)
 
 
@@ -82,13 +84,13 @@ async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
     responses=(ResponseType(DOCUMENTS),),
     body_type=dict[str, Any],
 )
-async def patch(context: RequestContext, body: dict[str, Any]) -> Any:
+async def patch(context: RequestContext) -> Any:
     """Create a setting, or change some of its fields. A null value resets a field to its default."""
+    body = await _permitted_body(context)
 
     def merged(old: dict[str, Any]) -> dict[str, Any]:
         return {field: each for field, each in (old | body).items() if each is not None}
 
-    _require_permission(context)
     merge = partial(_set, context, merged)
     # Without high availability, a transaction is atomic only on one node. The previous release cannot merge.
     if context.services.cluster_version.allows(CURRENT):
@@ -107,6 +109,13 @@ async def remove(context: RequestContext) -> SettingNameDocument:
         raise NotFound(f"Setting {name} not found.{did_you_mean(name, known)}")
     await _change(context, lambda: None)
     return SettingNameDocument(context.path("kind"), context.path("name"))
+
+
+async def _permitted_body(context: RequestContext) -> dict[str, Any]:
+    """Check the caller's permission first, so that the refusal does not depend on the body."""
+    _require_permission(context)
+    body: dict[str, Any] = decode(_decode, await context.body(), dict[str, Any])  # type: ignore[arg-type]
+    return body
 
 
 def _require_permission(context: RequestContext) -> None:
