@@ -20,8 +20,9 @@ def test_wheel_contains_exactly_the_packages(tmp_path: Path) -> None:
     left_out = (".git", ".venv", "*.egg-info", "build", "__pycache__", ".*_cache", ".hypothesis")
     ignore = [f"--exclude={name}" for name in left_out]
     source.mkdir()
-    archive = subprocess.run(["tar", "-C", str(ROOT), *ignore, "-c", "."], capture_output=True, check=True).stdout
-    subprocess.run(["tar", "-C", str(source), "-x"], input=archive, check=True)
+    archive = subprocess.run(["tar", "-C", str(ROOT), *ignore, "-c", "."], capture_output=True, check=False)
+    assert archive.returncode <= 1, archive.stderr  # 1 means that a parallel test changed a directory.
+    subprocess.run(["tar", "-C", str(source), "-x"], input=archive.stdout, check=True)
     options = ["--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir", str(tmp_path)]
     command = [sys.executable, "-m", "pip", "wheel", *options, "."]
     subprocess.run(command, cwd=source, check=True, capture_output=True)
