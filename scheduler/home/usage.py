@@ -2,11 +2,11 @@
 
 A home adds each interval of `meters.py` once, in the same ledger commit that closes it. The counters therefore survive
 restarts, and can be summed across homes. An interval counts on the UTC day on which it is closed, according to the
-home's wall clock. Reports and fair share also include the open intervals.
+home's wall clock. Reports show only these counters, and fair share also includes the open intervals.
 
 The fair-share charge is the billing rate of the capacity that a task denies to others (see `settings/billing.py`),
-times the interval's length. An exclusive task is charged for the whole node. Charges decay with a half-life when they
-are read, and the stored counters do not.
+times the interval's length. An exclusive task is charged for what it gets of its node. Charges decay with a half-life
+when they are read, and the stored counters do not.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class UsageCounters:
             fx.delete(USAGE, f"{_JOB}/{job_id}")
 
     def rows(self) -> list[UsageRow]:
-        return daily_rows(self._with_open_intervals())
+        return daily_rows(self._days.items())
 
     def items(self) -> Iterable[tuple[UsageKey, UsageTotals]]:
         return self._days.items()
@@ -129,10 +129,7 @@ class UsageCounters:
         yield from ((self._key(self._clock.now, job), used) for job, used in self.open_intervals())
 
     def of_jobs(self, jobs: dict[int, Job]) -> Iterator[JobUsage]:
-        totals = dict(self._jobs)
-        for job, used in self.open_intervals():
-            totals[job.id] = totals.get(job.id, UsageTotals()) + used
-        for job_id, used in totals.items():
+        for job_id, used in self._jobs.items():
             record = jobs[job_id].record
             yield JobUsage(job_id, record.spec.name, record.spec.queueing.account, record.owner, used)
 

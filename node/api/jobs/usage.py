@@ -26,7 +26,7 @@ EPOCH = date(1970, 1, 1)
 
 
 class UsageDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The usage of finished attempts, by day, account and user, or by job.
+    """The recorded usage of attempts, by day, account and user, or by job.
 
     All counters are integers, so they sum exactly. `extra_ms` has the reserved time of GPUs and other custom resources.
     """

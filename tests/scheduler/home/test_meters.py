@@ -113,8 +113,9 @@ def test_charges_equal_the_resources_held_over_time(seed: int, monkeypatch: pyte
 
 
 def test_running_job_is_reported_and_its_result_has_its_mean_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(run_mean_s=1e6)
+    cluster = Cluster(run_mean_s=1e6, usage_interval_s=1.0)
     Truth(cluster, monkeypatch)
+    monkeypatch.setattr(meters, "INTERVAL_S", 1.0)
     job = cluster.submit("n1", sized(1000))
     cluster.run(20)
     (row,) = cluster.agent("n1").usage()
