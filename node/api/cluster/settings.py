@@ -64,7 +64,7 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
 @route("GET /v1/settings/{kind}", responses=(ResponseType([DOCUMENTS]),))
 async def show_kind(context: RequestContext) -> list[dict[str, Any]]:
     """List the settings of one kind, such as `partition`."""
-    prefix = f"{context.path('kind')}/"
+    prefix = f"{_kind(context)}/"
     return [document(name, value) for name, value in _all(context).items() if name.startswith(prefix)]
 
 
@@ -111,6 +111,12 @@ async def remove(context: RequestContext) -> SettingNameDocument:
     return SettingNameDocument(context.path("kind"), context.path("name"))
 
 
+def _kind(context: RequestContext) -> str:
+    if (kind := context.path("kind")) not in KINDS:
+        raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
+    return kind
+
+
 async def _permitted_body(context: RequestContext) -> dict[str, Any]:
     """Check the caller's permission first, so that the refusal does not depend on the body."""
     _require_permission(context)
@@ -126,9 +132,7 @@ def _require_permission(context: RequestContext) -> None:
 
 async def _set(context: RequestContext, fields: Callable[[dict[str, Any]], dict[str, Any]]) -> dict[str, Any]:
     """Store a setting, and return its document. `fields` derives the new fields from the stored ones."""
-    kind, name = context.path("kind"), f"{context.path('kind')}/{context.path('name')}"
-    if kind not in KINDS:
-        raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
+    kind, name = _kind(context), f"{context.path('kind')}/{context.path('name')}"
     values: list[Setting] = []
 
     def decide() -> Setting:
