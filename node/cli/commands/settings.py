@@ -26,7 +26,7 @@ from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 
 _NAME_LISTS = "users accounts nodes qos groups denied_accounts allowed_qos denied_qos partitions coordinators"
-LISTS = {**dict.fromkeys((*_NAME_LISTS.split(), "service_users"), ","), "constraints": ";"}
+LISTS = {**dict.fromkeys((*_NAME_LISTS.split(), "service_users", "preempts"), ","), "constraints": ";"}
 """The separator for each field that holds a list."""
 DURATIONS = (
     "time_limit_max",

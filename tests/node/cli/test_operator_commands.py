@@ -102,6 +102,7 @@ def test_settings_arguments_are_converted_to_api_fields(fofoca: Callable[..., An
     fields = ("mode=requeue", "run_min=5m", "patience_s=30", "times_max=2")
     expected = {"mode": "requeue", "run_min_s": 300, "patience_s": 30, "times_max": 2}
     assert changed(fofoca, agent, "preemption/default", *fields) == expected
+    assert changed(fofoca, agent, "qos/high", "preempts=low,idle") == {"preempts": ["low", "idle"]}
     for wrong in (("settings", "set", "gpu", "a=1"), ("settings", "set", "user/ana", "shares")):
         assert fofoca(*wrong).code == 2
 
