@@ -11,7 +11,7 @@ from typing import Any
 
 from node.slurm.account_dump import Settings
 from node.slurm.conf_keys import IMPORTED
-from node.slurm.slurm_conf import NEUTRAL_AT_ONE, NEUTRAL_VALUES, SlurmSite, is_true, parse_number
+from node.slurm.slurm_conf import SlurmSite, has_effect, is_true, parse_number
 from node.slurm.syntax import parse_time
 
 MIB = 1 << 20
@@ -95,12 +95,12 @@ def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
 
 def _is_unknown_restriction(key: str, value: str) -> bool:
     """Return whether a parameter may restrict a partition in a way that Fofoca cannot enforce, or is misspelled."""
-    is_imported = key in IMPORTED["partitionname"] or key in _IMPORTED_LIVE["partitionname"]
-    return (
-        not is_imported
-        and bool(re.fullmatch(_RESTRICTIONS, key))
-        and value.lower() not in ("", "false", *NEUTRAL_VALUES)
-    )
+    is_rule = bool(re.fullmatch(_RESTRICTIONS, key)) and not _is_imported("partitionname", key)
+    return is_rule and has_effect(key, value) and value.lower() != "false"
+
+
+def _is_imported(kind: str, key: str) -> bool:
+    return key in IMPORTED[kind] or key in _IMPORTED_LIVE[kind]
 
 
 def _is_set(pairs: Mapping[str, str], key: str) -> bool:
@@ -109,9 +109,8 @@ def _is_set(pairs: Mapping[str, str], key: str) -> bool:
 
 def _unused(where: str, kind: str, pairs: Mapping[str, str]) -> Iterator[str]:
     for key, value in pairs.items():
-        is_known = key in IMPORTED[kind] or key in _IMPORTED_LIVE[kind] or (not kind and _OF_DAEMONS.fullmatch(key))
-        neutral = ("1",) if key in NEUTRAL_AT_ONE else NEUTRAL_VALUES
-        if value and not is_known and value.lower() not in neutral and not value.lower().endswith("/none"):
+        is_known = _is_imported(kind, key) or (not kind and _OF_DAEMONS.fullmatch(key))
+        if not is_known and has_effect(key, value) and not value.lower().endswith("/none"):
             advice = next((f" ({text})" for names, text in _ADVICE.items() if re.fullmatch(names, key)), "")
             yield f"{where}{key}={value}{advice}"
 

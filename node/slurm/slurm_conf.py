@@ -196,13 +196,17 @@ def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
     return {name.lower(): value.strip('"') for name, value in _PAIR.findall(line)}
 
 
+def has_effect(name: str, value: str) -> bool:
+    """Return whether a parameter's value differs from leaving it out."""
+    return value.lower() not in ("", *(("1",) if name in NEUTRAL_AT_ONE else NEUTRAL_VALUES))
+
+
 def _note(site: SlurmSite, where: str, kind: str, pairs: Mapping[str, str]) -> None:
     """Report the keys of a line that are neither imported nor irrelevant, unless their values have no effect."""
     others = [name for name in pairs if name not in NOT_IMPORTED[kind] and not is_accounted_for(kind, name)]
     for name, meaning in (NOT_IMPORTED[kind] | dict.fromkeys(others, "not simulated")).items():
         value = pairs.get(name, "")
-        neutral = ("1",) if name in NEUTRAL_AT_ONE else NEUTRAL_VALUES
-        if value and value.lower() not in neutral:
+        if has_effect(name, value):
             site.not_taken.append(f"{f'{where}: ' if where else ''}{name}={value} ({meaning})")
 
 

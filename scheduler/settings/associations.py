@@ -74,9 +74,8 @@ def is_member(settings: ClusterSettings, owner: str, name: str) -> bool:
     if owner in account.users or settings.get(Association, f"{name}:{owner}") is not None:
         return True
     is_default = user is not None and user.account == name
-    if is_default and not account.users and not is_closed(settings, name):
-        return True
-    return not (account.users or is_closed(settings, name) or name in _accounts_with_members(settings))
+    is_open = not account.users and not is_closed(settings, name)
+    return is_open and (is_default or name not in _accounts_with_members(settings))
 
 
 def is_closed(settings: ClusterSettings, name: str) -> bool:

@@ -221,8 +221,7 @@ class JobPolicy:
 
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
-        if expected := self._refusal(partition, name, owner, account, spec.queueing.qos or DEFAULT_QOS):
-            raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
+        self._check_access(partition, name, owner, account, spec.queueing.qos)
         spec = _within_memory_limits(spec, name, partition)
         check_partition_size(self.settings, owner, spec)
         limit_s = spec.time_limit_s
@@ -243,6 +242,10 @@ class JobPolicy:
             priority=spec.priority + partition.priority,
             constraints=(*spec.constraints, *partition.constraints),  # Keep duplicates, which survive a move.
         )
+
+    def _check_access(self, partition: Partition, name: str, owner: str, account: str, qos: str) -> None:
+        if expected := self._refusal(partition, name, owner, account, qos or DEFAULT_QOS):
+            raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
 
     def _refusal(self, partition: Partition, name: str, owner: str, account: str, qos: str) -> str:
         """Return the reason why a job may not use a partition, or ""."""
@@ -265,13 +268,8 @@ class JobPolicy:
         charged = charged_account(self.settings, owner, account)
         qos = resolve_qos(self.settings, owner, charged, queueing.qos)
         partition = self.settings.get(Partition, queueing.partition)
-        stays = partition is not None and queueing.partition == former.queueing.partition  # A move checks it later.
-        if stays and (
-            expected := self._refusal(
-                partition or _NO_PARTITION, queueing.partition, owner, charged, qos or DEFAULT_QOS
-            )
-        ):
-            raise InvalidSpec("queueing.partition", queueing.partition, expected, code=NOT_A_MEMBER)
+        if partition is not None and queueing.partition == former.queueing.partition:  # A move checks it later.
+            self._check_access(partition, queueing.partition, owner, charged, qos)
         spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(queueing, account=account, qos=qos))
         self._apply_reservation(owner, account, spec, self.wall.unix_s(self.wall.now))
         return self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)

@@ -176,9 +176,8 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
     if account:
         names += [f"association/{account}:{owner}", *association_path(settings, owner, account)]
     quotas = {name: quota_limits(settings, name) for name in names}
-    for name in (
-        _qos_quotas(of_partition, owner, account) if (of_partition := partition_qos(settings, partition)) else ()
-    ):
+    of_partition = partition_qos(settings, partition)
+    for name in _qos_quotas(of_partition, owner, account) if of_partition else ():
         # Usage is not recorded by partition, so a budget cannot apply.
         quotas.setdefault(name, {each: n for each, n in quota_limits(settings, name).items() if not _is_budget(each)})
     return {name: limits for name, limits in quotas.items() if limits}
@@ -393,9 +392,8 @@ def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -
     needs = _job_amounts(settings, job_shape(owner, spec))
     texts = [each.text for each in _shortfalls(name, partition.job_resources_min, needs)]
     for each, maximum in _scaled(partition.job_resources_max).items():
-        texts += (
-            [_describe_excess(name, each, needs[each], maximum) + " per job"] if needs.get(each, 0) > maximum else []
-        )
+        if needs.get(each, 0) > maximum:
+            texts.append(_describe_excess(name, each, needs[each], maximum) + " per job")
     if texts:
         raise LimitExceeded(f"Cannot accept the job: {texts[0]}.")
 

@@ -144,8 +144,8 @@ class Services:
     bounds: RequestLimits = RequestLimits()
     address: str = ""
     host_network: bool = False
-    strict_defaults: bool = False
     """Whether jobs of this host's users may use the host network."""
+    strict_defaults: bool = False
     admin_account: HostUser | None = None
     """The account for administrators' commands on the host's file system (`host.admin_uid`)."""
     homes_by_owner: bool = False

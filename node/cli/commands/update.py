@@ -55,8 +55,7 @@ def update(job: JobTasks, **options: Any) -> Any:
 
 def _print_changed(response: dict[str, Any]) -> None:
     count = response["tasks"]
-    for warning in response.get("warnings", ()):
-        click.echo(f"fofoca: warning: {warning}", err=True)
+    output.print_warnings(response)
     print(f"{response['id']}: updated" + (f", {count} running task{'s' * (count != 1)}" if count else ""))
 
 
