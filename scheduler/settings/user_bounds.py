@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from scheduler.model.allocated import whole_node
 from scheduler.model.errors import InvalidSpec, OperatorRequired
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobKind, JobSpec
@@ -69,10 +70,14 @@ def clamp(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
         if spec.stop_grace_s not in _DEFAULT_GRACE_S:
             changed.append(f"the stop grace period was lowered to {format_duration(grace_max_s)}")
         spec = replace(spec, stop_grace_s=grace_max_s)
-    if not policy.bursting and not spec.queueing.exclusive:  # An exclusive job is charged for its whole node.
+    if not policy.bursting:
         request, limit = spec.request, spec.limit
-        memory_bytes = min(limit.memory_bytes, max(request.memory_bytes, MEMORY_LIMIT_BYTES_MIN))
-        cpu_milli = min(limit.cpu_milli or request.cpu_milli, request.cpu_milli)
+        cpu_milli, memory_bytes = limit.cpu_milli, limit.memory_bytes
+        charged_whole = whole_node(spec) if spec.queueing.exclusive else ""
+        if charged_whole not in ("all", "memory"):
+            memory_bytes = min(memory_bytes, max(request.memory_bytes, MEMORY_LIMIT_BYTES_MIN))
+        if charged_whole in ("", "memory"):
+            cpu_milli = min(cpu_milli or request.cpu_milli, request.cpu_milli)
         if cpu_milli < limit.cpu_milli or memory_bytes < limit.memory_bytes or spec.limits.swap_bytes:
             changed.append("the limits for CPU, memory and swap were lowered to the request")
         limits = replace(spec.limits, swap_bytes=0) if spec.limits.swap_bytes else spec.limits

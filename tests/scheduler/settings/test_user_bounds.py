@@ -63,6 +63,20 @@ def test_grace_periods_of_jobs_and_services_have_their_own_bounds():
     assert (job.stop_grace_s, service.stop_grace_s, len(warnings)) == (30, 120, 1)
 
 
+@pytest.mark.parametrize(
+    ("variable", "limit"),
+    [
+        ("HOME", Resources(8000, 9 * GIB)),
+        ("SLURM_CPUS_ON_NODE", Resources(JOB.request.cpu_milli, 9 * GIB)),
+        ("SLURM_MEM_PER_NODE", Resources(8000, JOB.request.memory_bytes)),
+    ],
+)
+def test_without_bursting_an_exclusive_job_is_limited_in_the_resources_that_are_not_charged_whole(variable, limit):
+    queueing = replace(JOB.queueing, exclusive=True)
+    greedy = replace(JOB, limit=Resources(8000, 9 * GIB), queueing=queueing, env=((variable, "1"),))
+    assert user_bounds.clamp(Policy(bursting=False), greedy)[0].limit == limit
+
+
 def test_without_bursting_a_job_can_use_only_what_it_is_charged_for():
     greedy = replace(JOB, limit=Resources(8000, 9 * GIB), limits=Limits(swap_bytes=GIB))
     spec, warnings = user_bounds.clamp(Policy(bursting=False), greedy)
