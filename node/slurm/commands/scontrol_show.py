@@ -60,6 +60,8 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
 
 def _config(_: str) -> str:
     values = {**CONFIG, "ClusterName": cluster_name(), "SlurmctldHost[0]": socket.gethostname()}
+    mode = partitions([], AgentClient().get("/v1/settings"))[0].preempt_mode
+    values |= {"PreemptMode": mode, "PreemptType": "preempt/none" if mode == "OFF" else "preempt/partition_prio"}
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
 
 

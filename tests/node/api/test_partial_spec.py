@@ -58,3 +58,10 @@ def test_command_and_entrypoint_arguments_replace_each_other() -> None:
     assert (new_spec.argv, new_spec.arguments) == ((), ("-c", "x"))
     again = changed_spec(new_spec, spec({"argv": ["serve"]}), fields_of(b'{"argv": ["serve"]}'))
     assert (again.argv, again.arguments) == (("serve",), ())
+
+
+def test_limit_that_equals_its_request_grows_with_it() -> None:
+    old = spec({"argv": ["serve"], "memory_bytes": 1 << 28, "limit": {"memory_bytes": 1 << 28}})
+    body = {"memory_bytes": 1 << 29}
+    assert changed_spec(old, spec(body), fields_of(json.dumps(body).encode())).limit.memory_bytes == 1 << 29
+    assert changed(memory_bytes=1 << 29).limit.memory_bytes == 1 << 30
