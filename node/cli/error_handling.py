@@ -85,6 +85,8 @@ def _exit_code(error: NodeError | ClientError) -> int:
     no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
     if no_response or (isinstance(error, ApiProblem) and error.type == UNREACHABLE):
         return exit_codes.TEMPORARY_FAILURE
+    if isinstance(error, ApiProblem) and error.type == "internal":
+        return exit_codes.BUG
     return getattr(error, "exit_code", exit_codes.BAD_INPUT)
 
 

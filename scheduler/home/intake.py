@@ -167,7 +167,9 @@ class Intake(Component):
                 taken.append(self.validate_submission(event) if id_ is None else id_)
                 size += self._size if id_ is None else 0
             except InvalidSpec as error:
-                raise InvalidSpec(f"[{position}].{error.field}", error.value, error.expected) from None
+                raise InvalidSpec(
+                    f"[{position}].{error.field}", error.value, error.expected, code=error.error_code
+                ) from None
         if incoming:
             self.backlog.check(owner, incoming, size)
             self._quotas.check_submissions(owner, (each for each in taken if isinstance(each, JobSpec)))

@@ -132,7 +132,8 @@ class ServiceRequests(Component):
             raise OperationNotAllowed(f"Cannot roll back {old.name}: version {stored} is its only version.")
         if not version:
             raise OperationNotAllowed(
-                f"Cannot roll back {old.name}: no earlier version was healthy. The stored versions are {stored}."
+                f"Cannot roll back {old.name}: no earlier version was healthy and has a different specification. "
+                f"The stored versions are {stored}."
             )
         if old.spec_of(version) is None:
             raise InvalidSpec("version", version, f"Use one of the stored versions: {stored}.")

@@ -26,7 +26,7 @@ from node.base.security.tokens import Role
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec, State
-from scheduler.model.job_warning import JobWarning
+from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.spec.files import Volume
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
@@ -56,8 +56,10 @@ class Work(enum.Enum):
     """The definition of a site."""
     STORED = enum.auto()
     """More work from a spec that was admitted earlier, such as a restart or a rollback."""
+    MORE_INSTANCES = enum.auto()
+    """The growth of a service, or the start of a stopped one. The policy may have changed since its deployment."""
     EXTRA_RUN = enum.auto()
-    """A run of a schedule on request. Its spec was admitted earlier, but its volumes may have changed since."""
+    """A run of a schedule on request. Its spec was admitted, but its volumes or the policy may differ now."""
 
 
 async def admit(
@@ -81,7 +83,10 @@ async def admit(
     services, owner = context.services, owner or context.principal.name
     specs = [work] if isinstance(work, JobSpec) else list(work)
     warnings: dict[str, None] = {}
-    for index, requested in enumerate(specs if kind not in (Work.STORED, Work.EXTRA_RUN) else ()):
+    for spec in specs if kind in (Work.MORE_INSTANCES, Work.EXTRA_RUN) else ():
+        with _as_invalid_value():
+            await _apply_policy(context, kind, owner, spec, None)
+    for index, requested in enumerate(() if kind in (Work.STORED, Work.MORE_INSTANCES, Work.EXTRA_RUN) else specs):
         spec, group_warnings = requested, list[JobWarning]()
         if kind in (Work.JOB, Work.SCHEDULE):
             spec, group_warnings = _with_allowed_groups(context, _with_defaults(context, spec))
@@ -96,6 +101,9 @@ async def admit(
         await require_uploads(services, owner, specs)
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):
         waits = await warnings_of(context, owner, specs[0] if isinstance(work, JobSpec) else specs)
+    elif kind is Work.UPDATE and context.job.state is State.PENDING:
+        reasons = services.jobs.warnings(context.job.owner, specs[0])
+        waits = [each for each in reasons if warning_code(each) == WarningCode.BEYOND_LIMIT]
     elif kind is Work.SERVICE:
         waits = await dependency_warnings(context, specs)
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE, Work.SERVICE, Work.EXTRA_RUN):

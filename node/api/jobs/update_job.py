@@ -29,6 +29,7 @@ from scheduler.home.updates import UpdateStatus
 from scheduler.model.errors import JobBusy, OperationNotAllowed
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import warning_fields
 from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import Ranges
 
@@ -94,7 +95,7 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
         await trio.sleep(BUSY_POLL_S)
     if outcome.refusals:
         raise OperationNotAllowed(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
-    return TasksChangedDocument(job_id, outcome.tasks, warnings or UNSET)
+    return TasksChangedDocument(job_id, outcome.tasks, **warning_fields(warnings))
 
 
 async def _update_once(

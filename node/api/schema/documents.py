@@ -448,6 +448,7 @@ class TasksChangedDocument(msgspec.Struct, frozen=True):
     id: int
     tasks: int
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
+    warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class FrozenDocument(msgspec.Struct, frozen=True, kw_only=True):

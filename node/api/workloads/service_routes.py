@@ -29,7 +29,7 @@ from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_warning import warning_fields
-from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, service_key
+from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, check_no_time_limit, service_key
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.used_options import require_version
 from scheduler.services.projects import adoption_risks
@@ -157,7 +157,9 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
     owner, plan = context.owner_named(), context.flag("plan")
 
     async def place(admitted: list[JobSpec]) -> dict[str, str]:
-        jobs, pairs = context.services.jobs, zip(admitted, body.services, strict=True)
+        jobs, pairs = context.services.jobs, list(zip(admitted, body.services, strict=True))
+        for spec, _ in pairs:
+            check_no_time_limit(spec)
         await jobs.check_service_limits(
             *((service_key(owner, spec.name), spec, each.replicas) for spec, each in pairs if (each.replicas or 0) > 0)
         )
@@ -192,7 +194,7 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
             context, key, spec, lambda shared: jobs.request(ScaleService(key, body.replicas, by, shared))
         )
 
-    return await _change(context, commit)
+    return await _change(context, commit, body.replicas)
 
 
 @route("POST /v1/services/{name}/restart", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
@@ -278,13 +280,19 @@ def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceVi
     return msgspec.structs.replace(view, instances=tuple(instances))
 
 
-async def _change(context: RequestContext, commit: Callable[[str], Awaitable[ServiceView]]) -> Any:
-    """Admit a change that uses a service's stored specs, on its controller. `commit` receives the service's key."""
+async def _change(context: RequestContext, commit: Callable[[str], Awaitable[ServiceView]], replicas: int = 0) -> Any:
+    """Admit a change that uses a service's stored specs, on its controller.
+
+    `commit` receives the service's key. `replicas` is the number of instances that the change requests, if any.
+    """
     key = _key(context)
 
     async def handle_locally() -> ServiceDocument:
-        stored = [each.spec for each in context.services.services.show(key).service.versions]
-        view, _ = await admit(context, Work.STORED, stored, lambda _: commit(key))
+        service = context.services.services.show(key).service
+        kind, stored = Work.STORED, [each.spec for each in service.versions]
+        if replicas > service.replicas:
+            kind, stored = Work.MORE_INSTANCES, [service.spec_of(service.version) or stored[-1]]
+        view, _ = await admit(context, kind, stored, lambda _: commit(key), owner=service.owner)
         return document(context, view)
 
     return await at_controller(context, key, handle_locally)

@@ -58,6 +58,21 @@ def test_imported_site_admits_only_its_members(ana: User, ben: User) -> None:
 
 
 @pytest.mark.usefixtures("site")
+def test_changes_of_existing_work_follow_the_policy_and_report_warnings(ana: User) -> None:
+    job = ana.shell("sbatch --parsable --hold -t1 -o /dev/null --wrap true").out.strip()
+    ana.fofoca.ok("settings", "set", "policy/default", "bursting=false", "services=everyone")
+    assert ana.shell("fofoca service deploy web -d --image busybox --replicas 0 -- sleep 60").code == 0
+    try:
+        ana.fofoca.ok("settings", "set", f"user/{ana.name}", "job_time_max=10m")
+        ana.fofoca.ok("settings", "set", "policy/default", "services=operators")
+        updated = ana.shell(f"fofoca update {job} --limit-memory 1G --time 5h")
+        assert (updated.code, "lowered to the request" in updated.err, "10m per job" in updated.err) == (0, True, True)
+        assert "Only operators can run services" in ana.shell("fofoca service scale web 1 -d").err
+    finally:
+        ana.shell("fofoca service rm web")
+
+
+@pytest.mark.usefixtures("site")
 def test_only_an_operator_suspends_a_job_and_that_stops_its_clock(ana: User) -> None:
     job = ana.shell("sbatch --parsable -t9 -o /dev/null --wrap 'until [ -e resumed ]; do sleep 0.1; done'").out.strip()
     eventually("it runs", lambda: ana.shell(f"squeue -h -j {job} -o %T").out == "RUNNING\n")
