@@ -14,7 +14,7 @@ INHERITED = ("mem",)
 """The size options of the first component that also apply to the following ones."""
 MUST_MATCH = (
     "partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos", "exclusive", "time", "begin",
-    "dependency", "hold", "licenses", "image",
+    "dependency", "hold", "licenses", "image", "sandbox",
 )  # fmt: skip
 SIZE_OPTIONS = frozenset({
     "nodes", "ntasks", "ntasks-per-node", "ntasks-per-gpu", "cpus-per-task", "cpus-per-gpu", "mincpus", "overcommit",

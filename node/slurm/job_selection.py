@@ -83,3 +83,10 @@ def resolve_element_ids(jobs: Iterable[Mapping[str, Any]], named: Sequence[JobSe
         task["job_id"]: (job, ((task["index"],) * 2,)) for job, task in listed if task.get("job_id") in unresolved
     }
     return [elements.get(job, (job, ranges)) for job, ranges in named]
+
+
+def one_row_per_element(line: JobRow) -> Iterable[JobRow]:
+    """Expand a row of pending array elements, for `--array`."""
+    if not line.waiting:
+        return (line,)
+    return (line.replace(waiting="", index=index) for first, last in line.elements for index in range(first, last + 1))

@@ -86,6 +86,7 @@ def job_body(
         "priority": number(options, "priority"),
         "files": {"free_bytes": parse_memory(options["tmp"], "tmp")} if options.get("tmp") else None,
         "notify": _notify(options),
+        "security": {"sandbox": True} if "sandbox" in options else None,
     }
     if "time" in options:
         body["time_limit_s"] = parse_time(options["time"]) or None  # as in Slurm, 0 means no limit

@@ -73,8 +73,8 @@ REQUEST = (
 )  # fmt: skip
 
 NO_LOGIN = _ignored("--export selects the job's variables", "get-user-env", value=ValueMode.OPTIONAL)
-IMAGE = used("image")
-"""A Fofoca extension that runs the job in an image instead of on the node's own software."""
+IMAGE = used("image") + used("sandbox", value=ValueMode.NONE)
+"""Fofoca's extensions. They run the job in an image instead of on the node's own software, or confine it as in one."""
 
 SBATCH = OptionTable(
     REQUEST

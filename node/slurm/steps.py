@@ -135,8 +135,8 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
 def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[str]:
     """Return warnings for options that a step ignores. Raises OptionError for an unsupported option."""
     warnings = check_support(parsed, table)
-    if "image" in parsed:
-        raise OptionError("--image is not supported: a step uses its job's image")
+    for name in parsed.values.keys() & {"image", "sandbox"}:
+        raise OptionError(f"--{name} is not supported: a step uses its job's {name}")
     used = (name for name in parsed.values if table.options[name].meaning is OptionSupport.USED)
     others = [f"--{name}" for name in used if name not in STEP_OPTIONS]
     warnings += value_warnings({name: parsed.get(name) for name in ("distribution", "hint") if name in parsed})

@@ -18,7 +18,15 @@ from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, Accounti
 from node.slurm.columns import record_table
 from node.slurm.commands.agent_client import AgentClient, current_user
 from node.slurm.job_columns import group_name
-from node.slurm.job_selection import by_job, filters, is_selected, matches_selector, narrowed, resolve_element_ids
+from node.slurm.job_selection import (
+    by_job,
+    filters,
+    is_selected,
+    matches_selector,
+    narrowed,
+    one_row_per_element,
+    resolve_element_ids,
+)
 from node.slurm.jobs import JobRow, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from scheduler.model.ranges import Ranges
@@ -114,7 +122,10 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
             )
             and _was_in_state(parsed, record.line, since_s, until_s)
         ):
-            yield record._replace(line=narrowed(record.line, elements))
+            line = narrowed(record.line, elements)
+            yield from (
+                record._replace(line=each) for each in (one_row_per_element(line) if "array" in parsed else [line])
+            )
 
 
 def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: float) -> bool:

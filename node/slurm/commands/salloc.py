@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from node.base.terminal.streams import verbatim
 from node.command_support import connect
@@ -53,7 +53,7 @@ def main(arguments: Sequence[str]) -> int:
             code = _run(parsed, placeholder)
         else:
             shell = os.environ.get("SHELL", "/bin/sh")
-            code = on_terminal(agents, placeholder.allocation, [shell], os.getcwd(), os.environ)
+            code = on_terminal(agents, placeholder.allocation, [shell], os.getcwd(), _outside_of_jobs(os.environ))
     finally:
         if placeholder.revoked.is_set():
             _print_status(f"Job allocation {placeholder.job} has been revoked.", quiet)
@@ -69,6 +69,13 @@ def _slurm_variables(placeholder: NewAllocation) -> dict[str, str]:
     return {name: placeholder.allocation.variables[name] for name in names if not name.endswith(of_task)}
 
 
+def _outside_of_jobs(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment without the variables of an enclosing job that the new allocation does not replace."""
+    of_job = ("SLURM_ARRAY_", "SLURM_STEP", "SLURM_NTASKS", "SLURM_NPROCS", "FOFOCA_NODES", "FOFOCA_COMPONENTS")
+    is_nested = "SLURM_JOB_ID" in environment
+    return {name: value for name, value in environment.items() if not (is_nested and name.startswith(of_job))}
+
+
 def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
     """Run the local command, which handles Ctrl-C itself.
 
@@ -78,7 +85,7 @@ def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
     kill_signal = kill_signal or (signal.SIGHUP if sys.stdin.isatty() else 0)
     try:
         with ignore_ctrl_c():
-            process = subprocess.Popen(parsed.words, env={**os.environ, **_slurm_variables(placeholder)})
+            process = subprocess.Popen(parsed.words, env=_outside_of_jobs(os.environ) | _slurm_variables(placeholder))
             if kill_signal:
                 threading.Thread(
                     target=_signal_when_revoked, args=(placeholder, process, kill_signal), daemon=True

@@ -15,7 +15,15 @@ from node.slurm.columns import by_letters, by_names, sort_items, table
 from node.slurm.commands.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.commands.heading import print_date
 from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
-from node.slurm.job_selection import JobSelector, by_job, filters, is_selected, narrowed, resolve_element_ids
+from node.slurm.job_selection import (
+    JobSelector,
+    by_job,
+    filters,
+    is_selected,
+    narrowed,
+    one_row_per_element,
+    resolve_element_ids,
+)
 from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
@@ -78,7 +86,7 @@ def _show(parsed: ParsedOptions) -> int:
     if "steps" in parsed:
         shown = list(_steps(agent, parsed, shown))
     if "array" in parsed:
-        shown = [each for line in shown for each in _elements(line)]
+        shown = [each for line in shown for each in one_row_per_element(line)]
     if as_json:
         from node.slurm.documents import jobs_document
 
@@ -172,13 +180,6 @@ def _order(line: JobRow) -> tuple[object, ...]:
         line.job["id"],
         line.index or 0,
     )
-
-
-def _elements(line: JobRow) -> Iterable[JobRow]:
-    """Expand a row of pending array elements to one row per element (`-r`)."""
-    if not line.waiting:
-        return (line,)
-    return (line.replace(waiting="", index=index) for first, last in line.elements for index in range(first, last + 1))
 
 
 def _fields(parsed: ParsedOptions) -> Any:

@@ -159,6 +159,25 @@ def test_srun_creates_job_and_salloc_lasts_until_its_command_exits(ana: User) ->
     assert ana.shell("srun -N9 true").code == 1
 
 
+def test_compiled_srun_runs_in_the_allocation_of_its_variables(ana: User) -> None:
+    report = "sh -c 'echo $(hostname) $SLURM_TOPOLOGY_ADDR $(mktemp -u | cut -d. -f1)'"
+    ana.write("nested.sh", f"#!/bin/sh\nTMPDIR=/no/such salloc -Q -w n2 --mem=100M srun {report}\n")
+    assert ana.shell("sbatch -W -a 1 -w n1 --mem=200M -o nested.out nested.sh >/dev/null; cat nested.out").out == (
+        "n2 n2 /tmp/tmp\n"
+    )
+
+
+def test_pending_elements_are_listed_singly_and_a_job_can_request_the_sandbox(ana: User) -> None:
+    job = ana.shell("sbatch --parsable -H -a 1-3 -o /dev/null --wrap true").out.strip()
+    assert ana.shell(f"sacct --array -nXP -j {job} -o jobid; scancel {job}").out.split() == [
+        f"{job}_{n}" for n in "123"
+    ]
+    assert ana.shell("srun -Q --sandbox --mem=100M grep NoNewPrivs /proc/self/status").out.split() == [
+        "NoNewPrivs:",
+        "1",
+    ]
+
+
 def test_salloc_shell_runs_on_first_node(ana: User) -> None:
     ran = ana.shell("echo 'hostname; scontrol show hostnames; srun -l hostname; exit 5' | salloc -Q -N2 -n2 --mem=100M")
     first, *nodes = ran.out.splitlines()

@@ -36,7 +36,7 @@ IN_JOBS = {
     "cpus-per-gpu": "--gpus=1 4", "cpus-per-task": "3", "dependency": "afterok:1001", "error": "e", "exclude": "n2",
     "exclusive": "", "export": "A=1", "get-user-env": "", "gpus": "2", "gpus-per-node": "2", "gpus-per-socket": "2",
     "gpus-per-task": "2",
-    "gres": "nvme:1", "hold": "", "image": "busybox", "input": "i", "job-name": "fit", "kill-on-invalid-dep": "yes",
+    "gres": "nvme:1", "hold": "", "image": "busybox", "sandbox": "", "input": "i", "job-name": "fit", "kill-on-invalid-dep": "yes",
     "licenses": "matlab:2", "mail-type": "END", "mail-user": "--mail-type=END ana@example.org", "mem": "1G",
     "mem-per-cpu": "2G", "mem-per-gpu": "--gpus=1 2G", "mincpus": "7", "network": "host", "nice": "5",
     "nodefile": "FILE", "nodelist": "n1", "nodes": "3", "ntasks": "3", "ntasks-per-gpu": "--gpus=1 3",

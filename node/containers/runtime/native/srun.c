@@ -89,7 +89,7 @@ static const struct option options[] = {{"ntasks", 1, 0, 'n'},
 
 static int cpus, cpus_given, exact, nodes_requested, mpi_given;
 
-static const char *step_name;
+static const char *step_name, *distribution;
 
 /* Whether each option was given although it has no effect. */
 static char ignored[sizeof options / sizeof *options];
@@ -214,6 +214,7 @@ static int is_simple(int count, char **arguments) {
                 }
                 break;
             case 'm':
+                distribution = strcmp(optarg, "cyclic") ? "block" : "cyclic";
                 if (strcmp(optarg, "block") && strcmp(optarg, "cyclic") && strcmp(optarg, "block:block")) {
                     note_ignored(found, index);
                 }
@@ -308,12 +309,18 @@ static void set_step_environment(void) {
     umask(mask);
     snprintf(text, sizeof text, "%04o", mask & 0777);
     setenv("SLURM_UMASK", text, 1);
-    setenv("TMPDIR", "/tmp", 0);
+    setenv("SLURM_DISTRIBUTION", distribution ? distribution : "block", distribution != NULL);
+}
+
+/* Return whether this process runs in the job that its Slurm variables describe. A command of salloc does not. */
+static int is_inside_job(void) {
+    const char *own = getenv("FOFOCA_JOB_ID"), *job = getenv("SLURM_JOB_ID"), *array = getenv("SLURM_ARRAY_JOB_ID");
+    return own && job && !strcmp(own, array ? array : job) && access(STEPS, F_OK) == 0;
 }
 
 static int run_here(int count, char **arguments) {
     int all = count_nodes(), here = env_number("FOFOCA_NODE_PLACE", 0), node = here;
-    if (!getenv("SLURM_JOB_ID") || !is_simple(count, arguments)) {
+    if (!is_inside_job() || !is_simple(count, arguments)) {
         exec_full_srun(arguments);
     }
     if (all > 1 && (nodes_requested > 1 || (!nodes_requested && self.tasks > 1))) {
@@ -331,7 +338,7 @@ static int run_here(int count, char **arguments) {
         exec_full_srun(arguments);
     }
     self.step = step ? step->id : 0;
-    self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
+    adapt_to_node();
     set_step_environment();
     for (size_t each = 0; each < sizeof ignored; each++) {
         if (ignored[each] && !self.quiet) {

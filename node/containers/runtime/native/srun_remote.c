@@ -154,7 +154,7 @@ static int read_directives(int *ranks) {
             putenv(*own);
         }
     }
-    self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
+    adapt_to_node();
     set_number("SLURM_NODEID", self.node);
     return words && self.local;
 }
@@ -199,7 +199,7 @@ int run_rank(char **directives) {
     self.command = directives + 1;
     self.local = 1;
     self.first_local = first_env_number(locals);
-    self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
+    adapt_to_node();
     set_number("SLURM_NODEID", self.node);
     set_number("SLURM_PROCID", rank);
     set_number("SLURM_LOCALID", self.first_local);

@@ -9,6 +9,7 @@
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
+#include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -445,4 +446,13 @@ int run(const int *ranks) {
     release_cpus();
     report_failures();
     return highest_code();
+}
+
+void adapt_to_node(void) {
+    self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
+    setenv("SLURM_TOPOLOGY_ADDR", self.node_name, 1);
+    const char *temporary = getenv("TMPDIR");
+    if (!temporary || (access(temporary, W_OK | X_OK) < 0 && mkdir(temporary, 0700) < 0)) {
+        setenv("TMPDIR", "/tmp", 1);
+    }
 }

@@ -35,6 +35,9 @@ int exec_command(void);
 
 int run(const int *ranks);
 
+/* Set the variables that depend on the node. As in Slurm, a TMPDIR that cannot be used or created becomes /tmp. */
+void adapt_to_node(void);
+
 /* Set SLURM_GTIDS to the ranks on this node, which are consecutive from `first` if `ranks` is NULL. */
 void set_local_ranks(const int *ranks, int first, int count);
 
