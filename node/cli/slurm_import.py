@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from node.base.errors import InvalidValue
 from node.cli.sim.site import read_site
 from node.command_support.exit_codes import CommandError
 from node.slurm.account_dump import Settings, read_dump
 from node.slurm.associations import AccountTree
 from node.slurm.live_import import add_live_rules, close_references
+from node.slurm.slurm_conf import DEFAULT_MEMORY
 from sim.text_files import read_text
 
+DEFAULT_MEMORY_FIELDS = frozenset(DEFAULT_MEMORY.values())
 OWN_FIELDS = ("default_for_services", "sandbox")
-"""The fields of an existing partition that an import keeps, because slurm.conf has no equivalent."""
+"""The fields of a partition that have no equivalent in slurm.conf."""
 
 
 def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTree) -> tuple[Settings, list[str]]:
@@ -21,7 +25,13 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
     path = conf
     try:
         skipped = list(add_live_rules(site, named))
-        settings: Settings = {key: _kept_fields(tree, *key) | fields for key, fields in named.items()}
+        settings: Settings = {key: _merged(key[0], tree.fields(*key), fields) for key, fields in named.items()}
+        for (kind, name), fields in named.items():
+            kept = [
+                each for each, value in settings[kind, name].items() if value and each not in (*fields, *OWN_FIELDS)
+            ]
+            if kind == "partition" and kept:
+                skipped.append(f"partition {name}: the absence of {', '.join(kept)} (an import removes nothing)")
         if dump is not None:
             path = dump
             merged = ({"kind": key[0], "name": key[1], **each} for key, each in {**tree.settings, **settings}.items())
@@ -42,6 +52,12 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
     return settings, skipped
 
 
-def _kept_fields(tree: AccountTree, kind: str, name: str) -> dict[str, object]:
-    fields = tree.fields(kind, name)
-    return {each: fields[each] for each in fields if kind != "partition" or each in OWN_FIELDS}
+def _merged(kind: str, existing: dict[str, Any], imported: dict[str, Any]) -> dict[str, Any]:
+    """Return a setting with the imported fields. Rules that an operator has added remain."""
+    if kind != "partition" or not existing:
+        return existing | imported
+    if imported.keys() & DEFAULT_MEMORY_FIELDS:  # A partition can have only one kind of default.
+        existing = {name: value for name, value in existing.items() if name not in DEFAULT_MEMORY_FIELDS}
+    sizes = (name for name in ("job_resources_max", "job_resources_min") if name in imported)
+    merged = {name: existing.get(name, {}) | imported[name] for name in sizes}
+    return existing | {"constraints": []} | imported | merged

@@ -91,12 +91,13 @@ def etcd_pids() -> list[int]:
     return [pid for pid in _own_pids() if any(word.startswith(start) for word in command_line(pid))]
 
 
-def stop_processes(roots: Iterable[int]) -> None:
+def stop_processes(roots: Iterable[int], node: str = "") -> None:
     """Kill processes and all their descendants, as in a power failure.
 
-    All of them are stopped first, so that none can react to another's death.
+    All of them are stopped first, so that none can react to another's death. `node` is the node that they belong to,
+    or "" for the whole lab.
     """
-    thaw(layout.cgroup_root())  # a frozen process cannot die until it is thawed
+    thaw(f"{layout.cgroup_root()}/{node}".rstrip("/"))  # a frozen process cannot die until it is thawed
     roots = set(roots)
     stopped: set[int] = set()
     while running := descendants_of(roots) - stopped:

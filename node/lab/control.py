@@ -93,7 +93,7 @@ def kill_host(name: str) -> None:
         if lab.isolated:
             # Remove the link first, so that peers receive no final packets or connection refusals from the node.
             network.unplug(node.number)
-        cleanup.stop_processes([node.keeper_pid])
+        cleanup.stop_processes([node.keeper_pid], name)
         cleanup.kill_containers(f"{layout.cgroup_root()}/{name}")
         cleanup.remove_cgroups(f"{layout.cgroup_root()}/{name}")
         if lab.isolated:
@@ -112,7 +112,7 @@ def start(name: str) -> bool:
         if state.is_on(node):
             os.kill(node.keeper_pid, signal.SIGUSR1)
         else:
-            cleanup.stop_processes(cleanup.host_process_pids(node.data))
+            cleanup.stop_processes(cleanup.host_process_pids(node.data), name)
             if lab.isolated:
                 network.remove_node(node.number)
                 network.make_node(node.number, len(lab.nodes))

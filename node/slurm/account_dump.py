@@ -20,6 +20,8 @@ Settings = dict[tuple[str, str], Fields]
 _LINE = re.compile(r"(cluster|parent|account|user|qos)\s*-\s*(.*)", re.IGNORECASE)
 _SEPARATOR = re.compile(r"""'[^']*'|"[^"]*"|(?<![^=,])gres/[\w.-]+:[\w.-]+(?==)|(:)(?=\s*[A-Za-z]|\s*$)""")
 """Captures the colons between words, and skips those in quotes, typed GRES and times."""
+_RESTORED_DIFFERENTLY = ("users", "members_only", "parent", "account")
+"""The fields about membership, which a dump expresses through its structure."""
 _OF_USER = ("defaultaccount", "coordinator", "partition", "adminlevel")
 
 
@@ -115,7 +117,7 @@ class _Reader:
 
 def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
     """Return the settings that a dump adds to `tree` or changes, and what they lack. Raises InvalidValue."""
-    reader, clusters = _Reader(tree), set[str]()
+    reader, clusters, first_lines = _Reader(tree), set[str](), dict[str, int]()
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):
         if not line or line.startswith("#"):
             continue
@@ -134,12 +136,15 @@ def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:
             reader.read(kind, _unquoted(name), {word.strip(): _unquoted(value) for word, _, value in pairs})
         except InvalidValue as error:
             raise error.for_field(f"line {number}: {error.field}") from None
+        first_lines |= {text: number for text in reader.skipped if text not in first_lines}
     if not clusters and not reader.settings:
         raise InvalidValue("file", "", "It has no accounts. Use the output of `sacctmgr dump CLUSTER`.")
     reader.finish()
-    return reader.settings, [
-        text if count == 1 else f"{text} ({count} times)" for text, count in reader.skipped.items()
-    ]
+    notes = []
+    for text, count in reader.skipped.items():
+        where = f"line {first_lines[text]}{f' and {count - 1} more' * (count > 1)}" if text in first_lines else ""
+        notes.append(f"{text} ({where})" if where else text)
+    return reader.settings, notes
 
 
 def _split(text: str) -> list[str]:
@@ -157,9 +162,11 @@ def format_dump(cluster: str, tree: AccountTree) -> Iterator[str]:
     yield from (_line("QOS", name, "qos", tree.fields("qos", name)) for name in tree.names("qos"))
     yield _line("Cluster", cluster, "association", tree.fields("account", ROOT))
     members: dict[str, list[str]] = {ROOT: []}
+    defaults: dict[str, str] = {}
     for account, user in tree.pairs:
         if user:
-            members.setdefault(account, []).extend(_user_lines(tree, account, user))
+            default = defaults.setdefault(user, tree.fields("user", user).get("account") or account)
+            members.setdefault(account, []).extend(_user_lines(tree, account, user, default))
         elif account != ROOT:
             fields = tree.fields("account", account)
             line = _line("Account", account, "account", fields | {"parent": None})
@@ -169,9 +176,22 @@ def format_dump(cluster: str, tree: AccountTree) -> Iterator[str]:
         yield from (f"Parent - '{parent}'", *lines) if lines or parent == ROOT else ()
 
 
-def _user_lines(tree: AccountTree, account: str, user: str) -> Iterator[str]:
+def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
+    """Yield each setting with the fields that loading its dump into an empty cluster would not restore."""
+    from node.api.schema.setting_fields import setting
+
+    loaded, _ = read_dump("\n".join(format_dump("cluster", tree)), AccountTree([]))
+    for (kind, name), fields in tree.settings.items():
+        if kind in ("account", "association", "qos", "user"):
+            old, new = (setting(kind, dict(each)) for each in (fields, loaded.get((kind, name), {})))  # type: ignore[arg-type]
+            names = (each for each in old.__struct_fields__ if each not in _RESTORED_DIFFERENTLY)
+            if lost := [each for each in names if getattr(old, each) != getattr(new, each)]:
+                yield f"{kind}/{name}: {', '.join(lost)}"
+
+
+def _user_lines(tree: AccountTree, account: str, user: str, default_account: str) -> Iterator[str]:
     fields = tree.own(account, user)
-    own = f":DefaultAccount='{tree.fields('user', user).get('account') or account}'"
+    own = f":DefaultAccount='{default_account}'"
     own += f":Coordinator='{','.join(accounts)}'" if (accounts := tree.coordinated_by(user)) else ""
     for partition in fields.get("partitions") or [""]:
         yield _line("User", user, "association", fields) + own + (f":Partition='{partition}'" if partition else "")

@@ -304,7 +304,7 @@ class JobRow:
 
     def run_s(self, now_unix_s: float | None = None) -> float:
         """Return the run time in seconds, so far or in total. As in Slurm, it excludes suspensions."""
-        if not self.start_unix_s:
+        if not self.start_unix_s or (self.state == "NODE_FAIL" and not self.end_unix_s):
             return 0.0
         until_s = self.end_unix_s or (now_unix_s if now_unix_s is not None else time.time())
         return max(0.0, until_s - self.start_unix_s - self.suspended_s(until_s))

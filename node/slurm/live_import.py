@@ -48,6 +48,9 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     for pairs in site.partitions:
         name = pairs["partitionname"]
         _restrict(settings["partition", name], {key: site.rules[key] for key in _MEMORY if key in site.rules} | pairs)
+        for reason in ["a missing Nodes="] * ("nodes" not in pairs) + ["MaxNodes=0"] * (pairs.get("maxnodes") == "0"):
+            settings["partition", name]["open"] = False
+            yield f"partition {name}: {reason} (Slurm runs no job in it, so it is closed)"
         yield from _unused(f"partition {name}: ", "partitionname", pairs)
     yield from _unused("", "", site.rules)
     yield from site.not_taken_live

@@ -22,7 +22,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.usage import UsageCounters, interval_usage
 from scheduler.model.allocated import task_request
 from scheduler.model.cluster_version import CURRENT
-from scheduler.model.condition import NO_CONDITION
+from scheduler.model.condition import NO_CONDITION, FreezeTotals
 from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.task import AllocationId, Result
@@ -127,6 +127,21 @@ class Meters(Component):
         meter = meter.until(result.held_s, meter.request)
         mean = (max(0, round(each / result.held_s)) for each in (meter.cpu_milli_s, meter.memory_bytes_s))
         return replace(result, mean_request=(next(mean), next(mean)))
+
+    def estimate(self, now: float, job: Job, id_: AllocationId, reason: str) -> Result | None:
+        """Return the result of a live attempt that its home gives up, or None if it is not known to have started."""
+        meter, held_s = self._live.get(id_), self.held_s(now, job, id_)
+        if meter is None or not self._cluster_version.allows(CURRENT):  # The previous release would assume an exit.
+            return None
+        condition, stood = job.conditions.get(id_.index, NO_CONDITION), None
+        if condition.frozen_for or condition.freeze_totals:
+            times = (condition.freeze_totals or FreezeTotals()).times + bool(condition.frozen_for)
+            stood = FreezeTotals(times, max(0.0, self._wall.unix_s(now) - meter.started_unix_s - held_s))
+        ended_unix_s = meter.started_unix_s + held_s + (stood.sum_s if stood else 0.0)
+        result = Result(
+            error=reason, started_unix_s=meter.started_unix_s, ended_unix_s=ended_unix_s, stood=stood, estimated=True
+        )
+        return self.with_mean_request(job, id_, result)
 
     def without_outage(self, job: Job, id_: AllocationId, result: Result) -> Result:
         """End a lost attempt when its home gave it up. Its node reports the time at which it returned."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
@@ -183,6 +184,8 @@ class TaskActions(Component):
             old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result, follows_first_rank=follows,
             may_have_run=index in job.resumed and result is None and (is_lost or step is Transition.RETRY),
         )  # fmt: skip
+        if step is Transition.LOSE and new.result is None:  # No later result changes a lost task.
+            new = replace(new, result=self._meters.estimate(fx.now, job, id_, reason))
         if step in COUNTED:
             fx.count(COUNTED[step])
         job.put(index, new)

@@ -107,6 +107,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """The digest of the archive with the attempt's artifacts, or "" if it has none."""
     mean_request: tuple[int, int] | None = None
     """The mean millicores and memory of an attempt that was resized. Its home sets this field."""
+    estimated: bool = False
+    """Whether the home gave the attempt up and recorded the time that it charged. The attempt may still be running."""
 
     @property
     def success(self) -> bool:

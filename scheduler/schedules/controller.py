@@ -281,7 +281,8 @@ class ScheduleController(Component):
         if key not in self._lost_runs or schedule is None:
             return ()
         job, lost_s = self._lost_runs[key]
-        nodes = (each.node for each in job.tasks.values() if each.state is State.LOST and each.result is None)
+        lost = (each for each in job.tasks.values() if each.state is State.LOST)
+        nodes = (each.node for each in lost if each.result is None or each.result.estimated)
         is_unreachable = any(view.get(node) and not view.has_host(node) and node not in view.removed for node in nodes)
         is_latest = not any(each.job and each.unix_s > parse_run_key(job.record.key)[1] for each in schedule.runs)
         stopped_s = lost_s + (job.spec.time_limit_s or inf) + job.spec.stop_grace_s

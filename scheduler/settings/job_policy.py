@@ -196,7 +196,9 @@ class JobPolicy:
         raise InvalidSpec(
             "queueing.account",
             name,
-            f"Use one of your accounts: {known}." if known else "You do not belong to any account. Omit this option.",
+            f"Use one of your accounts: {known}."
+            if known
+            else "You belong to no account. Ask an operator to add you to one.",
             code=NOT_A_MEMBER if name in accounts else "",
         )
 

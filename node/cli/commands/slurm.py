@@ -71,7 +71,9 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     for key, fields in changes:
         if not plan:
             settings_writer.write(agents.put, key, fields)
-        print(printable(f"{'change' if tree.has(*key) else 'create'} {'/'.join(key)} {format_fields(fields)}"))
+        reopened = " (it was closed)" * (fields.get("open") is True and tree.fields(*key).get("open") is False)
+        verb = "change" if tree.has(*key) else "create"
+        print(printable(f"{verb} {'/'.join(key)} {format_fields(fields)}{reopened}"))
     print(f"{len(changes)} of {len(settings)} settings {'would be' if plan else 'were'} changed.")
 
 

@@ -61,12 +61,15 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
 
 def dump(words: Sequence[str]) -> int:
     """Write the accounts, users and QOS to a file, by default CLUSTER.cfg."""
-    from node.slurm.account_dump import format_dump
+    from node.slurm.account_dump import format_dump, omitted_from_dump
 
     path, plain = _arguments(words)
     name = plain[0] if plain else cluster_name()
     path = path or f"{name}.cfg"
-    lines = format_dump(name, AccountTree(AgentClient().get("/v1/settings")))
+    tree = AccountTree(AgentClient().get("/v1/settings"))
+    lines = format_dump(name, tree)
+    for each in omitted_from_dump(tree):
+        print(f"sacctmgr: not in the dump: {each}", file=sys.stderr)
     try:
         Path(path).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
     except OSError as error:

@@ -7,7 +7,7 @@ import pytest
 from node.base.errors import InvalidValue
 from node.cli.slurm_import import site_settings
 from node.slurm import settings_writer
-from node.slurm.account_dump import format_dump, read_dump
+from node.slurm.account_dump import format_dump, omitted_from_dump, read_dump
 from node.slurm.associations import AccountTree
 
 NOTHING = AccountTree([])
@@ -30,7 +30,7 @@ def tree_of(settings) -> AccountTree:
     return AccountTree({"kind": kind, "name": name, **fields} for (kind, name), fields in settings.items())
 
 
-@pytest.mark.parametrize("rule", ["RootOnly=TRUE", "RootOnly=1", "AllowAcounts=chem", "ReqResv=yes"])
+@pytest.mark.parametrize("rule", ["RootOnly=TRUE", "RootOnly=1", "AllowAcounts=chem", "ReqResv=yes", "MaxNodes=0"])
 def test_restricted_partition_is_not_open_to_all(rule, tmp_path: Path):
     (path := tmp_path / "slurm.conf").write_text(f"NodeName=n1\nPartitionName=p Nodes=n1 {rule}")
     partition = site_settings(str(path), None, None, NOTHING)[0]["partition", "p"]
@@ -39,7 +39,7 @@ def test_restricted_partition_is_not_open_to_all(rule, tmp_path: Path):
 
 def test_dump_is_converted_and_its_unsupported_words_are_listed():
     settings, skipped = read_dump(DUMP, NOTHING)
-    assert skipped == ["GrpWall"]
+    assert skipped == ["GrpWall (line 6)"]
     assert settings["qos", "long"] == {
         "job_time_max_s": 172_800, "account_resources_max": {"cpu": 8, "gpu/a100": 2}, "usage_factor": 0.5,
     }  # fmt: skip
@@ -118,3 +118,20 @@ def test_every_directive_is_imported_or_listed(tmp_path: Path):
     policy = settings["policy", "default"]
     assert (policy["require_association"], policy["stop_grace_max_s"], policy["bursting"]) == (True, 60, False)
     assert [each.split()[0] for each in skipped] == ["partition", "prolog=/x", "novel=1", "the"]
+
+
+def test_repeated_import_keeps_the_rules_that_an_operator_added(tmp_path: Path):
+    (path := tmp_path / "slurm.conf").write_text("NodeName=n1\nPartitionName=p Nodes=ALL MaxNodes=2\nPartitionName=old")
+    own = {"users": ["ana"], "constraints": ["node in (n9)"], "job_resources_max": {"cpu": 2}}
+    settings, skipped = site_settings(str(path), None, None, tree_of({("partition", "p"): own}))
+    partition = settings["partition", "p"]
+    assert [partition[each] for each in own] == [["ana"], [], {"cpu": 2, "nodes": 2}]
+    assert "partition p: the absence of users (an import removes nothing)" in skipped
+    assert not settings["partition", "old"]["open"]
+
+
+def test_dump_names_the_fields_that_it_cannot_hold():
+    settings = read_dump(DUMP, NOTHING)[0]
+    assert not list(omitted_from_dump(tree_of(settings)))
+    settings["account", "physics"] |= {"budget_decays": False, "tasks_max": 2}
+    assert list(omitted_from_dump(tree_of(settings))) == ["account/physics: tasks_max, budget_decays"]

@@ -13,7 +13,7 @@ from scheduler.home import meters
 from scheduler.home.usage import interval_usage
 from scheduler.model import codec
 from scheduler.model.events import CancelJob, MessagesReceived, RequeueJob, SetSetting, SuspendTask, UpdateJob
-from scheduler.model.job import ArrayRange, Constraint, Operator, State
+from scheduler.model.job import ArrayRange, Constraint, OnLost, Operator, State
 from scheduler.model.messages import Ended
 from scheduler.model.resources import Resources
 from scheduler.model.settings import User
@@ -152,6 +152,20 @@ def test_lost_home_without_running_tasks_holds_no_job() -> None:
     job = cluster.submit("n2", sized(1000))
     cluster.run(5)
     assert cluster.agent("n2").job_state(job) is State.RUNNING
+
+
+def test_task_that_is_lost_with_its_host_records_the_time_that_was_charged() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    job = cluster.submit(
+        "n1", sized(1000, on_lost=OnLost.FAIL, constraints=(Constraint("node", Operator.IN, ("n3",)),))
+    )
+    cluster.run(20)
+    cluster.world.hosts["n3"].lose_power()
+    cluster.run(900)
+    (usage,), task = cluster.agent("n1").usage(), cluster.agent("n1").parts.home.jobs[job].tasks[0]
+    assert task.state is State.LOST
+    assert task.result.held_s == pytest.approx(usage.used.core_ms / 1000, abs=0.01)
+    assert 20 < task.result.held_s < 900
 
 
 def test_outage_of_a_host_is_not_charged() -> None:

@@ -52,7 +52,7 @@ def test_membership_and_qos_are_checked_at_submission() -> None:
         check(cluster, TASK)
     with pytest.raises(InvalidSpec, match="allowed for you: short"):
         check(cluster, queued(TASK, qos="normal"))
-    with pytest.raises(InvalidSpec, match="do not belong to any account"):
+    with pytest.raises(InvalidSpec, match="belong to no account"):
         check(cluster, queued(TASK, account="lab"), "stranger")
 
 
