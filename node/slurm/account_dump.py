@@ -183,7 +183,7 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
     loaded, _ = read_dump("\n".join(format_dump("cluster", tree)), AccountTree([]))
     for (kind, name), fields in tree.settings.items():
         if kind in ("account", "association", "qos", "user"):
-            old, new = (setting(kind, dict(each)) for each in (fields, loaded.get((kind, name), {})))  # type: ignore[arg-type]
+            old, new = (setting(kind, dict(each)) for each in (fields, loaded.get((kind, name), {})))
             names = (each for each in old.__struct_fields__ if each not in _RESTORED_DIFFERENTLY)
             if lost := [each for each in names if getattr(old, each) != getattr(new, each)]:
                 yield f"{kind}/{name}: {', '.join(lost)}"

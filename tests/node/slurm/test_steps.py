@@ -104,7 +104,13 @@ class Job:
         self.program, self.directory = program, directory
         self.list = Path(STEPS)
         self.list.write_bytes(b"")
-        job_env = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "1", "SLURMD_NODENAME": "n1", "USER": "ana"}
+        job_env = {
+            "FOFOCA_JOB_ID": "7",
+            "SLURM_JOB_ID": "7",
+            "SLURM_NTASKS": "1",
+            "SLURMD_NODENAME": "n1",
+            "USER": "ana",
+        }
         self.environment = {"PATH": os.environ["PATH"], "SLURM_JOB_CPUS_PER_NODE": str(cores), **job_env}
 
     def start(self, *words: str) -> subprocess.Popen[str]:
