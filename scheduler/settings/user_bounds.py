@@ -52,6 +52,15 @@ def check_new_work(rules: JobPolicy, policy: Policy, owner: str, spec: JobSpec) 
         )
 
 
+def check_stored(spec: JobSpec, bounded: JobSpec) -> None:
+    """Raise OperatorRequired if a spec that was admitted earlier has higher limits than `clamp` now leaves it."""
+    if (spec.limit, spec.limits) != (bounded.limit, bounded.limits):
+        raise OperatorRequired(
+            f"Cannot start more of {spec.name}: this cluster's policy no longer allows limits above the request. "
+            "Deploy or submit it again, which lowers the limits."
+        )
+
+
 def check_resize(policy: Policy) -> None:
     if policy.resize is Allowed.OPERATORS:
         raise OperatorRequired("Only operators can resize a running job on this cluster. Submit the job again.")

@@ -85,7 +85,8 @@ async def admit(
     warnings: dict[str, None] = {}
     for spec in specs if kind in (Work.MORE_INSTANCES, Work.EXTRA_RUN) else ():
         with _as_invalid_value():
-            await _apply_policy(context, kind, owner, spec, None)
+            bounded, _ = await _apply_policy(context, kind, owner, spec, None)
+        user_bounds.check_stored(spec, bounded)
     for index, requested in enumerate(() if kind in (Work.STORED, Work.MORE_INSTANCES, Work.EXTRA_RUN) else specs):
         spec, group_warnings = requested, list[JobWarning]()
         if kind in (Work.JOB, Work.SCHEDULE):
@@ -205,7 +206,8 @@ async def _apply_policy(
         return spec, []
     if previous is not None and context.job.state is not State.PENDING:
         user_bounds.check_resize(policy)
-    return user_bounds.clamp(policy, spec)
+    # A site reserves less than its limits by design, and its owner cannot raise the request.
+    return user_bounds.clamp(replace(policy, bursting=True) if kind is Work.SITE else policy, spec)
 
 
 # --- Risks

@@ -217,7 +217,7 @@ def _to_invalid_value(message: str, body: object, kind: type[msgspec.Struct] = J
     assert match is not None
     text, path = match[1], (match[2] or "").removeprefix(".")
     if unknown := _UNKNOWN.match(text):
-        known = ", ".join(_fields_at(path, kind))
+        known, path = ", ".join(_fields_at(path, kind)), _with_keys(body, path, unknown[1])
         return InvalidValue(
             _join_path(path, unknown[1]),
             _value_at(body, _join_path(path, unknown[1])),
@@ -230,11 +230,23 @@ def _to_invalid_value(message: str, body: object, kind: type[msgspec.Struct] = J
     )
 
 
+def _with_keys(body: object, path: str, field: str) -> str:
+    """Replace `[...]`, with which msgspec refers to an item of a mapping, by the first key whose item has the field."""
+    before, marker, after = path.partition("[...]")
+    items = _value_at(body, before) if marker else None
+    for key, item in items.items() if isinstance(items, dict) else ():
+        if isinstance(holder := _value_at(item, after), dict) and field in holder:
+            return f"{before}.{key}{after}"
+    return path
+
+
 def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:
     """Return the valid field names at a path such as `[3].networking.ports[0]`."""
     kind: Any = msgspec.inspect.type_info(body)
-    for step in re.findall(r"[^.\[\]]+", path):
-        if isinstance(kind, msgspec.inspect.StructType) and not step.isdigit():
+    for step in re.findall(r"[^.\[\]]+", path.replace("[...]", "[0]")):
+        if isinstance(kind, msgspec.inspect.DictType):
+            kind = kind.value_type
+        elif isinstance(kind, msgspec.inspect.StructType) and not step.isdigit():
             kind = next(each.type for each in kind.fields if each.encode_name == step)
         elif isinstance(kind, msgspec.inspect.ListType | msgspec.inspect.VarTupleType):
             kind = kind.item_type

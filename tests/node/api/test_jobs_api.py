@@ -591,3 +591,11 @@ async def test_step_list_names_missing_nodes(cluster):
             unreachable = await client.get(f"/v1/jobs/{job}/steps")
             assert (unreachable.json(), unreachable.headers["x-fofoca-missing"]) == ([], "n3")
             cluster.wire.cut.clear()
+
+
+async def test_unknown_field_of_a_workflow_step_is_named(cluster) -> None:
+    async with cluster["n1"].client() as client:
+        steps = {"a": {"job": JOB}, "b": {"job": JOB | {"memory": 1}}}
+        refused = (await client.post("/v1/workflows", json={"jobs": steps})).json()
+    assert refused["field"] == "jobs.b.job.memory"
+    assert "memory_bytes" in refused["expected"]
