@@ -56,7 +56,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "TASKS_PER_NODE": format_repeated_counts(per_node),
         "SUBMIT_HOST": allocation.home,
         "JOB_PARTITION": spec.queueing.partition or ALL_NODES,
-        "JOB_ACCOUNT": spec.queueing.account or allocation.owner,
+        "JOB_ACCOUNT": spec.queueing.account or "root",  # as sacct shows it
         "JOB_USER": spec.user.name if spec.user is not None else allocation.owner,
         "CLUSTER_NAME": cluster,
         "NODE_ALIASES": "(null)",

@@ -65,7 +65,14 @@ def run(name: str, arguments: Sequence[str]) -> int:
     """Run one command and return its exit code."""
     configure_stdout_encoding()
     with EscapedOutput():
-        return _run(name, arguments)
+        try:
+            return _run(name, arguments)
+        except (MemoryError, RuntimeError) as error:
+            if not (limits := _tight_limits()):
+                raise
+            reason = str(error) or "out of memory"
+            print(f"{name}: error: {reason}. Raise the limit of `ulimit {limits}`.", file=sys.stderr)
+            return 1
 
 
 def _run(name: str, arguments: Sequence[str]) -> int:
@@ -107,6 +114,18 @@ def _run(name: str, arguments: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return 130
     return code
+
+
+def _tight_limits() -> str:
+    """Return the options of `ulimit` for the limits that are low enough to prevent this process from having threads."""
+    import resource
+
+    enough = {
+        "-d": (resource.RLIMIT_DATA, 1 << 30),
+        "-v": (resource.RLIMIT_AS, 1 << 30),
+        "-u": (resource.RLIMIT_NPROC, 256),
+    }
+    return " ".join(name for name, (kind, amount) in enough.items() if 0 <= resource.getrlimit(kind)[0] < amount)
 
 
 def _report_invalid_value(name: str, error: InvalidValue) -> int:

@@ -287,6 +287,14 @@ def test_array_elements_reuse_containers_without_seeing_leftovers(ana: User) -> 
     assert [each for each in listed if each.partition("|")[0].endswith(".0")] == [f"{job}_5.0|0:0"]
 
 
+def test_elements_get_an_empty_runtime_directory_and_steps_start_under_a_file_size_limit(ana: User) -> None:
+    line = "cd /run/user/$(id -u) && mkdir lock && stat -c %a . && srun -Q echo step"
+    ran = ana.shell(
+        f"ulimit -Sf 64; sbatch -W -a 1-3%1 -w n1 --mem=50M -o run%a --wrap '{line}' >/dev/null; cat run[123]"
+    )
+    assert ran.out == "700\nstep\n" * 3
+
+
 def test_elements_in_ranges_get_same_variables_files_and_steps(ana: User) -> None:
     varying = "-e _TIME= -e _LINE -e NODE -e TOPOLOGY -e HOSTNAME -e _PID -e _TASK_MAX -e _TASK_COUNT -e 'JOB_*ID='"
     line = f"echo $SLURM_JOB_ID $SLURM_JOBID; env | grep -v {varying} | sort; cat; echo $SLURM_ARRAY_TASK_ID >&2"

@@ -26,7 +26,7 @@ from node.base.host.process_tree import only_child
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import mounts
-from node.containers.runtime.lxc.login_mounts import OWN_QUEUES
+from node.containers.runtime.lxc.login_mounts import OWN_QUEUES, SESSIONS
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
 from node.containers.runtime.protocol import RecoveredContainer
 from node.containers.runtime.spec import LOG_BYTES_MIN, ContainerSpec, Session
@@ -373,6 +373,7 @@ def _cleanup_arguments(spec: ContainerSpec) -> tuple[str, ...]:
     directories = [QUEUES if spec.login is None else OWN_QUEUES, *(target for target, _ in mounts.plan(spec).in_memory)]
     if spec.session is None:
         return "0", "", *directories
+    directories += [f"{SESSIONS}/{spec.session.uid}"] * (spec.login is not None)
     return str(spec.session.uid), launcher.SESSION_FILE, mounts.TEMPORARY, *directories
 
 

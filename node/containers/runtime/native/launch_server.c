@@ -136,7 +136,7 @@ static int reset_container(char **directories) {
     }
     for (ok = turns >= 0; ok && *directories; directories++) {
         ok = empty_directory(open(*directories, O_RDONLY | O_DIRECTORY | O_CLOEXEC));
-        chmod(*directories, 01777);
+        chmod(*directories, strstr(*directories, "/run/user/") == *directories ? 0700 : 01777);
     }
     return ok && remove_ipc_objects(MEMORY) && remove_ipc_objects(SEMAPHORES) && remove_ipc_objects(QUEUES);
 }

@@ -2,11 +2,13 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include "srun_support.h"
@@ -16,8 +18,16 @@ struct list *list;
 static int list_file = -1;
 
 void open_list(void) {
+    /* The table is not the user's file, so their soft limit on file size must not apply to it. */
+    struct rlimit own;
+    getrlimit(RLIMIT_FSIZE, &own);
+    setrlimit(RLIMIT_FSIZE, &(struct rlimit){own.rlim_max, own.rlim_max});
+    void (*handler)(int) = signal(SIGXFSZ, SIG_IGN);
     list_file = open(STEPS, O_RDWR | O_CLOEXEC);
-    if (list_file < 0 || ftruncate(list_file, sizeof *list) < 0) {
+    int is_open = list_file >= 0 && ftruncate(list_file, sizeof *list) == 0;
+    signal(SIGXFSZ, handler);
+    setrlimit(RLIMIT_FSIZE, &own);
+    if (!is_open) {
         return;
     }
     list = mmap(NULL, sizeof *list, PROT_READ | PROT_WRITE, MAP_SHARED, list_file, 0);
