@@ -50,11 +50,9 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
     for options in components:
         for name in MUST_MATCH:
             if _differs(name, options, first):
-                expected = (
-                    f"All components must use the same value ({first.get(name, 'none')}), because they form one job. "
-                    "Only their sizes can differ."
-                )
-                raise InvalidValue(name, options[name], expected)
+                rule = f"use the same value ({first[name]})" if name in first else "share this option"
+                expected = f"All components must {rule}, because they form one job. Set it on the first component."
+                raise InvalidValue(name, options[name] or f"--{name}", expected)
         has_memory = "mem-per-cpu" in options or "mem-per-gpu" in options
         size, tasks = sizes({**({} if has_memory else inherited), **options})
         nodes = (size["gang"] or {"nodes": 1})["nodes"]

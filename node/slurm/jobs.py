@@ -418,12 +418,13 @@ def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
 
 
 def _of_all_members(result: Mapping[str, Any], members: list[Mapping[str, Any] | None]) -> Mapping[str, Any]:
-    """Return a job's result with the CPU time of all its tasks, and their highest memory peak."""
+    """Return a job's result with the CPU time of all its tasks, their highest memory peak, and any OOM kill."""
     known = [each for each in members if each]
     if not result or len(known) < 2:
         return result
     peak_bytes = max(each.get("memory_peak_bytes", 0) for each in known)
-    return {**result, "cpu_ns": sum(each.get("cpu_ns", 0) for each in known), "memory_peak_bytes": peak_bytes}
+    cpu_ns, oom_killed = sum(each.get("cpu_ns", 0) for each in known), any(each.get("oom_killed") for each in known)
+    return {**result, "cpu_ns": cpu_ns, "memory_peak_bytes": peak_bytes, "oom_killed": oom_killed}
 
 
 def _element_row(job: Mapping[str, Any], task: Mapping[str, Any]) -> JobRow:

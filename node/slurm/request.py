@@ -147,17 +147,12 @@ def submission_warnings(
     minimum, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
     if minimum.isdecimal() and tasks.isdecimal() and 0 < int(tasks) < int(minimum):
         yield f"Warning: can't run {tasks} processes on {minimum} nodes, setting nnodes to {tasks}"
+    directory = os.path.normpath(os.path.join(directory, options.get("chdir", "")))
+    loses_output = False
     for name in ("output", "error") if options.get("error") else ("output",):
-        written = os.path.join(directory, options.get("chdir", ""), options.get(name, ""))
-        output_directory = os.path.normpath(os.path.dirname(written))
-        if private := next(
-            (
-                each
-                for each in PRIVATE_DIRECTORIES
-                if output_directory == each or output_directory.startswith(f"{each}/")
-            ),
-            "",
-        ):
+        output_directory = os.path.normpath(os.path.dirname(os.path.join(directory, options.get(name, ""))))
+        if private := _private_directory(output_directory):
+            loses_output = True
             if not writes_files():
                 return
             consequence = (
@@ -173,6 +168,16 @@ def submission_warnings(
             yield (
                 f"--{name} writes to {output_directory}: the job will fail unless this directory exists when it starts"
             )
+    if not loses_output and (private := _private_directory(directory)) and writes_files():
+        yield (
+            f"the working directory is {directory}, but each job has a private {private} on its node: files that the "
+            "job writes there will be deleted when it finishes"
+        )
+
+
+def _private_directory(path: str) -> str:
+    """Return the private directory of jobs that is or contains a path, or ""."""
+    return next((each for each in PRIVATE_DIRECTORIES if f"{path}/".startswith(f"{each}/")), "")
 
 
 def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:

@@ -36,13 +36,16 @@ TMPFS_SHARE_MAX = 2
 PLACEHOLDER_COMMAND = (
     "/bin/sh",
     "-c",
-    "trap 'kill $! 2>/dev/null' HUP INT QUIT TERM USR1 USR2; /bin/sleep infinity & wait; wait;"
+    "stop=; trap 'stop=1; kill -s KILL $! 2>/dev/null' HUP INT QUIT TERM USR1 USR2;"
+    ' while /bin/sleep infinity & [ -z "$stop" ]; do wait $! 2>/dev/null; [ $? -gt 128 ] || break; done;'
+    " kill -s KILL $! 2>/dev/null; wait;"
     " while [ $PPID = 1 ] && kill -s 0 -- -1 2>/dev/null; do /bin/sleep 0.1; done; exit 143",
 )
 """The command of gang members that only reserve resources for the script on the first node.
 
 A container ends with its command. After a stop signal, this one therefore waits for the tasks of steps, which need
-their grace period. The paths are absolute, because the user controls PATH.
+their grace period. It restarts its `sleep`, because scripts end their own by name. The paths are absolute, because the
+user controls PATH.
 """
 
 NO_MPI_BINDING = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}

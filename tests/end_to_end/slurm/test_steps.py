@@ -416,3 +416,12 @@ def test_elements_that_never_started_can_be_selected(ana: User) -> None:
     listed = f"sacct -nXP -o jobid,state -j {job}_3"
     assert ana.shell(listed).out == f"{job}_3|PENDING\n"
     assert ana.shell(f"scancel {job}; {listed}").out.startswith(f"{job}_3|CANCELLED")
+
+
+def test_second_node_outlasts_its_sleep_and_reports_an_oom_kill(ana: User) -> None:
+    second = "srun -Q -N1 -n1 -w n2"
+    line = f"{second} pkill -x sleep; {second} tail /dev/zero; echo survived"
+    job = ana.shell(f"sbatch --parsable -W -N2 -w n1,n2 --mem=50M -o oom --wrap '{line}'").out.strip()
+    assert ana.shell("tail -1 oom").out == "survived\n"
+    states = ["COMPLETED", "COMPLETED", "COMPLETED", "OUT_OF_MEMORY"]
+    eventually("the step's state", lambda: ana.shell(f"sacct -nP -j {job} -o state").out.split() == states)

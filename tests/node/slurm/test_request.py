@@ -87,7 +87,7 @@ def test_heterogeneous_job_gives_each_component_its_own_size() -> None:
     env = variables(request["env"][VARIABLE], ["n1", "n2", "n3"], "7")
     assert (env["SLURM_HET_SIZE"], env["SLURM_JOB_NODELIST"], env["SLURM_NTASKS"]) == ("2", "n1", "1")
     assert component_variables(env, 1)["SLURM_JOB_NODELIST"] == env["SLURM_JOB_NODELIST_HET_GROUP_1"] == "n[2-3]"
-    with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid\. .* Only their sizes can differ"):
+    with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid\. .* Set it on the first component"):
         job_body(first, Submission(text=TEXT, name="job.sh", directory="/"), [{"partition": "gpu"}])
 
 
@@ -237,7 +237,7 @@ def test_tasks_that_exceed_one_node_are_spread_over_enough_nodes() -> None:
         ({"output": "o", "error": "/run/x/%j/e"}, "/", "--error writes to /run/x/%j, but each job has a private /run"),
         (
             {"output": "/nowhere/x"},
-            "/tmp",
+            "/",
             "--output writes to /nowhere: the job will fail unless this directory exists",
         ),
     ],
@@ -261,3 +261,8 @@ def test_switches_option_has_a_maximum_waiting_time() -> None:
     expected = {"nodes": 2, "within": "switch", "domains_max": 1, "within_wait_s": 90.0}
     assert body("-N", "2", "--switches=1@1:30")["gang"] == expected
     assert body("-N", "2", "--switches=1@0")["gang"] == {"nodes": 2, "prefer_within": "switch"}
+
+
+def test_private_working_directory_causes_a_warning_if_the_output_is_elsewhere() -> None:
+    (warning,) = submission_warnings({"output": "/out"}, "/tmp/work")
+    assert "the working directory is /tmp/work" in warning
