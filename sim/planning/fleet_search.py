@@ -67,6 +67,10 @@ class FleetSearch:
         self._replays_max = replays_max
         self._nothing = (0,) * len(costs)
 
+    def with_evaluation(self, evaluate: Callable[[Sequence[Fleet]], Sequence[Score]]) -> FleetSearch:
+        """Return a new search with the same costs and limit."""
+        return FleetSearch(self._costs, evaluate, self._replays_max, self._surcharges)
+
     def cost(self, fleet: Fleet) -> float:
         return float(sum(map(mul, self._costs, fleet)) + sum(compress(self._surcharges, fleet)))
 

@@ -48,18 +48,19 @@ class Live(msgspec.Struct, frozen=True, kw_only=True):
         """The numbers of nodes, jobs, tasks and services, for display."""
         tasks = [task for _, job in self.jobs() for _, task in job.tasks]
         running = sum(task.state is State.RUNNING for task in tasks)
-        pending = 0
-        for _, job in self.jobs():
-            ended = sum(last - first + 1 for _, first, last in job.ended) + size(job.record.cancelled_tasks)
-            held = sum(bool(task.node) for _, task in job.tasks)
-            pending += len(job.record.spec.indices()) - ended - held - job.tasks_left_out
         return {
             "nodes": len(self.nodes),
             "jobs": sum(1 for _ in self.jobs()),
             "running_tasks": running,
-            "pending_tasks": pending,
+            "pending_tasks": sum(pending_tasks(job) for _, job in self.jobs()),
             "services": sum(job.record.spec.kind is JobKind.SERVICE for _, job in self.jobs()),
         }
+
+
+def pending_tasks(job: JobCopy) -> int:
+    ended = sum(last - first + 1 for _, first, last in job.ended) + size(job.record.cancelled_tasks)
+    held = sum(bool(task.node) for _, task in job.tasks)
+    return len(job.record.spec.indices()) - ended - held - job.tasks_left_out
 
 
 _decode_page = msgspec.json.Decoder(NodeSnapshot).decode

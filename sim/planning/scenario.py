@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.model.job import Operator
+from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
 from scheduler.settings.job_policy import NODE
 from sim.planning.cluster import Cluster, NodeType
@@ -29,6 +30,13 @@ Settings = Sequence[tuple[str, AnySetting]]
 OnStart = Callable[[int, tuple[str, ...]], None]
 
 
+class Replica(NamedTuple):
+    """A running instance of a service."""
+
+    node: str
+    request: Resources
+
+
 class Scenario(NamedTuple):
     """All inputs of one replay of batch jobs."""
 
@@ -44,6 +52,8 @@ class Scenario(NamedTuple):
     clairvoyant: bool = False
     fast: JobCache | None = None
     """With a cache, `FastQueue` replaces the agents' queue if it supports the scenario."""
+    services: Sequence[Replica] = ()
+    """The running services. `cluster` has only the capacity that they leave."""
 
     @property
     def processors(self) -> int:

@@ -97,12 +97,12 @@ def sweep(runs: Iterable[Parameters], work: Work, processes: int = 0) -> Iterato
     Closing the iterator terminates the worker processes.
     """
     global _work
-    _work = work
     todo = list(runs)
     count = min(processes or len(os.sched_getaffinity(0)), len(todo)) or 1
-    if count == 1:
+    if count == 1 or multiprocessing.current_process().daemon:  # A worker cannot start workers of its own.
         yield from ((run, work(run)) for run in todo)
         return
+    _work = work
     context = multiprocessing.get_context("fork")
     with context.Pool(count, initializer=_init_worker) as pool:
         yield from pool.imap_unordered(_run, todo)

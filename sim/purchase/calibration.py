@@ -71,6 +71,8 @@ class Calibration(NamedTuple):
     held_out: dict[str, Validation]
     delay_share: float
     """The share of the recorded waiting during which the job's resources were idle."""
+    starts_s: Mapping[str, Sequence[float | None]]
+    """Each model's start times for the whole trace."""
 
     def warnings(self) -> list[str]:
         """Return a warning if most of the recorded waiting was not caused by a lack of capacity."""
@@ -88,7 +90,7 @@ def calibrate(
 ) -> Calibration | None:
     """Fit the corrections, given the starts of a plain replay. Return None if too few waits are recorded."""
     work = scenario.source.workload
-    half = bisect_left(work.submit_s, (work.submit_s[0] + work.submit_s[-1]) / 2)
+    half = first_half_of(work)
     known = [job for job, wait_s in enumerate(work.recorded_waits_s[:half]) if wait_s is not None]
     total_s = sum(filter(None, work.recorded_waits_s))
     if min(len(known), len(work) - half) < JOBS_MIN // 2 or total_s < NEGLIGIBLE_S * len(work):
@@ -101,17 +103,23 @@ def calibrate(
     first_half = scenario.with_workload(work.select(range(half)))
     second_half = work.select(range(half, len(work)))
 
-    def fit_and_judge(model: WaitModel) -> tuple[float, Validation]:
+    def fit_and_replay(model: WaitModel) -> tuple[float, list[float | None]]:
         capacity = _fit_capacity(model, first_half)
-        return capacity, compare_waits(second_half, model._replace(capacity=capacity).starts(scenario)[half:])
+        return capacity, model._replace(capacity=capacity).starts(scenario)
 
     progress("calibrating on the first half of the trace")
     unfitted = [WaitModel(CAPACITY), WaitModel(CALIBRATED, 1.0, frequent, [delays_s[job] for job in known])]
-    models, held_out = [WaitModel()], {PLAIN: compare_waits(second_half, plain_starts[half:])}
-    for model, (capacity, validation) in zip(unfitted, parallel_map(fit_and_judge, unfitted), strict=True):
+    models, starts_s = [WaitModel()], {PLAIN: plain_starts}
+    for model, (capacity, starts) in zip(unfitted, parallel_map(fit_and_replay, unfitted), strict=True):
         models.append(model._replace(capacity=capacity))
-        held_out[model.name] = validation
-    return Calibration(models, held_out, sum(delays_s) / total_s)
+        starts_s[model.name] = starts
+    held_out = {name: compare_waits(second_half, starts[half:]) for name, starts in starts_s.items()}
+    return Calibration(models, held_out, sum(delays_s) / total_s, starts_s)
+
+
+def first_half_of(work: Workload) -> int:
+    """Return the number of jobs to which models may be fitted."""
+    return bisect_left(work.submit_s, (work.submit_s[0] + work.submit_s[-1]) / 2)
 
 
 def _fit_capacity(model: WaitModel, scenario: Scenario) -> float:
@@ -136,7 +144,7 @@ def recorded_delays(scenario: Scenario) -> list[float]:
     """Return, for each job, how long its partition had enough idle resources just before its recorded start."""
     work = scenario.source.workload
     delays_s = [0.0] * len(work)
-    for jobs, hosts in _independent_groups(scenario):
+    for jobs, hosts in independent_groups(scenario):
         starts = {
             job: work.submit_s[job] + wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None
         }
@@ -153,7 +161,7 @@ def recorded_delays(scenario: Scenario) -> list[float]:
     return delays_s
 
 
-def _independent_groups(scenario: Scenario) -> list[tuple[list[int], set[Host]]]:
+def independent_groups(scenario: Scenario) -> list[tuple[list[int], set[Host]]]:
     """Group the jobs, with their hosts, so that different groups share no host."""
     work = scenario.source.workload
     if scenario.cluster is None or not work.details:

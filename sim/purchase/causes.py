@@ -1,13 +1,18 @@
 """Attribute waiting time to its causes, and define the changes that could replace a purchase.
 
-The share of limits is the waiting time that disappears in a replay without limits. The remaining time is sampled at
+In a replay, the share of limits is the waiting time that disappears without limits. The remaining time is sampled at
 evenly spaced points, and each sample is classified by the free resources of the job's partition at that time.
+
+If the recorded waits are longer, the excess is classified by the recorded schedule, which shows only the total amounts
+in use. The part during which those amounts do not show a shortage is unexplained.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,15 +21,20 @@ from scheduler.model.settings import AnySetting, Licence, Partition, Reservation
 from scheduler.placement.fit import fits
 from sim.planning.cluster import Cluster
 from sim.planning.scenario import Scenario
+from sim.purchase.calibration import independent_groups
+from sim.purchase.demand import CPU, GPUS, MEMORY, RESOURCES
 from sim.replay.job_shapes import GPU, Host
 from sim.replay.jobs import AGENTS, Schedule
-from sim.results.measures import summarise
+from sim.replay.workload import Workload
+from sim.results.measures import mean
+from sim.results.validation import NEGLIGIBLE_S
 
-CPU, MEMORY, GPUS, LIMITS, RESERVATIONS, FRAGMENTATION = CAUSES = (
-    "cpu", "memory", "gpus", "limits", "reservations", "fragmentation",
-)  # fmt: skip
+LIMITS, RESERVATIONS, FRAGMENTATION, UNEXPLAINED = "limits", "reservations", "fragmentation", "unexplained"
+CAUSES = CPU, MEMORY, GPUS, LIMITS, RESERVATIONS, FRAGMENTATION, UNEXPLAINED
 SAMPLES = 500
 OVERCOMMIT = 1.25
+WHOLE_CLUSTER = 0.8
+"""An owner who once used this share of the cores was limited by the cluster, and not by a rule."""
 
 Amounts = tuple[int, int, int]
 """Millicores, bytes of memory and GPUs."""
@@ -64,29 +74,125 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
         yield f"Overcommit memory by {OVERCOMMIT:g} ({safe})", scenario.with_size(Cluster(memory))
 
 
-def waiting_causes(scenario: Scenario, mean_wait_s: float | None = None) -> dict[str, float]:
-    """Return each cause's share of the waiting time. Without waiting, all are 0.
+class Ceiling(NamedTuple):
+    """The most that a user or account ever ran at once, and the share of all recorded waiting at that level."""
 
-    Pass the scenario's mean wait, if it is known, to save a replay.
+    owner: str
+    jobs: int
+    cores: int
+    share: float
+
+
+class Causes(NamedTuple):
+    """Each cause's share of the waiting time. Without waiting, all are 0."""
+
+    shares: dict[str, float]
+    mean_wait_s: float
+    ceilings: Sequence[Ceiling] = ()
+    """The signs of limits that the scenario lacks, starting with the strongest."""
+
+
+class Attribution:
+    """Explains the waits of one scenario. It replays the scenario once, or twice if it has limits."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        self._scenario = without_limits(scenario)._replace(outages=())
+        self._placed: dict[int, tuple[str, ...]] = {}
+        self._unlimited = self._scenario.replay(on_start=self._placed.__setitem__)
+        has_limits = self._scenario.settings != list(scenario.settings)
+        self.starts_s = (scenario.replay() if has_limits else self._unlimited).starts_s
+
+    def replayed(self, partition: str = "") -> Causes:
+        """Attribute the simulated waits of a partition's jobs, or of all jobs."""
+        work = self._unlimited.workload
+        limited, unlimited = (
+            {job: at_s - work.submit_s[job] for job in _jobs_in(work, partition) if (at_s := starts[job]) is not None}
+            for starts in (self.starts_s, self._unlimited.starts_s)
+        )
+        samples = _samples(work.submit_s, unlimited)
+        counts = Counter(_Sweep(self._scenario, self._unlimited, self._placed).classify(samples))
+        mean_wait_s = mean(list(limited.values()))
+        limits = max(0.0, 1 - mean(list(unlimited.values())) / mean_wait_s) if mean_wait_s else 0.0
+        shares = {name: (1 - limits) * counts[name] / max(1, counts.total()) for name in CAUSES}
+        return Causes(shares | {LIMITS: limits}, mean_wait_s)
+
+    def recorded(self, partition: str = "") -> Causes | None:
+        """Attribute the recorded waits. Return None if there are none, or if they are negligible."""
+        work = self._scenario.source.workload
+        jobs = _jobs_in(work, partition) if work.recorded_waits_s else ()
+        waits = {job: wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None}
+        if (mean_wait_s := mean(list(waits.values()))) < NEGLIGIBLE_S:
+            return None
+        replayed = self.replayed(partition)
+        if (explained := replayed.mean_wait_s / mean_wait_s) >= 1:
+            return Causes(replayed.shares, mean_wait_s)
+        shares = {name: share * explained for name, share in replayed.shares.items()}
+        shortages, ceilings = _recorded_shortages(self._scenario, _samples(work.submit_s, waits))
+        extra = {name: max(0.0, share - shares[name]) for name, share in shortages.items()}
+        scale = min(1.0, (1 - explained) / (sum(extra.values()) or 1.0))
+        shares = {name: share + extra.get(name, 0.0) * scale for name, share in shares.items()}
+        return Causes(shares | {UNEXPLAINED: max(0.0, 1 - sum(shares.values()))}, mean_wait_s, ceilings)
+
+
+def _jobs_in(work: Workload, partition: str) -> Sequence[int]:
+    return (
+        [job for job, each in enumerate(work.details) if each.partition == partition] if partition else range(len(work))
+    )
+
+
+def _recorded_shortages(
+    scenario: Scenario, samples: Sequence[tuple[float, int]]
+) -> tuple[dict[str, float], list[Ceiling]]:
+    """Return the share of the samples in which each resource was short, and the owners who waited at their peak.
+
+    A sample of such an owner is no evidence of a shortage, because a limit may have held the job anyway.
     """
-    if without_limits(scenario).settings == list(scenario.settings):
-        mean_wait_s = 0.0
-    elif mean_wait_s is None:
-        mean_wait_s = summarise(scenario.replay()).mean_wait_s
-    scenario = without_limits(scenario)._replace(outages=())
-    placed: dict[int, tuple[str, ...]] = {}
-    schedule = scenario.replay(on_start=placed.__setitem__)
-    work = schedule.workload
-    waits = {job: at_s - work.submit_s[job] for job, at_s in enumerate(schedule.starts_s) if at_s is not None}
-    total_s = sum(waits.values())
-    counts = Counter(_Sweep(scenario, schedule, placed).classify(_samples(work.submit_s, waits, total_s)))
-    limits = max(0.0, 1 - total_s / len(waits) / mean_wait_s) if mean_wait_s and waits else 0.0
-    return {name: limits if name == LIMITS else (1 - limits) * counts[name] / max(1, counts.total()) for name in CAUSES}
+    work = scenario.source.workload
+    free: dict[int, list[int]] = {}
+    cores: dict[int, int] = {}
+    for jobs, hosts in independent_groups(scenario):
+        totals = [sum(getattr(each, name) for each in hosts) for name in ("processors", "memory_mib", "gpus")]
+        shared = [each or sys.maxsize for each in totals]  # An unknown capacity is never short.
+        free |= dict.fromkeys(jobs, shared)
+        cores |= dict.fromkeys(jobs, totals[0])
+    events = [(time_s, 0, job) for time_s, job in samples]
+    for job, wait_s in enumerate(work.recorded_waits_s):
+        if wait_s is not None and work.run_s[job]:
+            events += (work.submit_s[job] + wait_s, 1, job), (work.submit_s[job] + wait_s + work.run_s[job], -1, job)
+    running: dict[str, tuple[int, int]] = {}
+    peaks: dict[str, tuple[int, int]] = {}
+    observed = []
+    for _, change, job in sorted(events):
+        details = work.details_of(job)
+        amounts = work.needs[job], details.memory_mib, details.gpus
+        owners = [f"user {details.user}", *[f"account {details.account}"] * bool(details.account)]
+        if not change:
+            short = [name for name, need, left in zip(RESOURCES, amounts, free[job], strict=True) if need > left]
+            observed.append((job, short, {each: running.get(each, (0, 0)) for each in owners}))
+            continue
+        free[job][:] = [left - change * need for left, need in zip(free[job], amounts, strict=True)]
+        for owner in owners:
+            (count, used), peak = running.get(owner, (0, 0)), peaks.get(owner, (0, 0))
+            now = running[owner] = count + change, used + change * amounts[0]
+            peaks[owner] = max(peak[0], now[0]), max(peak[1], now[1])
+    shortages: Counter[str] = Counter()
+    at_peak: Counter[str] = Counter()
+    for job, short, levels in observed:
+        capped = [
+            owner
+            for owner, (count, used) in levels.items()
+            if count and peaks[owner][1] < WHOLE_CLUSTER * cores[job]
+            if count == peaks[owner][0] or used + work.needs[job] > peaks[owner][1]
+        ]
+        at_peak.update(capped[:1])
+        shortages.update([] if capped else [GPUS] if GPUS in short else short[:1])
+    ceilings = [Ceiling(owner, *peaks[owner], count / len(samples)) for owner, count in at_peak.most_common()]
+    return {name: count / len(samples) for name, count in shortages.items()}, ceilings
 
 
-def _samples(submit_s: Sequence[float], waits: dict[int, float], total_s: float) -> list[tuple[float, int]]:
+def _samples(submit_s: Sequence[float], waits: Mapping[int, float]) -> list[tuple[float, int]]:
     """Return (time, job) at equal steps of the summed waiting time, in chronological order."""
-    samples, step_s = [], total_s / SAMPLES
+    samples, step_s = [], sum(waits.values()) / SAMPLES
     next_s = step_s / 2
     for job, wait_s in waits.items():
         while next_s < wait_s:

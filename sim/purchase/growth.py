@@ -12,6 +12,11 @@ EVERY_ACCOUNT = ""
 GOLDEN_RATIO = 0.6180339887498949
 
 
+def growth_factor(growth: Mapping[str, float], account: str, share: float) -> float:
+    """Return the factor by which an account's jobs have multiplied after `share` of the growth period."""
+    return float((1 + growth.get(account, growth.get(EVERY_ACCOUNT, 0.0))) ** share)
+
+
 def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: int = 0) -> Workload:
     """Return the workload after growth, such as 0.3 for 30% more jobs, by account. The key "" applies to all others.
 
@@ -20,7 +25,7 @@ def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: 
     the same factor as the number of jobs. A higher growth includes all jobs that a lower growth adds. `seed`
     selects the days of the added jobs.
     """
-    if not share or not any(growth.values()):
+    if not (share and any(growth.values()) and len(work)):
         return work
     first_s = work.submit_s[0]
     span_s = work.submit_s[-1] - first_s
@@ -30,7 +35,7 @@ def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: 
     for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):
         account = work.details[job].account if work.details else EVERY_ACCOUNT
         account = account if account in growth else EVERY_ACCOUNT
-        factor = (1 + growth.get(account, 0.0)) ** share
+        factor = growth_factor(growth, account, share)
         copies = int(factor + (0.5 + ranks[account] * GOLDEN_RATIO) % 1)
         ranks[account] += 1
         offset_s = work.submit_s[job] - first_s

@@ -1,28 +1,44 @@
-"""Convert a snapshot of a live cluster to the nodes and settings that are available to batch jobs."""
+"""Derive the inputs of a plan from a live cluster: its capacity for batch jobs, its services and its waiting jobs."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from math import ceil, inf, sqrt
+from statistics import NormalDist, fmean, stdev
 
 from msgspec.structs import replace
 
+from scheduler.home.history import EndedTask
 from scheduler.model.job import JobKind, State
 from scheduler.model.report import Report
+from scheduler.model.resources import Resources
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster, to_cluster
-from sim.planning.live_snapshot import Live
-from sim.planning.scenario import Settings
+from sim.planning.live_snapshot import Live, pending_tasks
+from sim.planning.scenario import Replica, Settings
 from sim.planning.what_if import Changes, Moved, added_nodes
+from sim.replay.job_shapes import GPU, MIB
+from sim.replay.workload import DAY_S, Details
 from sim.text_files import Findings
+from sim.traces.batch_trace import GAVE_UP_S, Unserved
+
+TREND_DAYS_MIN, TREND_DAYS_MAX = 14, 365
+MONTH_DAYS = 365.25 / 12
 
 
 def batch_capacity(
-    live: Live, findings: Findings, changes: Changes | None = None, moved: Sequence[Moved] = ()
+    live: Live,
+    findings: Findings,
+    changes: Changes | None = None,
+    moved: Sequence[Moved] = (),
+    *,
+    has_jobs: bool = True,
 ) -> tuple[Cluster, Settings]:
     """Return the live nodes and the cluster's settings, after any `changes`.
 
     A node's size is the amount that it may commit, minus the requests of its running services. `moved` lists the tasks
-    that the changes displace. Raises BadValue if no whole core remains.
+    that the changes displace. Raises BadValue if there are batch jobs and no whole core remains.
     """
     changes = changes or Changes()
     added = list(added_nodes(live, changes))
@@ -30,31 +46,96 @@ def batch_capacity(
     reports = {each.node: _overcommitted(each.report, changes) for each in nodes if each.report is not None}
     if any(each.cpu_ratio_permille > 1000 or each.memory_ratio_permille > 1000 for each in reports.values()):
         findings.assume("overcommit makes the nodes larger by its ratios, and does not slow jobs down")
-    destinations = {each.task: each.now for each in moved}
-    replicas = [
-        (node, job.record.spec.request)
-        for _, job in live.jobs()
-        for index, task in job.tasks
-        if job.record.spec.kind is JobKind.SERVICE and task.state is State.RUNNING
-        if (node := destinations.get(f"{job.record.id}.{index}", task.node)) in reports
-    ]
+    replicas = [each for each in running_replicas(live, moved) if each.node in reports]
     for node, request in replicas:
         reports[node] = replace(reports[node], allocatable=reports[node].allocatable - request)
     if replicas:
         cores = sum(request.cpu_milli for _, request in replicas) / 1000
-        findings.assume(
-            f"{len(replicas)} service replicas keep their {cores:g} cores and their memory, and do not grow"
-        )
-    usable = tuple(
-        replace(each, report=report)
-        for each in nodes
-        if (report := reports.get(each.node)) and min(report.allocatable.cpu_milli, report.allocatable.memory_bytes) > 0
-    )
-    if not any(reports[each.node].allocatable.cpu_milli >= 1000 for each in usable):
+        findings.assume(f"{len(replicas)} service replicas keep their {cores:g} cores and their memory")
+    for name, report in reports.items():  # A node that was overcommitted earlier can hold more than its size.
+        size = report.allocatable
+        size = replace(size, cpu_milli=max(0, size.cpu_milli), memory_bytes=max(0, size.memory_bytes))
+        reports[name] = replace(report, allocatable=size)
+    usable = tuple(replace(each, report=reports[each.node]) for each in nodes if each.node in reports)
+    sizes = [each.allocatable for each in reports.values()]
+    if has_jobs and not any(each.cpu_milli >= 1000 and each.memory_bytes for each in sizes):
         raise BadValue("cluster", "a cluster in which no node has a whole core for batch jobs", "Keep or add a node.")
     settings = {name: value for each in live.nodes for name, value in each.settings}
     states = live.states | {each.node: "alive" for each in added}
     return to_cluster(replace(live, nodes=usable, states=states)), list(settings.items())
+
+
+def running_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
+    destinations = {each.task: each.now for each in moved}
+    return [
+        Replica(destinations.get(f"{job.record.id}.{index}", task.node), job.record.spec.request)
+        for _, job in live.jobs()
+        for index, task in job.tasks
+        if job.record.spec.kind is JobKind.SERVICE and task.state is State.RUNNING
+    ]
+
+
+def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float) -> Iterator[Unserved]:
+    """Yield the batch tasks that were cancelled after a long wait, and those that are waiting for resources."""
+    for task in finished:
+        waited_s = task.ended_unix_s - task.submitted_unix_s
+        if task.kind == "batch" and not (task.started_unix_s or (task.gang and task.index)) and waited_s >= GAVE_UP_S:
+            request = Resources(task.cpu_milli, task.memory_bytes, ((GPU, task.gpus),))
+            details = Details(task.owner, task.account, task.partition, nodes=task.nodes, qos=task.qos)
+            yield _unserved(task.submitted_unix_s - begin_unix_s, task.time_limit_s, request, task.gang, details, 1)
+    for _, job in live.jobs():
+        record, spec, queueing = job.record, job.record.spec, job.record.spec.queueing
+        is_held = record.held or record.owner_holds or record.operator_holds or queueing.hold or queueing.after
+        is_later = queueing.begin_unix_s > live.taken_unix_s
+        if spec.kind is JobKind.BATCH and not (is_held or is_later) and (count := pending_tasks(job)) > 0:
+            details = Details(record.owner, queueing.account, queueing.partition, qos=queueing.qos)
+            details = details._replace(nodes=spec.gang.nodes if spec.gang else 1)
+            submit_s, ranks = record.submitted_unix_s - begin_unix_s, count if spec.gang else 1
+            yield _unserved(submit_s, spec.time_limit_s, spec.request, ranks, details, count // ranks)
+
+
+def _unserved(
+    submit_s: float, limit_s: float | None, request: Resources, ranks: int, details: Details, count: int
+) -> Unserved:
+    ranks = max(1, ranks)
+    details = details._replace(memory_mib=ceil(request.memory_bytes * ranks / MIB), gpus=request.get(GPU) * ranks)
+    if ranks == 1 and request.cpu_milli % 1000:
+        details = details._replace(cpu_milli=request.cpu_milli)
+    return Unserved(max(0.0, submit_s), limit_s or 0.0, max(1, ceil(request.cpu_milli * ranks / 1000)), details, count)
+
+
+def service_trend(live: Live, finished: Iterable[EndedTask], months: int, confidence: float) -> float | None:
+    """Return the growth of the services' requests if their recorded trend continues, or None without enough history.
+
+    The total requests are treated as a random walk with drift, whose upper bound is taken at the given confidence.
+    The result is that of CPU or of memory, whichever grows more.
+    """
+    runs = [
+        (each.submitted_unix_s, each.ended_unix_s, each.cpu_milli, each.memory_bytes)
+        for each in finished
+        if each.kind == "service" and each.started_unix_s
+    ]
+    for _, job in live.jobs():
+        request = job.record.spec.request
+        if job.record.spec.kind is JobKind.SERVICE:
+            running = sum(task.state is State.RUNNING for _, task in job.tasks)
+            runs += [(job.record.submitted_unix_s, inf, request.cpu_milli, request.memory_bytes)] * running
+    days = min(
+        TREND_DAYS_MAX, int((live.taken_unix_s - min((each[0] for each in runs), default=inf)) / DAY_S) if runs else 0
+    )
+    if days < TREND_DAYS_MIN:
+        return None
+    times_s = [live.taken_unix_s - day * DAY_S for day in range(days, -1, -1)]
+    growth = 0.0
+    for column in (2, 3):
+        totals = [sum(run[column] for run in runs if run[0] <= time_s < run[1]) for time_s in times_s]
+        # Services grow in steps that persist, so the daily changes vary independently, and the totals do not.
+        changes = [later - earlier for earlier, later in pairwise(totals)]
+        ahead = months * MONTH_DAYS
+        spread = stdev(changes) * sqrt(ahead + ahead**2 / days)
+        added = fmean(changes) * ahead + NormalDist().inv_cdf(max(0.5, confidence)) * spread
+        growth = max(growth, added / totals[-1] if totals[-1] else 0.0)
+    return growth
 
 
 def _overcommitted(report: Report, changes: Changes) -> Report:

@@ -79,6 +79,7 @@ class Expansion:
         """Return the scenario with the given number of nodes of each offer, after the existing nodes."""
         if not any(counts):
             return scenario
+        assert scenario.cluster is not None
         added = [
             replace(each.node, name=f"new.{each.node.name}", count=count)
             for each, count in zip(self.offers, counts, strict=True)
@@ -93,7 +94,7 @@ class Expansion:
             else (name, value)
             for name, value in scenario.settings
         ]
-        return scenario._replace(cluster=Cluster((*self._types, *added)), settings=settings)
+        return scenario._replace(cluster=Cluster((*scenario.cluster.types, *added)), settings=settings)
 
     def _partitions_of(self, offer: Offer) -> tuple[str, ...]:
         if unknown := [name for name in offer.partitions if name not in self._members]:

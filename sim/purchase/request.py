@@ -20,6 +20,7 @@ METRICS = {
 AUTO = "auto"
 MODELS = (AUTO, PLAIN, CAPACITY, CALIBRATED)
 GROWTH_MAX = 10.0
+CONFIDENCE_MAX = 0.99
 
 
 class WaitTarget(NamedTuple):
@@ -42,15 +43,20 @@ class WaitTarget(NamedTuple):
     def describe(self) -> str:
         return f"{self.label} below {format_wait(self.target.bound)}"
 
+    def applies(self, work: Workload, job: int) -> bool:
+        return not self.partition or work.details[job].partition == self.partition
+
     def measure(self, work: Workload, waits_s: Mapping[int, float]) -> float:
         """Return the statistic in seconds, given the wait of each job by its index."""
-        values = [
-            wait_s
-            for job, wait_s in waits_s.items()
-            if not self.partition or work.details[job].partition == self.partition
-        ]
+        return self.statistic([wait_s for job, wait_s in waits_s.items() if self.applies(work, job)])
+
+    def statistic(self, waits_s: Sequence[float]) -> float:
         name = self.target.figure.partition("_")[0]
-        return mean(values) if name == "mean" else percentile(sorted(values), 100 if name == "max" else int(name[1:]))
+        return mean(waits_s) if name == "mean" else percentile(sorted(waits_s), 100 if name == "max" else int(name[1:]))
+
+    @property
+    def key(self) -> str:
+        return f"{self.partition}:{self.target.figure}".lstrip(":")
 
 
 def parse_wait_target(text: str) -> WaitTarget:
@@ -63,7 +69,7 @@ def parse_wait_target(text: str) -> WaitTarget:
 
 
 class PurchaseRequest(NamedTuple):
-    """The options of a purchase plan. It needs targets, a budget or both."""
+    """The options of a purchase plan. For batch jobs, it needs targets, a budget or both."""
 
     offers: Sequence[Offer]
     targets: Sequence[WaitTarget] = ()
@@ -81,13 +87,21 @@ class PurchaseRequest(NamedTuple):
     """The number of replays after which the search stops refining. With 0, it depends on the number of jobs."""
     exact: bool = False
     """Whether to replay even a long trace with the agents' queue, and not with its faster approximation."""
+    confidence: float = 0.9
+    """The share of future periods in which the targets must be met. With 0, only the history as a whole counts."""
+    retire: Sequence[str] = ()
+    """The nodes and node types that leave the cluster when the new nodes arrive."""
+    service_growth: float = 0.0
+    """The growth in the resources of services within `months`."""
+    seed: int = 0
+    """Selects the added jobs, the drawn periods and the failures."""
 
     def check(self, work: Workload) -> None:
         """Raise BadValue if the request is incomplete, or names a partition or account that has no jobs."""
         names = [each.node.name for each in self.offers]
         if not names or len(set(names)) < len(names):
             raise BadValue("node-type", names, f"Give one or more types with different names, such as {EXAMPLE}.")
-        if not self.targets and self.budget is None:
+        if not self.targets and self.budget is None and len(work):
             raise BadValue("target", "an empty list", "Give a target, a budget or both.")
         if self.budget is not None and not 0 <= self.budget < inf:
             raise BadValue("budget", self.budget, "Use a number of at least 0, in the currency of the prices.")
@@ -95,6 +109,10 @@ class PurchaseRequest(NamedTuple):
             raise BadValue("model", repr(self.model), f"Use one of {', '.join(MODELS)}.")
         if not 0 < self.years <= 100:
             raise BadValue("years", self.years, "Use a number greater than 0 and at most 100.")
+        if not 0 <= self.confidence <= CONFIDENCE_MAX:
+            raise BadValue("confidence", self.confidence, f"Use a share from 0 to {CONFIDENCE_MAX}, such as 0.9.")
+        if not 0 <= self.service_growth <= GROWTH_MAX:
+            raise BadValue("service-growth", f"{self.service_growth:.0%}", f"Use 0% to {GROWTH_MAX:.0%}.")
         for growth in self.growth.values():
             if not -1 < growth <= GROWTH_MAX:
                 raise BadValue("growth", f"{growth:.0%}", f"Use more than -100% and at most {GROWTH_MAX:.0%}.")

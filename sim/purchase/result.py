@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from sim.planning.fleet_search import Score
+from sim.purchase.backtest import Backtest
 from sim.purchase.calibration import Calibration
-from sim.purchase.request import PurchaseRequest, WaitTarget
-from sim.results.validation import Validation
+from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
+from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, Load
+from sim.purchase.doubts import Doubt
+from sim.purchase.forecasts import Forecast
+from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
+from sim.results.validation import NEGLIGIBLE_S, Validation
 
-
-class Forecast(NamedTuple):
-    """The result of one replay. `waits_s` has one value for each of the plan's metrics."""
-
-    waits_s: tuple[float, ...]
-    score: Score
+BUY, BUY_NOTHING, LOW_CONFIDENCE, TARGETS_MISSED, CANNOT_TELL = (
+    "buy", "buy_nothing", "low_confidence", "targets_missed", "cannot_tell",
+)  # fmt: skip
+NONE, OVERLOAD, BURSTS = "none", "overload", "bursts"
+HIGH_LOAD = 0.8
+"""From this load, queues form even if jobs arrive evenly."""
 
 
 class Purchase(NamedTuple):
@@ -37,6 +42,19 @@ class ModelRange(NamedTuple):
     searched: bool
 
 
+class Confidence(NamedTuple):
+    """How reliably the recommended purchase meets the targets."""
+
+    reached: bool
+    period_days: int
+    """The length of a period, or 0 if the history is too short to draw periods from."""
+    history: tuple[int, int]
+    """The number of periods of the history in which the targets are met, and the number of periods."""
+    drawn: tuple[int, int]
+    intervals_s: Sequence[tuple[float, float]]
+    """The 90% interval of each metric in a future period, including the model's error. It needs drawn periods."""
+
+
 class Basis(NamedTuple):
     """The history and the existing cluster on which a plan is based."""
 
@@ -50,6 +68,12 @@ class Basis(NamedTuple):
     """The number of jobs in the history that cannot run even after the recommended purchase."""
     failures: tuple[float, float] | None = None
     """Each node's mean time between failures and its mean repair time in the forecasts, in seconds."""
+    jobs_unserved: int = 0
+    """The number of jobs that never started, which the forecasts add to `jobs`."""
+    jobs_unknown: int = 0
+    """The number of jobs that never started and that the forecasts omit, because their requests are unknown."""
+    replicas: int = 0
+    nodes_retired: int = 0
 
 
 class PurchasePlan(NamedTuple):
@@ -60,6 +84,7 @@ class PurchasePlan(NamedTuple):
     metrics: list[WaitTarget]
     """The targets, or the 95th percentile wait if the request has only a budget."""
     recommendation: Purchase
+    """The purchase that the simulation selects. Do not act on it if the verdict is CANNOT_TELL."""
     exhaustive: bool
     """Whether the search ruled out every better purchase."""
     tried: list[Purchase]
@@ -77,29 +102,90 @@ class PurchasePlan(NamedTuple):
     causes: dict[str, float]
     alternatives: dict[str, Forecast]
     variations: tuple[int, int]
-    """The number of resampled workloads on which the purchase meets the targets, and the number that were tried."""
+    """The number of further drawn periods in which the purchase meets the targets, and the number that were tried."""
     end_unix_s: float
     """The time of the trace's last submission, or 0 if it has no dates."""
     warnings: list[str]
     assumptions: list[str]
     basis: Basis
+    confidence: Confidence
+    by_period: Sequence[Purchase | None]
+    """The cheapest purchase that was found for each period of the history on its own."""
+    needed: Purchase | None
+    """The purchase that meets the targets, if it exceeds the budget."""
+    backtests: Sequence[Backtest]
+    doubts: Sequence[Doubt]
+    loads: Sequence[Sequence[Load]]
+    """The loads today, in the future without a purchase, and in the future with it."""
+    mean_wait_s: float
+    """The mean of the waits that `causes` describes."""
+    causes_are_recorded: bool
+    """Whether `causes` describes recorded waits. Otherwise, it describes the forecast without a purchase."""
     limits_prevent_targets: bool = False
     """Whether no purchase meets the targets, but one would without the limits of users, accounts and licences."""
 
     @property
+    def has_goal(self) -> bool:
+        """Whether there is anything to meet. Without batch jobs, the goal is that all service replicas fit."""
+        return bool(self.request.targets) or not self.basis.jobs
+
+    @property
+    def is_feasible(self) -> bool:
+        """Whether the recommendation meets the targets in the replay of the history as a whole."""
+        return not self.has_goal or self.recommendation.forecast.score.met
+
+    @property
+    def verdict(self) -> str:
+        """The headline. Choosing a model overrides the doubts, which then remain as cautions."""
+        if self.doubts and self.request.model == AUTO:
+            return CANNOT_TELL
+        if not self.is_feasible:
+            return TARGETS_MISSED
+        if self.has_goal and not self.confidence.reached:
+            return LOW_CONFIDENCE
+        return BUY if self.recommendation.add else BUY_NOTHING
+
+    @property
     def meets_targets(self) -> bool:
-        """Whether the recommendation meets all targets. This is true if there are none."""
-        return not self.request.targets or self.recommendation.forecast.score.met
+        """Whether the recommendation meets all targets with the requested confidence, or there are none."""
+        return not self.has_goal or self.verdict in (BUY, BUY_NOTHING)
+
+    @property
+    def main_cause(self) -> str:
+        """The main cause of the waits that `causes` describes."""
+        if self.mean_wait_s < NEGLIGIBLE_S:
+            return NONE
+        shares = {name: self.causes[name] for name in (CPU, MEMORY, GPUS, LIMITS, UNEXPLAINED)}
+        # Reservations and fragmentation are side effects of the resource that is shortest.
+        shares[max((CPU, MEMORY, GPUS), key=shares.__getitem__)] += (
+            self.causes[RESERVATIONS] + self.causes[FRAGMENTATION]
+        )
+        if (cause := max(shares, key=shares.__getitem__)) != CPU:
+            return cause
+        loads = self.loads[0 if self.causes_are_recorded else 1]
+        is_high = any(each.share >= HIGH_LOAD for each in loads if (each.kind, each.resource) == (BATCH, CPU))
+        return OVERLOAD if is_high else BURSTS
 
     @property
     def first_miss_month(self) -> int | None:
         """The first month in which today's cluster misses a target, or None if it does not in the simulated months."""
         missed = (month for month, each in self.by_month.items() if not each.score.met)
-        return min(missed, default=None) if self.request.targets else None
+        return min(missed, default=None) if self.has_goal else None
+
+    @property
+    def load_table(self) -> dict[tuple[str, str, str], list[float | None]]:
+        """The three loads of each kind of work, partition and resource. A load is None if there is no capacity."""
+        table: dict[tuple[str, str, str], list[float | None]] = {}
+        for column, loads in enumerate(self.loads):
+            for each in loads:
+                table.setdefault(each[:3], [None] * len(self.loads))[column] = each.share
+        return table
 
     @property
     def cost_range(self) -> tuple[float, float]:
-        costs = [self.recommendation.cost, *(each.cheapest.cost for each in self.models.values() if each.cheapest)]
+        """The lowest and highest cost of meeting the targets, over the models and the periods of the history."""
+        purchases = [self.recommendation, *self.by_period, *(each.cheapest for each in self.models.values())]
+        costs = [each.cost for each in purchases if each is not None]
         return min(costs), max(costs)
 
     @property
@@ -120,9 +206,20 @@ class PurchasePlan(NamedTuple):
     def document(self) -> dict[str, Any]:
         """Return the plan as a JSON-compatible dictionary."""
         fitted = self.calibration
+        keys = [each.key for each in self.metrics]
         return {
+            "verdict": self.verdict,
+            "doubts": [{"reason": each.reason, "missing": list(each.missing)} for each in self.doubts],
             "recommendation": {
                 **self._purchase(self.recommendation),
+                "meets_targets": self.meets_targets if self.has_goal else None,
+                "intervals": dict(zip(keys, map(list, self.confidence.intervals_s), strict=False)),
+                "confidence": {
+                    "requested": self.request.confidence,
+                    "period_days": self.confidence.period_days,
+                    "history": dict(zip(("met", "tried"), self.confidence.history, strict=True)),
+                    "drawn": dict(zip(("met", "tried"), self.confidence.drawn, strict=True)),
+                },
                 "cost_range": list(self.cost_range),
                 "models_without_solution": self.models_without_solution,
                 "model": self.model,
@@ -145,7 +242,21 @@ class PurchasePlan(NamedTuple):
             "today": self._forecast(self.today),
             "without_purchase": self._forecast(self.unchanged),
             "first_miss_month": self.first_miss_month,
+            "load": [
+                dict(
+                    zip(
+                        ("kind", "partition", "resource", "today", "without_purchase", "with_purchase"),
+                        (*key, *shares),
+                        strict=True,
+                    )
+                )
+                for key, shares in self.load_table.items()
+            ],
+            "periods": [each and {"add": each.add, "cost": each.cost} for each in self.by_period],
+            "backtest": {key: each.document() for key, each in zip(keys, self.backtests, strict=True)},
             "causes": self.causes,
+            "causes_of": "recorded" if self.causes_are_recorded else "forecast",
+            "main_cause": self.main_cause,
             "alternatives": [{"change": name, **self._forecast(each)} for name, each in self.alternatives.items()],
             "frontier": [self._purchase(each) for each in self.frontier],
             "warnings": self.warnings,
@@ -153,9 +264,12 @@ class PurchasePlan(NamedTuple):
         }
 
     def _forecast(self, forecast: Forecast) -> dict[str, Any]:
-        names = (f"{each.partition}:{each.target.figure}".lstrip(":") for each in self.metrics)
-        met = forecast.score.met if self.request.targets else None
-        return {"waits": dict(zip(names, forecast.waits_s, strict=True)), "meets_targets": met}
+        waits = {each.key: wait_s for each, wait_s in zip(self.metrics, forecast.waits_s, strict=True)}
+        return {
+            "waits": waits,
+            "meets_targets": forecast.score.met if self.has_goal else None,
+            "unstable": forecast.unstable,
+        }
 
     def _purchase(self, purchase: Purchase) -> dict[str, Any]:
         return {

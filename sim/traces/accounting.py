@@ -17,7 +17,7 @@ from pathlib import Path
 
 from sim.replay.workload import Details
 from sim.text_files import Findings, open_text
-from sim.traces.batch_trace import BatchTrace, RowBuilder, TraceRow, trace_of_rows
+from sim.traces.batch_trace import NEVER_RAN, BatchTrace, RowBuilder, TraceRow, trace_of_rows
 from sim.values import QUOTED_CHARS_MAX, parse_duration_s
 
 _PBS = re.compile(r"\d\d/\d\d/\d{4} \d\d:\d\d:\d\d;([A-Za-z]+);([^;]*);(.*)", re.ASCII)
@@ -125,7 +125,7 @@ class _Reader:
     def _row(self, job: str, details: Details, times: tuple[int, int, int], need: int, limit_s: int) -> TraceRow | None:
         submit_s, start_s, end_s = times
         if start_s <= 0 or end_s <= start_s:
-            self._findings.leave_out("never ran")
+            self._findings.leave_out(NEVER_RAN)
             return None
         if need <= 0:
             raise ValueError(f"job {job[:QUOTED_CHARS_MAX]} has no processors")

@@ -19,8 +19,22 @@ SPARSE_LEAD = 0.2
 """The highest submission rate, relative to the rest of a trace, of a lead-in that precedes the exported period."""
 WINDOW_JOBS_MIN = 20
 DUPLICATE = "duplicate rows"
+NEVER_RAN, NOT_FINISHED, NO_RUN_TIME = NOT_STARTED = "never ran", "never ran, or has not finished", "no run time"
+GAVE_UP_S = 3600.0
+"""A job that was cancelled after a shorter wait counts as a mistake, and not as demand."""
 ActualRun = tuple[float, float, int]
 """The actual start time, end time and processor count of a job."""
+
+
+class Unserved(NamedTuple):
+    """A job that waited for resources and never started. `limit_s` and `need` are 0 if they are unknown."""
+
+    submit_s: float
+    limit_s: float
+    need: int
+    details: Details
+    count_of_jobs: int = 1
+    """The number of equal jobs, such as the pending elements of an array."""
 
 
 class BatchTrace(NamedTuple):
@@ -34,6 +48,8 @@ class BatchTrace(NamedTuple):
     """The number of skipped jobs, by reason."""
     begin_unix_s: float = 0.0
     """The time of the first submission, or 0 if the trace has relative times."""
+    unserved: Sequence[Unserved] | None = None
+    """The jobs that waited in vain, or None if the format cannot distinguish them from other jobs that never ran."""
 
     @property
     def details(self) -> Mapping[int, Details]:
@@ -169,7 +185,9 @@ def warn_about_missing_estimates(findings: Findings, count: int, jobs: int) -> N
         findings.assume(f"{which} jobs have no estimate or time limit, so planners use their true run times")
 
 
-def batch_trace(findings: Findings, rows: Sequence[TraceRow], processors: int) -> BatchTrace:
+def batch_trace(
+    findings: Findings, rows: Sequence[TraceRow], processors: int, unserved: Iterable[Unserved] | None = None
+) -> BatchTrace:
     """Build a trace whose times are relative to the first submission.
 
     If `processors` is 0, the size is the peak number of processors in use, or else the size of the largest job. Raises
@@ -202,6 +220,10 @@ def batch_trace(findings: Findings, rows: Sequence[TraceRow], processors: int) -
             None if row.start_s is None else max(0, row.start_s - row.job.submit_s) for row in runnable
         ]
     workload.sort()
-    return BatchTrace(
-        workload, processors, findings, findings.left_out, begin_unix_s=first_s if first_s > SECONDS_SINCE_1970 else 0.0
-    )
+    if unserved is not None:
+        unserved = [
+            each._replace(submit_s=max(0, each.submit_s - first_s), details=_normalize_names(each.details))
+            for each in unserved
+        ]
+    begin_unix_s = first_s if first_s > SECONDS_SINCE_1970 else 0.0
+    return BatchTrace(workload, processors, findings, findings.left_out, begin_unix_s, unserved)

@@ -57,7 +57,7 @@ from sim.replay.tasks import MeasuredVisit, Visit
 from sim.replay.workload import Details, Job
 from sim.tables import Result, Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
 from sim.text_files import Findings, read_text
-from sim.traces.batch_trace import DUPLICATE, BatchTrace, trace_of_rows
+from sim.traces.batch_trace import DUPLICATE, NEVER_RAN, NOT_FINISHED, BatchTrace, trace_of_rows
 from sim.traces.batch_trace import TraceRow as JobRow
 from sim.traces.openb import warn_about_demand_units
 from sim.values import (
@@ -564,7 +564,7 @@ class _JobParser:
         if isfinite(requested) and requested > AMOUNT_MAX:
             raise ValueError(f"processors: {requested:g} is too large")
         if not 0 < run_s < inf or requested == inf:
-            values.findings.leave_out("never ran" if values.run else "never ran, or has not finished")
+            values.findings.leave_out(NEVER_RAN if values.run else NOT_FINISHED)
             return None
         if not requested:
             assert self._mapping.processors is not None

@@ -12,7 +12,7 @@ AllocTRES. Allocated CPUs are preferred, because they exceed the request with wh
 Job steps such as `123.batch` are ignored. Jobs that never ran or are larger than the cluster are skipped and counted by
 reason. A job's estimate is its time limit, or its run time if that is longer or there is no limit. Array elements,
 components of heterogeneous jobs and each run of a requeued job (`--duplicates`) are separate jobs. A job that is still
-running counts with its elapsed time.
+running counts with its elapsed time. Jobs that waited and never started are listed in `BatchTrace.unserved`.
 
 Times are relative to the first submission. Dates are local times without a zone. If job IDs increase while submission
 times decrease within the hour that is repeated in autumn, the reader assumes that daylight saving time has ended.
@@ -32,7 +32,17 @@ from sim.replay.workload import Details, Job
 from sim.tables import Row as Cells
 from sim.tables import Table, normalize_name, open_table, read_with_format_detection
 from sim.text_files import Findings
-from sim.traces.batch_trace import BatchTrace, RowBuilder, TraceRow, batch_trace, deduplicate
+from sim.traces.batch_trace import (
+    GAVE_UP_S,
+    NEVER_RAN,
+    NOT_FINISHED,
+    BatchTrace,
+    RowBuilder,
+    TraceRow,
+    Unserved,
+    batch_trace,
+    deduplicate,
+)
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
 HOUR_S = 3600
@@ -47,6 +57,8 @@ COLUMNS = {
     "limit": ("timelimitraw", "timelimit"),
     "user": ("user", "uid", "account"),
     "start": ("start",),
+    "end": ("end",),
+    "name": ("jobid", "jobidraw"),
     "eligible": ("eligible",),
     "requested": ("reqtres", "alloctres"),
     "account": ("account",),
@@ -58,6 +70,7 @@ COLUMNS = {
 }
 OPTIONAL = (
     "limit", "user", "start", "account", "partition", "resources", "memory", "nodes", "eligible", "requested", "qos",
+    "end", "name",
 )  # fmt: skip
 IRRELEVANT = re.compile(
     "(ave|max|min|tresusage|consumedenergy|cputime|reqcpufreq|wckey|std|planned|resvcpu|unnamed).*|.*(comment|cpu)"
@@ -72,6 +85,7 @@ SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"
 """Columns that identify sacct output. A job ID column is not sufficient, because other programs write one too."""
 ADVICE = "; run sacct with --parsable2 and without --noheader, or add --mapping if the file is not sacct output"
 _CPUS = re.compile(rf"(?:^|,)cpu=(\d{{1,{DIGITS_MAX}}})(?:,|$)")
+_ELEMENTS = re.compile(r"(\d{1,9})(?:-(\d{1,9})(?::([1-9]\d{0,8}))?)?")
 _NODES = re.compile(r"(?:^|,)node=(\d{1,9})(?:,|$)")
 _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
 _LICENCES = re.compile(r"(?:^|,)license/([\w.-]+)(?:@[\w.-]+)?=(\d{1,9})(?=,|$)")
@@ -100,11 +114,14 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
     """
     findings = Findings(path, strict)
 
+    unserved: dict[tuple[str, int], Unserved] = {}
+
     def read(decimal_ids: bool = False) -> list[TraceRow]:
+        nonlocal unserved
         with open_table(findings, COLUMNS, OPTIONAL, advice=ADVICE) as table:
             _report_unused_columns(findings, table.names)
             reader = _Reader(findings, table, decimal_ids)
-            rows = table.read(reader.parse_row)
+            rows, unserved = table.read(reader.parse_row), reader.unserved
         if reader.steps and not rows and reader.steps == reader.decimals:
             findings.assume(
                 "all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps"
@@ -118,7 +135,10 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
     if NO_ZONE in findings.assumed:
         jobs = _correct_for_dst([row.job for row in rows], findings)
         rows = [_shifted(row, job) for row, job in zip(rows, jobs, strict=True)]
-    return batch_trace(findings, _mark_requeued(rows), processors)
+    for row in rows:  # A job can be pending in one dump and have run in the next.
+        assert isinstance(row.key, tuple)
+        unserved.pop(row.key[:2], None)
+    return batch_trace(findings, _mark_requeued(rows), processors, unserved.values())
 
 
 def _shifted(row: TraceRow, job: Job) -> TraceRow:
@@ -159,6 +179,7 @@ class _Reader:
         self._columns = table.columns
         self._rows = RowBuilder()
         self.steps = self.decimals = 0
+        self.unserved: dict[tuple[str, int], Unserved] = {}
         self._decimal_ids = decimal_ids
         self._by_end = normalize_name(table.names[table.columns["run"]]) == "end"
         if self._by_end and table.columns["start"] < 0:
@@ -177,22 +198,43 @@ class _Reader:
         run_s = self._ran_s(row)
         need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["asked"]].strip())
         if run_s <= 0 or need <= 0:
-            never = "never ran, or has not finished" if self._by_end else "never ran"
+            never = NOT_FINISHED if self._by_end else NEVER_RAN
+            if run_s <= 0:
+                self._note_unserved(row, need)
             self._findings.leave_out("no processors" if run_s > 0 else never)
             return None
-        limit_s = self._limit_s(row[columns["limit"]].strip()) if columns["limit"] >= 0 else 0
-        submit_s = self._time_s(row[columns["submit"]].strip())
+        limit_s, submit_s = self._limit_s(self._cell(row, "limit")), self._time_s(self._cell(row, "submit"))
         start_s, eligible_s = self._optional_time_s(row, "start"), self._optional_time_s(row, "eligible")
         details = self._details(row, need)
         job = row[columns["job"]].strip()
         return self._rows.make(job, details, submit_s, start_s, run_s, limit_s, need, eligible_s)
 
+    def _note_unserved(self, row: Cells, need: int) -> None:
+        """Record a job without a run time if it was eligible, and is pending or was cancelled after a long wait."""
+        submit_s, eligible_s, start_s, end_s = (
+            self._optional_time_s(row, name) for name in ("submit", "eligible", "start", "end")
+        )
+        has_allocation = normalize_name(self._names[self._columns["need"]]) not in ALLOCATED or self._cpus(
+            self._cell(row, "need")
+        )
+        has_started = has_allocation and (start_s is not None or self._columns["start"] < 0)
+        if submit_s is None or has_started or (eligible_s is None and self._columns["eligible"] >= 0):
+            return
+        ready_s, left_s = max(submit_s, eligible_s or 0), end_s or start_s  # Before 22.05, a cancellation set Start.
+        if left_s is None or left_s - ready_s >= GAVE_UP_S:
+            limit_s, count = self._limit_s(self._cell(row, "limit")), _element_count(self._cell(row, "name"))
+            job = Unserved(ready_s, limit_s, need, self._details(row, need), count)
+            self.unserved[self._cell(row, "job"), submit_s] = job
+
+    def _cell(self, row: Cells, field: str) -> str:
+        return row[self._columns[field]].strip() if self._columns[field] >= 0 else ""
+
     def _details(self, row: Cells, need: int) -> Details:
         """Return the job's owner, account, partition and resources other than processors."""
-        user, account, partitions, resources, memory, nodes, qos = (
-            row[self._columns[name]].strip() if self._columns[name] >= 0 else ""
-            for name in ("user", "account", "partition", "resources", "memory", "nodes", "qos")
+        user, account, partitions, memory, nodes, qos = (
+            self._cell(row, name) for name in ("user", "account", "partition", "memory", "nodes", "qos")
         )
+        resources = self._cell(row, "resources") or self._cell(row, "requested")
         nodes_match = _NODES.search(resources)
         count = (
             int(nodes_match[1]) if nodes_match else int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
@@ -227,7 +269,7 @@ class _Reader:
         return self._time_s(text) - self._time_s(start)
 
     def _optional_time_s(self, row: Cells, field: str) -> int | None:
-        text = row[self._columns[field]].strip() if self._columns[field] >= 0 else ""
+        text = self._cell(row, field)
         return None if text.casefold() in MISSING_TIMES else self._time_s(text)
 
     def _count_of(self, text: str) -> int:
@@ -261,6 +303,12 @@ class _Reader:
         if text.removesuffix(".0").isdigit():
             return self._count_of(text)
         return int(self._findings.moment_s(text))
+
+
+def _element_count(job: str) -> int:
+    """Return the number of pending array elements in an ID such as `7_[1-9:2,20%4]`, or 1 for any other ID."""
+    ranges = _ELEMENTS.findall(job.partition("[")[2].partition("%")[0])
+    return sum(len(range(int(first), int(last or first) + 1, int(step or 1))) for first, last, step in ranges) or 1
 
 
 def _memory_mib(match: re.Match[str], need: int, nodes: int) -> int:

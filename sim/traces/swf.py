@@ -25,7 +25,7 @@ from typing import IO
 from sim.errors import BadTrace
 from sim.replay.workload import Job, Workload, peak_processors
 from sim.text_files import Findings, open_text
-from sim.traces.batch_trace import DUPLICATE, BatchTrace, warn_about_missing_estimates
+from sim.traces.batch_trace import DUPLICATE, NO_RUN_TIME, BatchTrace, warn_about_missing_estimates
 from sim.values import QUOTED_CHARS_MAX, DecimalComma
 from sim.values import parse_number as read_number
 
@@ -197,7 +197,7 @@ class _Reader:
             self._skip_job("no processors", job)
             return None
         if run_s < 0:
-            self._skip_job("no run time", job)
+            self._skip_job(NO_RUN_TIME, job)
             return None
         if submit_s < 0:
             self._skip_job("no submit time", job)

@@ -101,6 +101,7 @@ def recordings(tmp_path: Path) -> Path:
         ),
         ("sim/site_week.py --jobs 10 --load 0.001", {}),
         ("sim/plan_month.py --jobs 20 --days 1", {"LOAD": 0.001}),
+        ("sim/synthetic_sites.py --first 5 --sites 1", {"WEEKS": 1, "FRESH_WORKLOADS": 1}),
         ("gateway/compare.py --only warm --rounds 3", {"WARM_UP": 1}),
         ("gateway/sleeping.py 3", {"REST_S": 0.1, "SETTLE_S": 0}),
         ("runtime/agent_start.py --runs 1", {"REST_S": 0.1}),
@@ -123,10 +124,10 @@ def test_replay_benchmark_runs(tmp_path):
 
 
 @needs_traces
-def test_calibration_benchmark_runs(tmp_path):
+def test_backtest_benchmark_runs(tmp_path):
     with gzip.open(KTH) as trace:
         (tmp_path / "start.swf").write_bytes(b"".join(islice(trace, 2500)))
-    run(f"sim/calibration.py {tmp_path}/start.swf:100")
+    run(f"sim/backtest.py {tmp_path}/start.swf:100")
 
 
 @pytest.mark.parametrize(

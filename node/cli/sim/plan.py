@@ -5,10 +5,11 @@ from __future__ import annotations
 import sys
 import textwrap
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.notation.host_lists import expand_hosts
 from node.cli.output import print_json
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
@@ -16,10 +17,14 @@ from node.cli.sim.agents_policy import (
 )
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result
-from node.cli.sim.scenario_files import read_inputs
+from node.cli.sim.scenario_files import Inputs, read_inputs
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
+if TYPE_CHECKING:
+    from sim.purchase.request import PurchaseRequest
+
+RECORDED = "recorded"
 PROGRESS_S = 10.0
 TEXT_WIDTH = 110
 
@@ -42,6 +47,13 @@ TEXT_WIDTH = 110
 @click.option("--budget", type=float, metavar="AMOUNT", help="Highest total cost, including running costs.")
 @click.option("--growth", "growth_texts", multiple=True, metavar="[ACCOUNT=]PERCENT",
               help="Growth in the number of jobs, such as 30% or physics=80%. Can be repeated.")  # fmt: skip
+@click.option("--service-growth", metavar="PERCENT|recorded",
+              help="Growth in the resources of services. `recorded` continues the live cluster's trend.")  # fmt: skip
+@click.option("--retire", "retire_texts", multiple=True, metavar="NODES",
+              help="Nodes that leave the cluster, such as c[1-4], or a node type. Can be repeated.")  # fmt: skip
+@click.option("--confidence", default="90%", show_default=True, metavar="PERCENT",
+              help="Share of future periods in which the targets must be met. With 0, only the history as a whole "
+                   "counts.")  # fmt: skip
 @click.option("--months", type=click.IntRange(1, 120), default=12, show_default=True,
               help="Time in which the load grows by --growth.")  # fmt: skip
 @click.option("--years", type=float, default=5, show_default=True, help="Time for which running costs count.")
@@ -55,6 +67,8 @@ TEXT_WIDTH = 110
 @click.option("--replays", type=click.IntRange(1, 100_000), metavar="N",
               help="Stop refining the search after N replays.  [default: 12 to 400, fewer for longer "
                    "traces]")  # fmt: skip
+@click.option("--seed", type=click.IntRange(0, 10**9), default=0, show_default=True,
+              help="Seed for the added jobs, the drawn periods and the failures.")  # fmt: skip
 @click.option("--exact", is_flag=True, help="Replay even a long trace with the agents' queue. This is much slower.")
 @click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file.")
 @strict_option
@@ -64,12 +78,14 @@ TEXT_WIDTH = 110
 def plan(
     type_texts: Sequence[str], target_texts: Sequence[str], growth_texts: Sequence[str], budget: float | None,
     months: int, years: float, spare: int, failures: str | None, model: str, replays: int | None, report: str | None,
-    exact: bool, as_json: bool, **inputs: Any,
+    exact: bool, as_json: bool, service_growth: str | None, retire_texts: Sequence[str], confidence: str, seed: int,
+    **files: Any,
 ) -> None:  # fmt: skip
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
 
     TRACE is the cluster's job history, such as sacct output. The default is the history of the live cluster. The exit
-    code is 2 if no purchase meets the targets.
+    code is 2 if no purchase meets the targets in a replay of the history. Scripts should also check `verdict` in the
+    JSON output, which is cannot_tell if the inputs do not explain the recorded waits.
 
     \b
     fofoca sim plan DUMP --slurm-conf slurm.conf --growth 30% --target 'p95_wait<2h' --report plan.html \\
@@ -78,19 +94,27 @@ def plan(
     from sim.planning.cluster import warn_about_node_sizes
     from sim.purchase.offers import parse_offer
     from sim.purchase.planner import plan_purchase
-    from sim.purchase.report import purchase_report, summary
+    from sim.purchase.report import purchase_report
     from sim.purchase.request import PurchaseRequest, parse_wait_target
+    from sim.purchase.summary import summary
     from sim.replay.outages import parse_rate
     from sim.text_files import Findings
 
-    if not target_texts and budget is None:
-        raise CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
+    no_goal = CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
+    if not target_texts and budget is None and files["trace"]:
+        raise no_goal
     check_writable("--report", report)
     offers, targets = list(map(parse_offer, type_texts)), list(map(parse_wait_target, target_texts))
-    growth = _growth(growth_texts)
-    request = PurchaseRequest(offers, targets, budget, growth, months, years, spare, model, replays or 0, exact)
+    retire = [name for text in retire_texts for name in expand_hosts(text, "--retire")]
+    request = PurchaseRequest(
+        offers, targets, budget, _growth(growth_texts), months, years, spare, model, replays or 0, exact,
+        _confidence(confidence), retire, seed=seed,
+    )  # fmt: skip
     rate = None if failures is None else parse_rate(failures)
-    scenario, name, findings = read_inputs(**inputs)
+    scenario, name, findings, _ = inputs = read_inputs(**files)
+    if not target_texts and budget is None and len(scenario.source.workload):
+        raise no_goal
+    request = _with_service_growth(request, service_growth, inputs)
     findings.append(Findings("--node-type"))
     warn_about_node_sizes([each.node for each in offers], findings[-1])
     print_findings(*findings, rows="jobs")
@@ -107,9 +131,11 @@ def plan(
         print_json({**result.document(), **about, "assumed": [*result.assumptions, *about["assumed"]]})
     else:
         print("\n\n".join(f"{heading}\n{_indent(text)}" for heading, text in summary(result)))
-    if not result.meets_targets:
+    if not result.is_feasible:
         remedy = "Raise --budget" if budget is not None else "Offer other node types, change the settings"
         raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
+    if as_json and not result.meets_targets:
+        print(f"warning: {summary(result)[0][1].splitlines()[0]}", file=sys.stderr)
 
 
 def _indent(text: str) -> str:
@@ -122,7 +148,50 @@ def _growth(texts: Sequence[str]) -> dict[str, float]:
         account, _, percent = text.rpartition("=")
         if account in growth:
             raise CommandError(f"--growth is given twice for {account or 'all accounts'}. Remove one of the values.")
-        if not percent.endswith("%") or not percent[:-1].lstrip("+-").replace(".", "", 1).isdecimal():
-            raise CommandError(f"--growth: {text!r} is not valid. Use a percentage, such as 30% or physics=80%.")
-        growth[account] = float(percent[:-1].lstrip("+-")) / (-100 if percent.startswith("-") else 100)
+        growth[account] = _share("--growth", percent, "30% or physics=80%")
     return growth
+
+
+def _share(option: str, percent: str, examples: str) -> float:
+    digits = percent[:-1].removeprefix("+").removeprefix("-")
+    if not (percent.endswith("%") and digits.replace(".", "", 1).isdecimal()):
+        raise CommandError(f"{option}: {percent!r} is not valid. Use a percentage, such as {examples}.")
+    return float(digits) / (-100 if percent.startswith("-") else 100)
+
+
+def _confidence(text: str) -> float:
+    """Parse a percentage, or a fraction as `sim size` takes it."""
+    is_fraction = text.replace(".", "", 1).isdecimal() and float(text) <= 1
+    return float(text) if is_fraction else _share("--confidence", text, "90%")
+
+
+def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inputs) -> PurchaseRequest:
+    """Set the growth of services. Without batch jobs, it defaults to --growth, and then to the recorded trend."""
+    from sim.purchase.live import TREND_DAYS_MIN, service_trend
+    from sim.purchase.request import GROWTH_MAX
+
+    if not len(inputs.scenario.source.workload):
+        if request.targets:
+            inputs.findings[0].assume("--target has no effect, because the history has no batch jobs")
+        if text is not None and request.growth:
+            inputs.findings[0].assume("--growth has no effect, because the history has no batch jobs")
+        growth, request = request.growth, request._replace(targets=(), growth={})
+        if text is None and growth:
+            if list(growth) != [""]:
+                raise CommandError("--growth: Services cannot grow by account. Use --service-growth, such as 30%.")
+            return request._replace(service_growth=growth[""])
+        text = text or RECORDED
+    if text != RECORDED:
+        return request._replace(service_growth=_share("--service-growth", text or "0%", f"30%, or {RECORDED}"))
+    if inputs.live_history is None:
+        raise CommandError(
+            "--service-growth recorded needs the live cluster's history. Omit TRACE, or use a percentage."
+        )
+    trend = service_trend(*inputs.live_history, request.months, min(request.confidence, 0.99))
+    if trend is None:
+        raise CommandError(
+            f"Cannot estimate the growth of services from less than {TREND_DAYS_MIN} days of history. Specify it, "
+            "as in --service-growth 30%."
+        )
+    inputs.findings[0].assume(f"services grow by {min(trend, GROWTH_MAX):.0%}, if their recorded trend continues")
+    return request._replace(service_growth=min(trend, GROWTH_MAX))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from node.cli.sim import snapshot_client
 from node.cli.sim.agents_policy import (
@@ -22,12 +23,23 @@ from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from sim.planning.cluster import Cluster
+    from scheduler.home.history import EndedTask
+    from sim.planning.live_snapshot import Live
     from sim.planning.scenario import Scenario
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
 ANY_SIZE = 1 << 30
+
+
+class Inputs(NamedTuple):
+    """The existing cluster with its history, a name for it, and the diagnostics of the inputs."""
+
+    scenario: Scenario
+    name: str
+    findings: list[Findings]
+    live_history: tuple[Live, Sequence[EndedTask]] | None
+    """The snapshot and the finished tasks, if the history is that of the live cluster."""
 
 
 def read_scenario(
@@ -38,7 +50,7 @@ def read_scenario(
 
     Like the command, this function prints the skipped rows and its assumptions to standard error.
     """
-    scenario, _, findings = read_inputs(trace, slurm_conf, assoc, cluster, settings, mapping, strict, qos)
+    scenario, _, findings, _ = read_inputs(trace, slurm_conf, assoc, cluster, settings, mapping, strict, qos)
     print_findings(*findings, rows="jobs")
     return scenario
 
@@ -46,9 +58,10 @@ def read_scenario(
 def read_inputs(
     trace: str | None, slurm_conf: str | None, assoc: str | None, cluster: str | None, settings: str | None,
     mapping: str | None, strict: bool, qos: str | None,
-) -> tuple[Scenario, str, list[Findings]]:  # fmt: skip
-    """Return the existing cluster with its history, a name for it, and the diagnostics of the inputs."""
+) -> Inputs:  # fmt: skip
+    from sim.planning.cluster import read_cluster
     from sim.planning.scenario import Scenario, default_policy
+    from sim.purchase.live import batch_capacity, running_replicas
     from sim.replay.jobs import AGENTS
     from sim.text_files import Findings
     from sim.traces.batch import read_batch
@@ -61,56 +74,74 @@ def read_inputs(
         raise CommandError("There are no jobs to replay. Specify a TRACE, such as the output of sacct.")
     findings = Findings(slurm_conf or cluster or "live cluster")
     site = None if slurm_conf is None else read_site(slurm_conf, assoc, qos)
-    if site is None:
-        nodes, rules = _nodes_and_settings(cluster, findings)
-    else:
+    live = None if site else _snapshot(cluster)
+    finished = None if trace else _finished_tasks(findings)
+    source = read_batch(trace, ANY_SIZE, False, strict, mapping) if trace else _history(finished or (), live, strict)
+    rules: Settings = ()
+    if site is not None:
         nodes, rules = cluster_of(site), to_settings(site.settings, findings.path)
         for each in site.not_taken:
             findings.assume(f"not imported: {each}")
         if assoc is None and qos is None and settings is None:
             findings.assume("users and accounts have no limits (add --assoc and --qos to apply them)")
-    source = _live_history(strict) if trace is None else read_batch(trace, ANY_SIZE, False, strict, mapping)
+    elif live is not None:
+        nodes, rules = batch_capacity(live, findings, has_jobs=bool(len(source.workload)))
+    else:
+        nodes = read_cluster(str(cluster), findings)
+    services = running_replicas(live) if live else []
+    live_history = (live, finished) if live and finished is not None else None
+    if not len(source.workload):
+        if not services:
+            raise CommandError("The cluster has no finished batch jobs and no services. Specify a TRACE to plan with.")
+        return Inputs(Scenario(source, nodes, services=services), "the cluster's services", [findings], live_history)
     rules = rules if settings is None else read_settings(settings, [AGENTS])
     rules = applicable_settings(source, rules, source.bad, on_nodes=True)
     if site is not None:
         source = with_slurm_memory(site, source, findings)
     fits_pool = max(source.workload.needs) <= nodes.processors and all(each.speed == 1 for each in nodes.types)
     policy = default_policy(source, on_nodes=True) if fits_pool and not rules else AGENTS
-    scenario = Scenario(source, nodes, rules, policy)
+    scenario = Scenario(source, nodes, rules, policy, services=services)
     if policy == AGENTS:
         note_split_jobs(source, nodes.types)
         record_rejected_jobs(scenario.queue(), source, source.bad)
-    return scenario, (site and site.name) or source.workload.name, [findings, source.bad]
+    return Inputs(scenario, (site and site.name) or source.workload.name, [findings, source.bad], live_history)
 
 
-def _nodes_and_settings(path: str | None, findings: Findings) -> tuple[Cluster, Settings]:
-    from sim.planning.cluster import read_cluster
-    from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, read_live
-    from sim.purchase.live import batch_capacity
+def _snapshot(path: str | None) -> Live | None:
+    """Return the live cluster or the snapshot in a file. Return None if the file is a cluster file."""
+    from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, parse_live
     from sim.text_files import read_text
 
     if path is None:
-        return batch_capacity(snapshot_client.fetch_snapshot(), findings)
-    if read_text(path, SNAPSHOT_BYTES_MAX).lstrip().startswith("{"):
-        return batch_capacity(read_live(path), findings)
-    return read_cluster(path, findings), ()
+        return snapshot_client.fetch_snapshot()
+    text = read_text(path, SNAPSHOT_BYTES_MAX)
+    return parse_live(text, path) if text.lstrip().startswith("{") else None
 
 
-def _live_history(strict: bool) -> BatchTrace:
+def _finished_tasks(findings: Findings) -> list[EndedTask]:
     from node.cli.commands.history import fetch_finished_tasks
-    from sim.traces.batch import read_batch
-    from sim.traces.history import write_history
 
     agents, missing = connect.agents(), list[str]()
     tasks = list(fetch_finished_tasks(agents, [each["name"] for each in agents.list_nodes().json()], None, missing))
+    if missing:
+        findings.assume(f"{', '.join(missing)} did not respond, so the jobs that were submitted there are missing")
+    return tasks
+
+
+def _history(tasks: Sequence[EndedTask], live: Live | None, strict: bool) -> BatchTrace:
+    from sim.purchase.live import unserved_jobs
+    from sim.replay.workload import Workload
+    from sim.text_files import Findings
+    from sim.traces.batch import read_batch
+    from sim.traces.batch_trace import BatchTrace
+    from sim.traces.history import write_history
+
     if not any(each.kind == "batch" and each.started_unix_s for each in tasks):
-        raise CommandError("The cluster's history has no finished batch jobs. Specify a TRACE to plan with.")
+        return BatchTrace(Workload("history"), 0, Findings("history"), {})
     with TemporaryDirectory() as directory:
         path = Path(directory, "history")
         with open_result(str(path)) as out:
             write_history(out, tasks)
         source = read_batch(path, ANY_SIZE, strict=strict)
     source.bad.path = "history"
-    if missing:
-        source.bad.assume(f"{', '.join(missing)} did not respond, so the jobs that were submitted there are missing")
-    return source
+    return source._replace(unserved=list(unserved_jobs(live, tasks, source.begin_unix_s))) if live else source

@@ -18,7 +18,7 @@ from node.base.errors import InvalidValue
 from node.cli.sim.scenario_files import read_scenario
 from node.slurm.slurm_conf import read_slurm_conf
 from sim.purchase.growth import grow
-from sim.purchase.report import summary
+from sim.purchase.summary import summary
 from sim.traces.batch import read_batch
 
 Fofoca = Callable[..., Any]
@@ -450,11 +450,3 @@ def test_sweep_reports_nodes_that_belong_to_no_partition(fofoca: Fofoca) -> None
     done = fofoca(*sweep)
     assert len(re.findall("no partition contains 4 of the nodes.*big-1, big-2", done.err)) == 1
     assert "no partition contains 4 of the nodes" in done.out
-
-
-def test_recommendation_is_tested_on_other_draws_of_the_added_jobs(fofoca: Fofoca) -> None:
-    # With one job per day, a mix of the days cannot raise the peak load. Only another draw of the added jobs can.
-    write_dump(*[WHOLE] * 20, eligible_s=86_400)
-    recommendation = planned(fofoca, *TARGET, "--growth", "30%")["recommendation"]
-    assert recommendation["meets_targets"]
-    assert recommendation["variations"]["met"] < recommendation["variations"]["tried"]

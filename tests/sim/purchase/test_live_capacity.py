@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+from msgspec.structs import replace
+
+import sim
+from scheduler.home.history import EndedTask
 from scheduler.model.job import JobKind
-from sim.purchase.live import batch_capacity
+from sim.purchase.live import batch_capacity, running_replicas, service_trend, unserved_jobs
+from sim.replay.workload import DAY_S
 from sim.text_files import Findings
+from sim.traces.batch_trace import BatchTrace
 from tests.sim.planning.test_what_if import Cluster
 
 
@@ -19,3 +26,33 @@ def test_running_services_reduce_the_capacity_for_batch_jobs() -> None:
 def test_overcommit_increases_the_capacity_for_batch_jobs() -> None:
     nodes, _ = batch_capacity(Cluster(2, cpu_ratio_permille=1500).snapshot(), Findings("live"))
     assert nodes.processors == 12
+
+
+def test_pending_jobs_are_demand() -> None:
+    cluster = Cluster(1)
+    for name in ("running", "pending"):
+        cluster.submit(name, cores=3, time_limit_s=600.0)
+    assert [(each.need, each.limit_s) for each in unserved_jobs(cluster.snapshot(), [], 0.0)] == [(3, 600)]
+
+
+def test_trend_of_services_continues_their_recorded_growth() -> None:
+    live = Cluster(1).snapshot()
+    first = EndedTask(
+        job=1, index=0, name="web", owner="ann", account="", kind="service", state="cancelled", node="n1", attempt=1,
+        exit_code=None, submitted_unix_s=0, started_unix_s=1, ended_unix_s=live.taken_unix_s + 1, time_limit_s=None,
+        cpu_milli=1000, memory_bytes=0, gang=0, cpu_ns=0, memory_peak_bytes=0,
+    )  # fmt: skip
+    one_per_day = [replace(first, submitted_unix_s=live.taken_unix_s - day * DAY_S) for day in range(61)]
+    assert service_trend(live, one_per_day, 2, 0.9) == pytest.approx(1.0, abs=0.01)
+    assert service_trend(live, one_per_day[:10], 2, 0.9) is None
+
+
+@pytest.mark.parametrize(("options", "add"), [({}, 0), ({"service_growth": 1.0}, 2), ({"retire": ["n1"]}, 1)])
+def test_cluster_without_batch_jobs_is_planned_for_its_services(options, add) -> None:
+    cluster, findings = Cluster(2), Findings("live")
+    for name in "ab":
+        cluster.submit(name, cores=3, kind=JobKind.SERVICE)
+    live, no_jobs = cluster.snapshot(), BatchTrace(sim.Workload("history"), 0, findings, {})
+    today = sim.Scenario(no_jobs, batch_capacity(live, findings)[0], services=running_replicas(live))
+    plan = sim.plan_purchase(today, sim.PurchaseRequest([sim.parse_offer("new:cpu=4,memory=8G,price=1")], **options))
+    assert (plan.meets_targets, plan.recommendation.add.get("new", 0)) == (True, add)

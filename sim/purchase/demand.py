@@ -1,0 +1,150 @@
+"""Compare the demand of a workload with the capacity of a cluster, without a replay.
+
+A replay starts empty and ends with its trace, so it cannot show that a queue would grow without bound. The load can.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from math import ceil
+from statistics import median
+from typing import NamedTuple
+
+from scheduler.model.resources import Resources
+from sim.errors import BadValue
+from sim.planning.scenario import Scenario
+from sim.purchase.growth import growth_factor
+from sim.purchase.offers import partition_members
+from sim.replay.job_shapes import GPU, MIB
+from sim.replay.jobs import AGENTS
+from sim.replay.workload import DAY_S, Job, Workload
+from sim.traces.batch_trace import NOT_STARTED, BatchTrace
+
+CPU, MEMORY, GPUS = RESOURCES = "cpu", "memory", "gpus"
+BATCH, SERVICES = "batch", "services"
+UNSERVED_MAX = 1_000_000
+
+
+class Load(NamedTuple):
+    """The demand for one resource, divided by its capacity."""
+
+    kind: str
+    partition: str
+    """The partition, or "" for the whole cluster."""
+    resource: str
+    share: float
+
+
+def covered_s(work: Workload) -> float:
+    """Return the length of the period that a workload stands for.
+
+    This includes a pause after the last submission, because three daily bursts are the demand of three days, not two.
+    """
+    if not len(work):
+        return 0.0
+    span_s = work.submit_s[-1] - work.submit_s[0]
+    pause_s = max((later - earlier for earlier, later in pairwise(work.submit_s)), default=0.0)
+    return min(span_s + pause_s, (span_s // DAY_S + 1) * DAY_S)
+
+
+class Demand:
+    """The resource time that jobs request, by partition and account. Jobs that `scenario` rejects do not count."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        work = scenario.source.workload
+        self._span_s = covered_s(work)
+        self._sums: dict[tuple[str, str], list[float]] = {}
+        queue = scenario.queue() if scenario.policy == AGENTS else None
+        for job, run_s in enumerate(work.run_s if self._span_s >= DAY_S else ()):
+            details, partition = work.details_of(job), ""
+            if queue is not None:
+                resolved = queue.resolve(0.0, work.needs[job], work.estimate_s[job], details)
+                if isinstance(resolved, str):
+                    continue
+                partition = resolved.spec.queueing.partition
+            sums = self._sums.setdefault((partition, details.account), [0.0, 0.0, 0.0])
+            sums[0] += (details.cpu_milli / 1000 or work.needs[job]) * run_s
+            sums[1] += details.memory_mib * run_s * (queue is not None)
+            sums[2] += details.gpus * run_s * (queue is not None)
+
+    def loads(self, scenario: Scenario, growth: Mapping[str, float], share: float = 1.0) -> list[Load]:
+        """Return the loads on the scenario's nodes after `share` of the growth period.
+
+        A partition's load includes the jobs of the partitions that have no other nodes. A history of less than a day
+        may be a single burst, so it has no loads.
+        """
+        assert scenario.cluster is not None
+        speeds = {spec.name: kind.speed for kind in scenario.cluster.types for spec in kind.specs()}
+        hosts = {each.name: each for each in scenario.hosts}
+        members = {name: set(nodes) for name, nodes in partition_members(scenario).items()}
+        used = sorted({partition for partition, _ in self._sums if partition in members})
+        loads = []
+        for partition in ["", *used] if len(used) != 1 or len(members[used[0]]) < len(hosts) else used:
+            nodes = members.get(partition, set(hosts))
+            inside = {name for name, _ in self._sums if members.get(name, set(hosts)) <= nodes}
+            sizes = [(hosts[name], speeds[name]) for name in nodes]
+            capacities = (
+                sum(host.processors * speed for host, speed in sizes),
+                sum(host.memory_mib * speed for host, speed in sizes),
+                sum(host.gpus * speed for host, speed in sizes),
+            )
+            for index, (resource, capacity) in enumerate(zip(RESOURCES, capacities, strict=True)):
+                demand = sum(
+                    sums[index] * growth_factor(growth, account, share)
+                    for (name, account), sums in self._sums.items()
+                    if name in inside
+                )
+                if demand and capacity:
+                    loads.append(Load(BATCH, partition, resource, demand / capacity / self._span_s))
+        return loads
+
+
+def service_loads(scenario: Scenario, unplaced: Sequence[Resources]) -> Iterator[Load]:
+    """Yield the share of each resource that services request, including the replicas for which no node has room."""
+    assert scenario.cluster is not None
+    placed = sum((each.request for each in scenario.services), Resources())
+    wanted, capacity = sum(unplaced, placed), placed
+    for each in scenario.cluster.specs:
+        capacity += Resources(each.cpu_milli, each.memory_mib * MIB, ((GPU, each.gpus),))
+    for resource, demand, total in (
+        (CPU, wanted.cpu_milli, capacity.cpu_milli),
+        (MEMORY, wanted.memory_bytes, capacity.memory_bytes),
+        (GPUS, wanted.get(GPU), capacity.get(GPU)),
+    ):
+        if demand and total:
+            yield Load(SERVICES, "", resource, demand / total)
+
+
+def unknown_jobs(source: BatchTrace) -> int:
+    """Return the number of jobs that never started and that cannot be replayed, because their requests are unknown."""
+    if source.unserved is None:
+        return sum(source.left_out.get(reason, 0) for reason in NOT_STARTED)
+    return sum(each.count_of_jobs for each in source.unserved if not each.need)
+
+
+def with_unserved(source: BatchTrace) -> Workload:
+    """Return the jobs that ran and those that waited in vain. Raises BadValue if there are too many of the latter.
+
+    Such a job runs for the share of its time limit that the other jobs used, or else for their median run time.
+    """
+    ran = source.workload
+    unserved = [each for each in source.unserved or () if each.need]
+    if not unserved or not len(ran):
+        return ran
+    if (count := sum(each.count_of_jobs for each in unserved)) > UNSERVED_MAX:
+        remedy = f"A plan can add at most {UNSERVED_MAX:,}. Remove the largest pending arrays from the history."
+        raise BadValue("trace", f"a history with {count:,} jobs that never started", remedy)
+    used_share, typical_s = sum(ran.run_s) / sum(ran.estimate_s), median(ran.run_s)
+    users = {each.user: number for each, number in zip(ran.details, ran.users, strict=False)}
+    work, knows_memory = ran.select(range(len(ran))), source.knows_memory
+    work.recorded_waits_s = []
+    for each in unserved:
+        run_s = ceil(each.limit_s * used_share) or typical_s
+        user = users.setdefault(each.details.user, len(ran) + len(users))
+        details = each.details if knows_memory else each.details._replace(memory_mib=0)
+        for _ in range(each.count_of_jobs):
+            work.append(Job(0, each.submit_s, run_s, max(each.limit_s, run_s), each.need, user))
+            work.details += [details] * bool(ran.details)
+    work.sort()
+    return work

@@ -1,0 +1,107 @@
+"""Decide whether the inputs of a plan explain its history well enough for a recommendation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from sim.planning.scenario import Scenario
+from sim.purchase.calibration import JOBS_MIN
+from sim.purchase.causes import UNEXPLAINED, Causes
+from sim.purchase.demand import unknown_jobs
+from sim.purchase.offers import partition_members
+from sim.purchase.request import WaitTarget
+from sim.results.measures import format_wait
+from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR
+
+UNEXPLAINED_MAX = 0.5
+UNKNOWN_JOBS_MAX = 1 / 3
+RELEVANT_SHARE = 0.1
+"""Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
+CEILING_SHARE = 0.25
+
+MISSING_INPUTS = {
+    "limits": "Add the limits of users and accounts with --assoc and --qos, or with --settings.",
+    "gpu_requests": "Add gres/gpu to AccountingStorageTRES in slurm.conf, and export AllocTRES and ReqTRES.",
+    "memory_requests": "If the cluster allocates memory, export AllocTRES, and check that SelectTypeParameters in "
+    "slurm.conf includes memory.",
+    "holds": "Export the Eligible column, which shows holds and dependencies. Leave out periods with downtime or "
+    "reservations, and add the limits with --assoc and --qos if you have not.",
+    "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
+    "waiting for resources, remove their rows.",
+    "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
+}
+"""How to supply each input whose lack can prevent an answer."""
+
+
+class Doubt(NamedTuple):
+    """Evidence against the simulation, and the keys of the `MISSING_INPUTS` that could resolve it."""
+
+    reason: str
+    missing: Sequence[str]
+
+
+def input_doubts(scenario: Scenario) -> Iterator[Doubt]:
+    """Yield the doubts that need no replay."""
+    work, unknown = scenario.source.workload, unknown_jobs(scenario.source)
+    if unknown > UNKNOWN_JOBS_MAX * (unknown + len(work)):
+        reason = f"{unknown:,} of {unknown + len(work):,} jobs never started, and the history lacks their requests."
+        yield Doubt(reason, ["job_requests"])
+    if _lacks_gpu_requests(scenario):
+        with_gpus = {each.name for each in scenario.hosts if each.gpus}
+        members = partition_members(scenario) or {"": [each.name for each in scenario.hosts]}
+        used = {"", *(each.partition for each in work.details)}
+        if any(name in used and nodes and with_gpus.issuperset(nodes) for name, nodes in members.items()):
+            yield Doubt("Jobs ran on nodes with GPUs, but no job in the history requests a GPU.", ["gpu_requests"])
+
+
+def wait_doubts(
+    scenario: Scenario, metric: WaitTarget, causes: Causes | None, starts_s: Sequence[float | None]
+) -> Iterator[Doubt]:
+    """Yield the doubts about one metric, given the causes of its jobs' recorded waits and the best model's starts."""
+    work = scenario.source.workload
+    pairs = [
+        (recorded_s, start_s - work.submit_s[job])
+        for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False))
+        if recorded_s is not None and start_s is not None and metric.applies(work, job)
+    ]
+    recorded_s, simulated_s = (metric.statistic([each[index] for each in pairs]) for index in (0, 1))
+    relevant_s = max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
+    if causes and causes.shares[UNEXPLAINED] > UNEXPLAINED_MAX and recorded_s > relevant_s:
+        where = f" in partition {metric.partition}" if metric.partition else ""
+        reason = (
+            f"The nodes and settings do not explain {causes.shares[UNEXPLAINED]:.0%} of the recorded waiting{where}."
+        )
+        if _suggests_limits(causes):
+            top = causes.ceilings[0]
+            reason += (
+                f" For example, {top.owner} never ran more than {top.jobs} jobs or {top.cores} cores at once, and "
+                "waited at that level, which suggests a limit."
+            )
+        yield Doubt(reason, _missing(scenario, causes))
+    elif len(pairs) >= JOBS_MIN and (
+        max(recorded_s, simulated_s) + relevant_s > ROUGH_FACTOR * (min(recorded_s, simulated_s) + relevant_s)
+    ):
+        reason = (
+            f"The recorded {metric.label} is {format_wait(recorded_s)}, but the best simulation of the same jobs gives "
+            f"{format_wait(simulated_s)}."
+        )
+        yield Doubt(reason, _missing(scenario, causes) if recorded_s > simulated_s else ["cluster"])
+
+
+def _suggests_limits(causes: Causes) -> bool:
+    return sum(each.share for each in causes.ceilings) >= CEILING_SHARE
+
+
+def _lacks_gpu_requests(scenario: Scenario) -> bool:
+    work = scenario.source.workload
+    return bool(len(work)) and any(each.gpus for each in scenario.hosts) and not any(each.gpus for each in work.details)
+
+
+def _missing(scenario: Scenario, causes: Causes | None) -> list[str]:
+    signs = {
+        "limits": causes is not None and _suggests_limits(causes),
+        "gpu_requests": _lacks_gpu_requests(scenario),
+        "memory_requests": not scenario.source.knows_memory,
+    }
+    return [name for name, is_present in signs.items() if is_present] + ["holds"] * (not signs["limits"])

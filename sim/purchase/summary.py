@@ -1,0 +1,341 @@
+"""Present a purchase plan to a budget holder, as sentences. `report.py` adds tables and charts."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from sim.purchase.backtest import summarize
+from sim.purchase.calibration import PLAIN
+from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
+from sim.purchase.demand import CPU, GPUS, MEMORY, SERVICES
+from sim.purchase.doubts import MISSING_INPUTS
+from sim.purchase.forecasts import Forecast
+from sim.purchase.result import BURSTS, CANNOT_TELL, LOW_CONFIDENCE, OVERLOAD, Purchase, PurchasePlan
+from sim.results.measures import format_wait
+from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
+
+MONTH_S = 365.25 * 86_400 / 12
+SHORT_HISTORY_S = 14 * 86_400.0
+NOTABLE_SHARE = 0.05
+CAUSE_LABELS = {
+    CPU: "too few free cores",
+    MEMORY: "too little free memory",
+    GPUS: "too few free GPUs",
+    LIMITS: "limits on users, accounts and licences",
+    RESERVATIONS: "nodes reserved for other jobs",
+    FRAGMENTATION: "free resources scattered over nodes",
+    UNEXPLAINED: "unexplained",
+}
+MAIN_CAUSES = {
+    OVERLOAD: "The load is high, so jobs queue for cores even if they arrive evenly.",
+    BURSTS: "The cores suffice on average, but jobs arrive in bursts.",
+}
+RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
+
+
+def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
+    """Return the plan's main statements as (heading, text), starting with the recommendation."""
+    sections = [
+        ("Recommendation", _recommendation(plan)),
+        ("Demand and capacity", _demand(plan)),
+        ("Uncertainty", _uncertainty(plan) if plan.basis.jobs else []),
+        ("Basis", _basis(plan)),
+        ("Without a purchase", [] if plan.verdict == CANNOT_TELL else _without_purchase(plan)),
+        ("Causes of waiting", _causes(plan)),
+        ("Alternatives to buying", [] if plan.verdict == CANNOT_TELL else _alternatives(plan)),
+    ]
+    return [(heading, "\n".join(lines)) for heading, lines in sections if lines]
+
+
+def money(amount: float) -> str:
+    return f"{amount:,.2f}".removesuffix(".00")
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s'[: number != 1]}"
+
+
+def describe_nodes(purchase: Purchase) -> str:
+    *others, last = [_count(count, f"{name} node") for name, count in purchase.add.items()] or ["nothing"]
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
+    unrunnable = forecast.score.unrunnable
+    if not plan.basis.jobs:
+        return f"no node has room for {_count(unrunnable, 'service replica')}" if unrunnable else "all services fit"
+    pairs = zip(plan.metrics, forecast.waits_s, strict=True)
+    text = " and ".join(f"the {each.label} is {format_wait(value)}" for each, value in pairs)
+    if forecast.unstable:
+        text = f"the queue grows without bound. Over the length of the history, {text}"
+    kinds = "jobs or service replicas" if plan.basis.replicas else "jobs"
+    return f"{text}, and {unrunnable} {kinds} cannot run" if unrunnable else text
+
+
+def describe_load(plan: PurchasePlan) -> str:
+    request = plan.request
+    parts = [
+        f"{abs(growth):.0%} {'more' if growth > 0 else 'fewer'} jobs{f' from {account}' if account else ''}"
+        for account, growth in request.growth.items()
+        if growth
+    ]
+    parts += [f"{request.service_growth:.0%} more resources for services"] * bool(request.service_growth)
+    text = f"{' and '.join(parts)} in {request.months} months" if parts else "today's load"
+    return f"{text}, and without the {_count(plan.basis.nodes_retired, 'retired node')}" if request.retire else text
+
+
+def _recommendation(plan: PurchasePlan) -> list[str]:
+    if plan.verdict == CANNOT_TELL:
+        remedies = dict.fromkeys(MISSING_INPUTS[name] for each in plan.doubts for name in each.missing)
+        override = "To plan nevertheless, choose an assumption about the waits with --model."
+        reasons = [each.reason for each in plan.doubts]
+        return ["Cannot tell whether a purchase would help.", *reasons, *remedies, override, *_cautions(plan)]
+    best, request, lines = plan.recommendation, plan.request, _headline(plan)
+    if best.add and request.spare:
+        lines.append(f"This includes {_count(request.spare, 'spare node')} of each type.")
+    if best.cost > best.price:
+        lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
+    lines.append(f"With {describe_load(plan)}, {_waits(plan, best.forecast)}.")
+    lines += _verdicts(plan)
+    low, high = plan.cost_range
+    if low < high and plan.is_feasible:
+        lines.append(
+            "Depending on the period of the history and the model of waiting, meeting the targets costs "
+            f"{money(low)} to {money(high)}."
+        )
+    if plan.is_feasible and (unsolved := plan.models_without_solution):
+        lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
+    if request.budget is not None and not (plan.has_goal and plan.meets_targets):
+        lines.append(f"It is the best result that was found within the budget of {money(request.budget)}.")
+        lines += _other_budget(plan)
+    elif not plan.is_feasible:
+        closest = min(plan.tried, key=lambda each: (each.forecast.score, not each.add, each.cost))
+        lines.append(f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}.")
+        if plan.limits_prevent_targets:
+            lines.append(
+                f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, a purchase would "
+                "meet the targets. Raise the limits, and plan again."
+            )
+    return [*lines, *(f"Caution: {each.reason}" for each in plan.doubts), *_cautions(plan)]
+
+
+def _headline(plan: PurchasePlan) -> list[str]:
+    best, request = plan.recommendation, plan.request
+    within = " within the budget" * (request.budget is not None)
+    if plan.verdict == LOW_CONFIDENCE:
+        cost = f" for {money(best.price)}" * bool(best.add)
+        return [
+            f"No purchase{within} meets the targets with {request.confidence:.0%} confidence.",
+            f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in busy periods.",
+        ]
+    if best.add:
+        return [f"Buy {describe_nodes(best)} for {money(best.price)}."]
+    if plan.is_feasible:
+        return ["Buy nothing."]
+    return [
+        f"No purchase{within} meets the targets." if within else "No number of the offered nodes meets the targets."
+    ]
+
+
+def _period(plan: PurchasePlan) -> str:
+    days = plan.confidence.period_days
+    return "week" if days == 7 else f"period of {days} days" if days else "period like the history"
+
+
+def _verdicts(plan: PurchasePlan) -> list[str]:
+    """Return one sentence for the targets that the recommendation meets, and one for those that it misses."""
+    forecast = plan.recommendation.forecast
+    goals: dict[str, list[str]] = {"meets": [], "misses": []}
+    for each, value in zip(plan.request.targets, forecast.waits_s, strict=False):
+        met = each.is_met(value) and not (forecast.score.unrunnable or forecast.unstable)
+        goals["meets" if met else "misses"].append(each.describe())
+    lines = [f"This {verb} the target of a {' and a '.join(texts)}." for verb, texts in goals.items() if texts]
+    if plan.verdict == LOW_CONFIDENCE:
+        return []
+    if lines and plan.meets_targets and plan.confidence.drawn[1]:
+        lines.append(
+            f"The purchase is sized to do so in any one {_period(plan)} with {plan.request.confidence:.0%} confidence."
+        )
+    return lines
+
+
+def _other_budget(plan: PurchasePlan) -> list[str]:
+    """Describe the budget that meets the targets or, without targets, a cheaper purchase with the same metric."""
+    best = plan.recommendation
+    if plan.has_goal:
+        needed = plan.needed
+        return (
+            [f"A budget of {money(needed.cost)} would meet all targets, with {describe_nodes(needed)}."]
+            if needed
+            else []
+        )
+    equal = (each for each in plan.frontier if each.forecast.waits_s <= best.forecast.waits_s)
+    cheaper = next(equal, best)
+    if cheaper.cost >= best.cost:
+        return []
+    before, after = (format_wait(each.forecast.score.mean_wait_s) for each in (cheaper, best))
+    return [
+        f"Buying {describe_nodes(cheaper)} gives the same {plan.metrics[0].label} at a cost of {money(cheaper.cost)}. "
+        f"The additional nodes lower the mean wait from {before} to {after}."
+    ]
+
+
+def _cautions(plan: PurchasePlan) -> list[str]:
+    """Return the reasons not to act on the recommendation, for readers who stop after the first section."""
+    lines, basis = [], plan.basis
+    if basis.jobs_left_out:
+        lines.append(
+            f"Caution: this result omits {basis.jobs_left_out:,} of {_count(basis.jobs, 'job')}, which the described "
+            "nodes and settings cannot run."
+        )
+    if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
+        lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
+    if plan.model == PLAIN and plan.validation.verdict == UNRELIABLE:
+        lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
+    met, tried = plan.variations
+    if plan.meets_targets and 2 * met < tried:
+        lines.append(f"Caution: the targets are met in only {met} of {tried} random variations of the future workload.")
+    return lines
+
+
+def load_rows(plan: PurchasePlan) -> list[list[str]]:
+    """Return a name and the loads of today, without a purchase and, if something is bought, with it."""
+    columns = 3 if plan.recommendation.add and plan.verdict != CANNOT_TELL else 2
+    rows = []
+    for (kind, partition, resource), shares in plan.load_table.items():
+        name = "services" if kind == SERVICES else f"partition {partition}" if partition else "all jobs"
+        cells = ["no capacity" if each is None else f"{each:.0%}" for each in shares[:columns]]
+        rows.append([f"{name}, {RESOURCE_LABELS[resource]}", *cells])
+    return rows
+
+
+def _demand(plan: PurchasePlan) -> list[str]:
+    lines = []
+    for name, today, future, *bought in load_rows(plan):
+        line = f"{name[0].upper()}{name[1:]}: {today} today"
+        line += f", {future} in {plan.request.months} months" * (len(plan.by_month) > 1)
+        lines.append("".join([line, *(f", {each} with the purchase" for each in bought), "."]))
+    about = "The load is the demand divided by the capacity. From 100%, the cluster cannot keep up."
+    return [about, *lines] if lines else []
+
+
+def _basis(plan: PurchasePlan) -> list[str]:
+    basis = plan.basis
+    gpus = f" and {_count(basis.gpus, 'GPU')}" if basis.gpus else ""
+    where = f"beside {_count(basis.replicas, 'service replica')}" if basis.replicas else "in total"
+    lines = [f"Today's cluster has {_count(basis.nodes, 'node')} with {_count(basis.cores, 'core')}{gpus} {where}."]
+    if basis.jobs:
+        lines.append(f"The history has {_count(basis.jobs, 'job')} and covers {format_wait(basis.span_s)}.")
+    if basis.jobs_unserved:
+        lines.append(f"The forecasts add {_count(basis.jobs_unserved, 'job')} that waited but never started.")
+    if basis.jobs and basis.span_s < SHORT_HISTORY_S:
+        lines.append("A history of less than two weeks may not be typical. Use several weeks if you can.")
+    if plan.basis.failures is not None:
+        every, repair = map(format_wait, plan.basis.failures)
+        lines.append(f"In the forecasts, each node fails every {every} on average, and a repair takes {repair}.")
+    if any(each.running for each in plan.request.offers):
+        lines.append(f"Each cost is the purchase price plus {plan.request.years:g} years of running costs.")
+    return lines
+
+
+def _uncertainty(plan: PurchasePlan) -> list[str]:
+    lines = [] if plan.verdict == CANNOT_TELL else _spread(plan)
+    if (
+        plan.validation.jobs
+        and max(plan.validation.recorded_mean_wait_s, plan.validation.replayed_mean_wait_s) < NEGLIGIBLE_S
+    ):
+        lines.append("Jobs hardly waited in the history, so it cannot show how accurately waiting is simulated.")
+    elif plan.model == PLAIN:
+        lines.append(f"The accuracy on past jobs is {plan.validation.verdict}. {plan.validation.describe()}")
+    else:
+        lines.append(
+            f"A plain replay of the past gives a mean wait of {format_wait(plan.validation.replayed_mean_wait_s)}, "
+            f"against a recorded {format_wait(plan.validation.recorded_mean_wait_s)}. The plan therefore uses a model "
+            "that was fitted to the first half of the history."
+        )
+    for metric, each in zip(plan.metrics, plan.backtests, strict=True):
+        own, unchanged = summarize(each.predictions), summarize(each.unchanged)
+        if own["periods"] and plan.causes_are_recorded:
+            lines.append(
+                f"In a backtest, the 90% interval contained the recorded {metric.label} in {own['covered']} of "
+                f"{own['periods']} held-out periods. The typical error was a factor of {own['error']:.1f}, against "
+                f"{unchanged['error']:.1f} for the forecast that nothing changes."
+            )
+    if plan.recommendation.add and not plan.exhaustive and plan.verdict != CANNOT_TELL:
+        lines.append("The search stopped at its limit of replays, so a slightly better purchase may exist.")
+    return [*lines, *plan.warnings]
+
+
+def _spread(plan: PurchasePlan) -> list[str]:
+    """Describe how the result varies between periods."""
+    lines = [
+        f"In a future {_period(plan)}, the {metric.label} is between {format_wait(low_s)} and {format_wait(high_s)} "
+        "(90% interval)."
+        for metric, (low_s, high_s) in zip(plan.metrics, plan.confidence.intervals_s, strict=False)
+    ]
+    if not (plan.request.targets and plan.is_feasible):
+        return lines
+    met, tried = plan.variations if plan.variations[1] else plan.confidence.drawn
+    if tried:
+        lines.append(
+            f"The targets are met in {met} of {tried} random mixes of the history's busy and quiet days. These mixes "
+            "cannot show a change in the kinds of jobs or in the cluster's rules."
+        )
+    met, tried = plan.confidence.history
+    if tried > 1:
+        lines.append(f"They are met in {met} of the {tried} periods of the history, with the same growth.")
+    if plan.by_period:
+        answers = "; ".join("none is enough" if each is None else describe_nodes(each) for each in plan.by_period)
+        lines.append(f"The purchases for these periods alone, from the oldest: {answers}.")
+    return lines
+
+
+def _month(plan: PurchasePlan, month: int) -> str:
+    if not plan.end_unix_s:
+        return f"month {month}"
+    return f"{datetime.fromtimestamp(plan.end_unix_s + month * MONTH_S, UTC):%B %Y}"
+
+
+def _without_purchase(plan: PurchasePlan) -> list[str]:
+    lines, first, last = [], plan.first_miss_month, max(plan.by_month)
+    if first is not None:
+        when = f"first misses the targets in {_month(plan, first)}" if first else "already misses the targets"
+        lines.append(f"Today's cluster {when}.")
+    elif plan.has_goal and last:
+        lines.append(f"Today's cluster meets the targets until at least {_month(plan, last)}.")
+    if plan.unchanged.score.met and plan.recommendation.add and plan.has_goal:
+        lines.append("It meets them on the history as a whole, but not with the requested confidence.")
+    lines.append(f"With today's load, {_waits(plan, plan.today)}.")
+    return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."] if last else lines
+
+
+def ranked_causes(plan: PurchasePlan) -> list[tuple[str, float]]:
+    return [(CAUSE_LABELS[name], share) for name, share in sorted(plan.causes.items(), key=lambda pair: -pair[1])]
+
+
+def _causes(plan: PurchasePlan) -> list[str]:
+    shares = [f"{share:.0%}: {label}" for label, share in ranked_causes(plan) if share >= NOTABLE_SHARE]
+    main = [MAIN_CAUSES[plan.main_cause]] if plan.main_cause in MAIN_CAUSES and plan.loads[0] else []
+    return [describe_causes(plan), *shares, *main] if shares else []
+
+
+def describe_causes(plan: PurchasePlan) -> str:
+    if plan.causes_are_recorded:
+        return f"These are shares of the recorded waiting, which averages {format_wait(plan.mean_wait_s)} per job."
+    return f"These are shares of the simulated waiting without a purchase, with {describe_load(plan)}."
+
+
+def _mean_wait(plan: PurchasePlan, forecast: Forecast) -> str:
+    """Return a clause with the mean wait, if the plan has no targets and therefore also minimises that."""
+    return "" if plan.request.targets else f" and the mean wait is {format_wait(forecast.score.mean_wait_s)}"
+
+
+def _alternatives(plan: PurchasePlan) -> list[str]:
+    goal = plan.recommendation.forecast.score
+    lines = [
+        f"{change}. Then {_waits(plan, each)}{_mean_wait(plan, each)}, without new hardware."
+        for change, each in plan.alternatives.items()
+        if (each.score.met if plan.request.targets else each.score <= goal)
+    ]
+    none = f"None of the {len(plan.alternatives)} changes of settings that were tried is sufficient by itself."
+    return lines or [none] * bool(plan.alternatives)

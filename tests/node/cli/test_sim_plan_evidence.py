@@ -1,0 +1,110 @@
+"""`fofoca sim plan` starts from demand and capacity, and declines if its inputs do not explain the history."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+BEGIN, HOUR, DAY = 1_793_000_000, 3600, 86_400
+HEADER = "JobID|User|Partition|Submit|Eligible|Start|End|ElapsedRaw|TimelimitRaw|AllocTRES|ReqTRES\n"
+NODE = "new:cpu=16,memory=64G,price=1"
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("slurm.conf").write_text("NodeName=c[1-2] CPUs=16 RealMemory=65536\nPartitionName=p Nodes=ALL Default=YES\n")
+
+
+def ran(job, submit_s, wait_s, run_s, cores=16):
+    submit, resources = BEGIN + submit_s, f"cpu={cores},mem=1G,node=1"
+    start = submit + wait_s
+    return f"{job}|ana|p|{submit}|{submit}|{start}|{start + run_s}|{run_s}|{run_s // 60}|{resources}|{resources}\n"
+
+
+def never_started(job, end="Unknown", eligible=BEGIN):
+    return f"{job}|ana|p|{BEGIN}|{eligible}|None|{end}|0|60||cpu=16,mem=1G,node=1\n"
+
+
+def plan(fofoca, rows, *words):
+    Path("dump").write_text(HEADER + "".join(rows))
+    done = fofoca("sim", "plan", "dump", "--slurm-conf", "slurm.conf", "--node-type", NODE, "--json", *words)
+    assert done.out, done.err
+    return json.loads(done.out)
+
+
+def test_overloaded_cluster_misses_even_a_generous_target(fofoca):
+    rows = [ran(job, job * 10 * HOUR, 0, 18 * HOUR) for job in range(12)]
+    result = plan(fofoca, rows, "--growth", "20%", "--target", "p95_wait<100h", "--confidence", "0")
+    load = next(each for each in result["load"] if each["resource"] == "cpu")
+    assert (load["today"], load["without_purchase"], load["with_purchase"]) == pytest.approx((0.9, 1.08, 0.72))
+    assert result["without_purchase"]["unstable"]
+    assert (result["verdict"], result["recommendation"]["add"]) == ("buy", {"new": 1})
+
+
+@pytest.mark.parametrize(
+    ("row", "count"),
+    [
+        (never_started(9), 1),
+        (never_started("9_[1-9:2,20%4]"), 6),
+        (never_started(9, end=BEGIN + 2 * HOUR), 1),
+        (never_started(9, end=BEGIN + 60), 0),
+        (never_started(9, eligible="Unknown"), 0),
+    ],
+    ids=["pending", "pending array", "cancelled late", "cancelled at once", "held"],
+)
+def test_jobs_that_waited_in_vain_are_demand(fofoca, row, count):
+    result = plan(fofoca, [ran(1, 0, 0, HOUR), ran(2, 0, 0, HOUR), row], "--target", "max_wait<1m")
+    assert result["basis"]["jobs_unserved"] == count
+    assert result["recommendation"]["add"].get("new", 0) == count
+
+
+def test_hidden_limit_gives_no_recommendation_until_it_is_described(fofoca):
+    rows = [ran(job, 0, job * HOUR, HOUR, cores=4) for job in range(12)]
+    result = plan(fofoca, rows, "--target", "p95_wait<1h")
+    assert (result["verdict"], result["recommendation"]["meets_targets"]) == ("cannot_tell", False)
+    assert result["doubts"][0]["missing"][0] == "limits"
+    assert result["causes"]["unexplained"] > 0.8
+
+    Path("limit.json").write_text('[{"kind": "user", "name": "*", "running_jobs_max": 1}]')
+    result = plan(fofoca, rows, "--target", "p95_wait<1h", "--settings", "limit.json")
+    assert (result["verdict"], result["main_cause"]) == ("targets_missed", "limits")
+
+
+def test_gpu_partition_without_gpu_requests_names_the_missing_setting(fofoca):
+    Path("slurm.conf").write_text("NodeName=g1 CPUs=16 RealMemory=65536 Gres=gpu:1\nPartitionName=p Nodes=g1\n")
+    assert plan(fofoca, [ran(1, 0, 0, HOUR, cores=2)], "--target", "max_wait<1h")["verdict"] == "cannot_tell"
+    words = ("sim", "plan", "dump", "--slurm-conf", "slurm.conf", "--node-type", NODE, "--target", "max_wait<1h")
+    assert "AccountingStorageTRES" in fofoca(*words).out
+    assert "Buy nothing" in fofoca(*words, "--model", "plain").out
+
+
+def test_purchase_is_sized_for_the_busy_week(fofoca):
+    rows = [ran(day * 10 + job, day * DAY, 0, HOUR) for day in range(21) for job in range(2)]
+    rows += [ran(1000 + day, day * DAY, HOUR, HOUR) for day in (8, 9)]
+    target = ("--target", "p95_wait<30m")
+    assert plan(fofoca, rows, *target, "--confidence", "0")["verdict"] == "buy_nothing"
+    result = plan(fofoca, rows, *target)
+    assert [each["add"] for each in result["periods"]] == [{}, {"new": 1}, {}]
+    assert result["recommendation"]["add"]["new"] >= 1
+    assert result["recommendation"]["cost_range"][0] == 0
+    assert not any(each["meets_targets"] for each in result["alternatives"])
+
+
+@pytest.mark.parametrize(("nodes", "add"), [("c1", 1), ("c[1-2]", 2)])
+def test_retired_nodes_are_replaced(fofoca, nodes, add):
+    result = plan(fofoca, [ran(1, 0, 0, HOUR), ran(2, 0, 0, HOUR)], "--target", "max_wait<1m", "--retire", nodes)
+    assert result["recommendation"]["add"] == {"new": add}
+    assert result["first_miss_month"] == 12
+
+
+def test_report_has_a_step_chart_and_both_neighbours(fofoca):
+    rows = [ran(job, 0, job // 2 * HOUR, HOUR) for job in range(8)]
+    plan(fofoca, rows, "--target", "max_wait<90m", "--report", "plan.html")
+    page = json.loads(Path("plan.html").read_text().split('id="data">')[1].split("</script>")[0])
+    parts = {each.get("title"): each for each in page["parts"]}
+    assert parts["Cost and waiting time"]["steps"]
+    names = [each["name"] for each in parts["Nearby options"]["rows"]]
+    assert names[1:4] == ["1 new node", "2 new nodes (recommended)", "3 new nodes"]
