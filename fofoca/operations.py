@@ -79,10 +79,12 @@ class Operations:
         return response
 
     def _change(self, request: Request, *, repeatable: bool = True) -> Operation[ApiResponse]:
-        """Send a request that changes something, and warn if it was risky."""
+        """Send a request that changes something, and issue the warnings in its response."""
         response = yield from self.cluster.call(request, repeatable=repeatable)
-        for warning in response.risk_warnings():
-            warn_caller(warning)
+        is_json = request.method != "GET" and "json" in response.headers.get("content-type", "")
+        if is_json and isinstance(document := response.json(), dict):
+            for warning in document.get("warnings", ()):
+                warn_caller(with_keywords(warning))
         return response
 
     def request(self, method: str, path: str, body: Any = None) -> Operation[Any]:
@@ -146,7 +148,7 @@ class Operations:
 
     def rerun(self, job_id: int, failed: bool) -> Operation[dict[str, int]]:
         request = API.rerun_job(job_id, failed=failed, key=os.urandom(16).hex())
-        return dict((yield from naming_keywords(self.cluster.call(request))).json()["jobs"])
+        return dict((yield from naming_keywords(self._change(request))).json()["jobs"])
 
     def rerun_job(self, job_id: int, failed: bool) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
@@ -205,7 +207,7 @@ class Operations:
                 raise
 
     def control(self, job_id: int, action: Literal["hold", "release"]) -> Operation[None]:
-        yield from self.cluster.call(API.control_job(job_id, action))
+        yield from self._change(API.control_job(job_id, action))
 
     def explain(self, job_id: int) -> Operation[str]:
         return str((yield from self._get(API.explain_job(job_id))).json()["summary"])
@@ -284,7 +286,7 @@ class Operations:
         return service
 
     def remove_service(self, name: str) -> Operation[None]:
-        yield from self.cluster.call(API.remove_service(name), repeatable=False)
+        yield from self._change(API.remove_service(name), repeatable=False)
 
     def volumes(self) -> Operation[list[Volume]]:
         return [Volume.from_json(raw) for raw in (yield from self._list(API.list_volumes())).json()]

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fofoca.errors import ClientError
-from fofoca.transport.agents import Agents
 
 PLURALS = {"artifacts": "artifact", "uploads": "upload"}
 """Alternative keys for the options that usually have several values."""
@@ -92,11 +91,3 @@ def _strings(location: str, value: object) -> tuple[str, ...]:
 def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Return the body of POST /v1/workflows, given each step's job body by name."""
     return {"jobs": {name: {"needs": list(step.needs), "job": jobs[name]} for name, step in steps.items()}}
-
-
-def rerun(agents: Agents, job_id: int, *, failed: bool = False) -> dict[str, int]:
-    """Submit a finished job or its workflow again, and return the new job IDs by name.
-
-    With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
-    """
-    return dict(agents.rerun_job(job_id, failed=failed, key=os.urandom(16).hex()).json()["jobs"])

@@ -31,7 +31,7 @@ def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
         except ApiProblem as problem:
             if problem.status == UNAUTHORIZED:
                 raise
-            if first_problem is None and problem.status != CONFLICT:
+            if first_problem is None and (problem.status != CONFLICT or problem.code == "limit-exceeded"):
                 first_problem = problem
             else:
                 print(f"fofoca: {printable(str(problem))}", file=sys.stderr)

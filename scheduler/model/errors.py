@@ -80,6 +80,12 @@ class LimitExceeded(OperationNotAllowed):
     error_code = "limit-exceeded"
 
 
+class OwnerSuspended(OperationNotAllowed):
+    """The work belongs to a user whom an operator has suspended."""
+
+    error_code = "user-suspended"
+
+
 class JobBusy(OperationNotAllowed):
     """The job cannot be updated while its tasks start or another update is in progress. The caller can retry."""
 

@@ -14,7 +14,7 @@ import msgspec
 
 from scheduler.core.clock import WallClock, format_time
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded
+from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
@@ -75,10 +75,10 @@ class JobPolicy:
     def apply(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
         """Return the spec with the cluster's settings applied, ready for the queue.
 
-        Raises InvalidSpec if the settings do not permit the request, and OperationNotAllowed if the owner is suspended.
+        Raises InvalidSpec if the settings do not permit the request, and OwnerSuspended if the owner is suspended.
         """
         if owner in self.suspended:
-            raise OperationNotAllowed(
+            raise OwnerSuspended(
                 f"Cannot accept the job: {OWNER_SUSPENDED}. An operator can undo this with `fofoca user resume`."
             )
         check_volumes(spec)

@@ -78,6 +78,15 @@ def test_workflow_runs_and_reruns(client: library.Client) -> None:
     assert list(jobs["b"].rerun_workflow(failed=True)) == ["b"]
 
 
+def test_rerun_issues_the_warnings_of_a_submission(client: library.Client) -> None:
+    with pytest.warns(library.ClusterWarning, match="cpu|cores"):
+        job = client.submit("true", cpu=999)
+    job.cancel()
+    job.wait(TIMEOUT_S)
+    with pytest.warns(library.ClusterWarning, match="cpu|cores"):
+        job.rerun().cancel()
+
+
 def test_submission_repeated_through_another_node_returns_same_job(client: library.Client) -> None:
     agents = client._operations.cluster.agents()
     first, second = (agents.with_addresses([address]) for address in agents.addresses)

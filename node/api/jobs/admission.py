@@ -92,7 +92,7 @@ async def admit(
         if kind in (Work.JOB, Work.SCHEDULE):
             spec, group_warnings = _with_allowed_groups(context, _with_defaults(context, spec))
         spec, priority_warnings = _apply_permissions(context, kind, spec, previous)
-        with _as_invalid_value():
+        with _as_invalid_value(f"[{index}]." if kind is Work.JOB and not isinstance(work, JobSpec) else ""):
             specs[index], policy_warnings = await _apply_policy(context, kind, owner, spec, previous)
         warnings |= dict.fromkeys((*group_warnings, *priority_warnings, *policy_warnings))
     for spec in specs:
@@ -115,11 +115,13 @@ async def admit(
 
 
 @contextmanager
-def _as_invalid_value() -> Iterator[None]:
+def _as_invalid_value(prefix: str = "") -> Iterator[None]:
     try:
         yield
     except InvalidSpec as error:
-        raise InvalidValue(body_field(error.field), error.value, error.expected, code=error.error_code) from None
+        raise InvalidValue(
+            prefix + body_field(error.field), error.value, error.expected, code=error.error_code
+        ) from None
 
 
 # --- Defaults

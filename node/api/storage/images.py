@@ -21,7 +21,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import BYTES, MISSING, ResponseType, route
 from node.api.schema.documents import ImageCopyDocument, ImageDocument, ImageNameDocument, PrunedDocument, PruneDocument
 from node.api.schema.render import to_document
-from node.base.errors import NotFound
+from node.base.errors import NotFound, UnknownImage
 from node.containers.images.build import BuildRequest, parse_build_request
 from node.containers.images.reference import parse_image_name
 from node.containers.images.store import Image
@@ -66,7 +66,10 @@ async def export(context: RequestContext) -> Response:
     # An image that has lost its name can be backed up only by its digest.
     digests = {each.digest for each in await list_cluster_images(context) if each.digest.startswith(reference)}
     if len(digests) != 1:
-        raise NotFound(f"{len(digests) or 'No'} images have the digest {reference}. `fofoca image ls` lists them.")
+        raise NotFound(
+            f"{len(digests) or 'No'} images have the digest {reference}. `fofoca image ls` lists them.",
+            code=UnknownImage.error_code,
+        )
     return StreamingResponse(await images.export_content(digests.pop()), media_type="application/x-tar")
 
 
@@ -106,7 +109,7 @@ async def show(context: RequestContext) -> list[ImageDocument]:
     if not matches:
         suggestion = did_you_mean(full_name, (f"{each.name}:{each.tag}" for each in images if each.name))
         missing_note = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
-        raise NotFound(f"Image {full_name} not found{missing_note}.{suggestion}")
+        raise NotFound(f"Image {full_name} not found{missing_note}.{suggestion}", code=UnknownImage.error_code)
     return matches
 
 

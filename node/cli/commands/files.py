@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import time
 from typing import Any
 
 import click
 
 from fofoca import files as transfers
-from fofoca import workflows
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_ID, JOB_TASKS, JobTasks
@@ -56,7 +56,9 @@ def rerun(job: int, failed: bool, as_json: bool) -> None:
     The ID of any step of a workflow selects the whole workflow. With --failed, only its failed steps and the steps that
     depend on them run again.
     """
-    ids = workflows.rerun(connect.agents(), job, failed=failed)
+    accepted = connect.agents().rerun_job(job, failed=failed, key=os.urandom(16).hex()).json()
+    output.print_warnings(accepted)
+    ids = accepted["jobs"]
     output.print_json(ids) if as_json else print(*ids.values(), sep="\n")
 
 

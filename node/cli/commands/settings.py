@@ -258,6 +258,8 @@ def _parse_resource(field: str, text: str) -> tuple[str, float]:
     name, _, amount = text.strip().partition("=")
     if name == "memory" and field != "billing" and amount != "0":
         return name, parse_size(amount, field)
+    if name == "cpu" and field != "billing" and amount.endswith("m"):
+        return name, parse_cpu(amount, field) / 1000
     if not re.fullmatch(r"\d{1,18}(\.\d+)?", amount, re.ASCII):
         raise CommandError(f"{field}: {text!r} is not valid. Use RESOURCE=AMOUNT, such as gpu=2,cpu=64,memory=1T.")
     return name, float(amount)

@@ -256,7 +256,7 @@ class ImageExchange:
         if self.store.resolve(reference) is not None:
             await self._remove_local_name(reference)
         elif digest is None:
-            raise NotFound(f"Image {reference} not found.")
+            raise NotFound(f"Image {reference} not found.", code=UnknownImage.error_code)
         await self._publish_name(reference, "", 0)
         await self._remove_unnamed(reference, digest)
 
@@ -267,7 +267,7 @@ class ImageExchange:
         """
         digest = self._names.digest(f"{name}:{tag}")
         if digest is None:
-            raise NotFound(f"Image {name}:{tag} not found.")
+            raise NotFound(f"Image {name}:{tag} not found.", code=UnknownImage.error_code)
         return await self.export_content(digest)
 
     async def export_content(self, digest: str) -> AsyncIterator[bytes]:

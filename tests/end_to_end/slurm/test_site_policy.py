@@ -61,9 +61,12 @@ def test_imported_site_admits_only_its_members(ana: User, ben: User) -> None:
 def test_changes_of_existing_work_follow_the_policy_and_report_warnings(ana: User) -> None:
     job = ana.shell("sbatch --parsable --hold -t1 -o /dev/null --wrap true").out.strip()
     ana.fofoca.ok("settings", "set", "policy/default", "bursting=true", "services=everyone")
+    bursting = ana.shell("fofoca submit --image busybox --time 1m --cpu 100m --limit-cpu 1 -- true").out.strip()
     assert ana.shell("fofoca service deploy web -d --image busybox --replicas 0 -- sleep 60").code == 0
     try:
+        assert ana.shell(f"fofoca wait {bursting}").code == 0
         ana.fofoca.ok("settings", "set", "policy/default", "bursting=false")
+        assert "lowered to the request" in ana.shell(f"fofoca rerun {bursting}").err
         assert "Deploy or submit it again" in ana.shell("fofoca service scale web 1 -d").err
         ana.fofoca.ok("settings", "set", f"user/{ana.name}", "job_time_max=10m")
         ana.fofoca.ok("settings", "set", "policy/default", "services=operators")

@@ -599,3 +599,11 @@ async def test_unknown_field_of_a_workflow_step_is_named(cluster) -> None:
         refused = (await client.post("/v1/workflows", json={"jobs": steps})).json()
     assert refused["field"] == "jobs.b.job.memory"
     assert "memory_bytes" in refused["expected"]
+
+
+async def test_one_cause_has_one_code_and_names_the_workflow_step(cluster) -> None:
+    async with cluster["n1"].client() as client:
+        assert (await client.get("/v1/images/nothing")).json()["code"] == "unknown-image"
+        steps = {"a": {"job": JOB}, "b": {"job": JOB | {"queueing": {"partition": "nothing"}}}}
+        refused = (await client.post("/v1/workflows", json={"jobs": steps})).json()
+    assert refused["field"] == "jobs.b.queueing.partition"
