@@ -56,6 +56,9 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     yield from site.not_taken_live
     if grace_s := max((parse_number(each, "gracetime", 0) for each in site.partitions), default=0):
         settings.setdefault(("preemption", "default"), {})["grace_s"] = grace_s
+        shorter = [each["partitionname"] for each in site.partitions if parse_number(each, "gracetime", 0) < grace_s]
+        if shorter:
+            yield f"the shorter GraceTime of {', '.join(shorter)} (the longest applies to all partitions)"
     enforced = {each.strip() for each in site.rules.get("accountingstorageenforce", "").lower().split(",")}
     enforced -= {"", "0", "none"}
     policy = settings["policy", "default"] = {
@@ -129,3 +132,5 @@ def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]
         if (qos := fields.get("qos")) and ("qos", qos) not in settings and ("qos", qos) not in existing:
             fields["open"] = False
             yield f"partition {name}: the limits of its QOS {qos} (it is closed until you add --qos FILE)"
+        elif qos and settings.get(("qos", qos), existing.get(("qos", qos), {})).get("minutes_max"):
+            yield f"partition {name}: the budget of its QOS {qos} (only jobs that have this QOS are charged to it)"

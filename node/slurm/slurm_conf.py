@@ -14,7 +14,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from node.base.errors import InvalidValue
-from node.base.notation.host_lists import expand_hosts
+from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.slurm.conf_keys import is_accounted_for
 from node.slurm.limit_words import resource_name
 from node.slurm.syntax import parse_time
@@ -102,7 +102,9 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
             pairs = defaults[kind] | pairs
             if not pairs[kind]:
                 raise InvalidValue(f"{kind[:-4].title()}Name", "", "Add a name after the equals sign.")
+            noted = len(site.not_taken)
             _note(site, f"{kind[:-4]} {pairs[kind]}", kind, pairs)
+            site.not_taken_live += site.not_taken[noted:] if kind == "nodename" else ()
             partitions.append(pairs) if kind == "partitionname" else site.nodes.append(_nodes(site, pairs))
             if kind == "nodename" and pairs.get("state", "").upper() in UNAVAILABLE:
                 down += site.nodes[-1].names
@@ -115,7 +117,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
         else:
             rules |= pairs
     if not site.nodes:
-        skipped = f" Not imported: {'; '.join(site.not_taken)}." if site.not_taken else ""
+        skipped = f" Not imported: {'; '.join(site.not_taken_live)}." if site.not_taken_live else ""
         raise InvalidValue("slurm.conf", "", f"The file must contain at least one NodeName= line.{skipped}")
     defined = Counter(name for each in site.nodes for name in each.names)
     if twice := [name for name, count in defined.items() if count > 1]:
@@ -131,7 +133,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     site.settings += [{"kind": "account", "name": name} for name in allowed]
     site.settings += _preemption(site, rules)
     site.qos_points = min(1e6, _worth_s(rules, "priorityweightqos") / Ranking().priority_s)
-    site.settings += [{"kind": "ranking", "name": "default", **_ranking(rules)}, *_licences(rules)]
+    site.settings += [{"kind": "ranking", "name": "default", **_ranking(rules)}, *_licences(site, rules)]
     return site
 
 
@@ -227,6 +229,7 @@ def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
     names = set(down)
     if names:
         site.not_taken.append(f"{len(names)} nodes such as {min(names)} (their state is down, drained or future)")
+        site.not_taken_live.append(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca drain`)")
     groups = (each._replace(names=tuple(name for name in each.names if name not in names)) for each in site.nodes)
     if not (available := [each for each in groups if each.names]):
         raise InvalidValue("slurm.conf", "", "At least one node must not be down, drained or future.")
@@ -254,7 +257,7 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
     where = f"node {pairs['nodename']}"
     if others := [each for each in entries if each and not _GRES_GPU.fullmatch(each)]:
-        site.not_taken.append(f"{where}: gres={','.join(others)} (generic resources other than GPUs)")
+        site.skip(f"{where}: gres={','.join(others)} (generic resources other than GPUs)")
     if len(models) > 1:
         site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
     model = models.pop() if len(models) == 1 else ""
@@ -368,7 +371,10 @@ def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str,
     yield {"kind": "preemption", "name": "default", "mode": "requeue", "run_min_s": exempt_s}
 
 
-def _licences(rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
+def _licences(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
     for each in filter(None, rules.get("licenses", "").split(",")):
         name, _, count = each.replace("*", ":").partition(":")  # Old versions of Slurm use an asterisk.
+        if "@" in name:
+            site.skip(f"licenses={each} (a remote licence; define it without the server's name)")
+            continue
         yield {"kind": "licence", "name": name, "count": int(count) if count.isdigit() else 1}

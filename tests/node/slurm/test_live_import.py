@@ -135,3 +135,14 @@ def test_dump_names_the_fields_that_it_cannot_hold():
     assert not list(omitted_from_dump(tree_of(settings)))
     settings["account", "physics"] |= {"budget_decays": False, "tasks_max": 2}
     assert list(omitted_from_dump(tree_of(settings))) == ["account/physics: tasks_max, budget_decays"]
+
+
+def test_node_rules_and_rules_that_apply_differently_are_listed(tmp_path: Path):
+    (conf := tmp_path / "slurm.conf").write_text(
+        "NodeName=n[1-2] CoreSpecCount=2\nDownNodes=n1\nLicenses=a@server:3\n"
+        "PartitionName=p Nodes=ALL QOS=q GraceTime=60\nPartitionName=r Nodes=ALL\n"
+    )
+    tree = AccountTree([{"kind": "qos", "name": "q", "minutes_max": {"cpu": 1}}])
+    listed = "\n".join(site_settings(str(conf), None, None, tree)[1])
+    for expected in ("corespeccount=2", "nodes n1", "a@server", "GraceTime of r", "budget of its QOS q"):
+        assert expected in listed
