@@ -14,7 +14,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
-from scheduler.model.job import ArrayRange, JobSpec, State
+from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, State
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 from scheduler.model.report import Report
 from scheduler.model.schedule import parse_run_key
@@ -42,6 +42,7 @@ class TaskView(msgspec.Struct, frozen=True):
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     """The task's time limit, if it differs from the job's."""
     preempted_unix_s: float = 0.0
+    former_terms: tuple[FormerTerms, ...] = ()
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -345,6 +346,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         record.previous,
         msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
         record.preempted_unix_s,
+        job.record.former_terms,
     )
 
 

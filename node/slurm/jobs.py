@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
+from operator import mul
 from typing import Any
 
 from node.base.notation.host_lists import compress_hosts
@@ -115,8 +116,9 @@ class JobRow:
 
     @property
     def asked(self) -> Mapping[str, Any]:
-        """The job's specification, including changes since submission."""
+        """The job's specification, including the changes that applied to this row's attempt."""
         spec: Mapping[str, Any] = self.job["asked"]
+        spec = {**spec, **self.result["asked"]} if "asked" in self.result else spec
         return {**spec, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else spec
 
     @property
@@ -318,10 +320,51 @@ class JobRow:
 
     @property
     def cpu_time_s(self) -> int:
-        """The cores that the job held, times its run time. A resized job counts with its mean size."""
-        if (mean := self.result.get("mean_request")) is None or self.is_exclusive:
-            return int(self.run_s()) * self.cpus
-        return round(self.run_s() * int(mean[0]) / 1000 * self.node_count * int(self.asked.get("tasks_per_node") or 1))
+        """The cores that the job held, times its run time. A resized job counts with its mean size.
+
+        The time in which a member of a gang had already finished does not count.
+        """
+        mean = None if self.is_exclusive else self.result.get("mean_request")
+        members = self.members if self.end_unix_s else []
+        if mean is None:
+            run_s = int(self.run_s())
+            weights = [self.member_cpu_milli(index) or 1 for index, _ in members]
+            unused = (int(max(0.0, run_s - held_s(each))) for _, each in members)
+            unused_s = sum(map(mul, weights, unused)) / sum(weights) if len(members) > 1 else 0
+            return round((run_s - unused_s) * self.cpus)
+        return round(self.core_s)
+
+    @property
+    def members(self) -> list[tuple[int, Mapping[str, Any]]]:
+        """The index and result of each of the row's tasks. A result that has not arrived is taken to be the row's."""
+        if self.index is not None or len(listed := self.job.get("listed") or ()) < 2:
+            return [(self.index or 0, self.result)]
+        return [(each["index"], self._result_of(each) or self.result) for each in listed]
+
+    def _result_of(self, task: Mapping[str, Any]) -> Mapping[str, Any] | None:
+        """Return a member's result in this row's attempt."""
+        attempts = (*task.get("previous", ()), task)
+        return next((each.get("result") for each in attempts if each.get("attempt") == self.attempt), None)
+
+    def member_cpu_milli(self, index: int) -> int:
+        """Return the millicores that one task requested. The components of a heterogeneous job differ."""
+        nodes = [each for each in self.asked.get("components") or () for _ in range(each.get("nodes", 1))]
+        return int((nodes[index] if nodes else self.asked).get("cpu_milli", 0))
+
+    @property
+    def core_s(self) -> float:
+        """The requested cores of each finished task, times the time for which it held them."""
+        amounts = (
+            each.get("mean_request", [self.member_cpu_milli(index)])[0] * held_s(each) for index, each in self.members
+        )
+        return float(sum(amounts) / 1000)
+
+
+def held_s(result: Mapping[str, Any]) -> float:
+    """Return the time for which an attempt is charged, or 0 if it never ran."""
+    if not result.get("started_unix_s"):
+        return 0.0
+    return max(0.0, float(result["ended_unix_s"] - result["started_unix_s"] - result.get("frozen_s", 0)))
 
 
 def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:

@@ -89,6 +89,8 @@ class Eligibility(Component):
         dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
         if dependencies_changed:
             self.leave(fx, job)
+        attempts = sum(each.attempt for each in job.tasks.values())
+        job.record = job.record.before_update(spec, attempts, self._wall.unix_s(fx.now))
         job.replace_spec(spec)
         put_job(fx, job.record)
         if dependencies_changed:

@@ -1,6 +1,6 @@
 """List the finished tasks that a home still stores, page by page, for accounting and replays.
 
-Each task has one row, for its last attempt. Only `held_s` includes the earlier ones.
+Each task has one row, for its last attempt. Only `held_s` and the mean request include the earlier ones.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import msgspec
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import FINAL, phase_of
 from scheduler.model.allocated import occupied, task_request
+from scheduler.model.job import terms_at
 from scheduler.model.task import Result
 
 TASKS_PER_PAGE_MAX = 10_000
@@ -21,7 +22,7 @@ NEVER_RAN = Result()
 class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The request and result of a finished task. The times are 0 if the task never ran.
 
-    A task that was resized has its mean request, and an exclusive one has the amount that it occupied.
+    The request is the mean over the stored attempts. An exclusive task has the amount that it occupied.
     """
 
     job: int
@@ -96,13 +97,20 @@ def _make_row(job: Job, index: int) -> EndedTask:
     # A task that was cancelled while it waited for a retry is described by its last attempt.
     last = task.previous[-1] if task.previous and not task.node else task
     result = last.result or NEVER_RAN
-    cpu_milli, memory_bytes = result.mean_request or occupied(spec, task_request(spec, index), result.whole_node)
+    results = [each for each in (task.result, *(old.result for old in task.previous)) if each and each.held_s]
+    held_s = sum(each.held_s for each in results)
+    cpu_milli, memory_bytes = (
+        round(sum(_size(job, index, each)[at] * each.held_s for each in results) / held_s) if held_s else amount
+        for at, amount in enumerate(_size(job, index, result))
+    )
+    terms = terms_at(record.former_terms, result.started_unix_s)
+    payer = terms or spec.queueing
     return EndedTask(
         job=job.id,
         index=index,
         name=spec.name,
         owner=record.owner,
-        account=spec.queueing.account,
+        account=payer.account,
         kind=spec.kind.value,
         state=task.state.value,
         node=last.node,
@@ -117,9 +125,17 @@ def _make_row(job: Job, index: int) -> EndedTask:
         gang=spec.gang.size if spec.gang is not None else 0,
         cpu_ns=result.cpu_ns,
         memory_peak_bytes=result.memory_peak_bytes,
-        partition=spec.queueing.partition,
+        partition=payer.partition,
         nodes=spec.gang.nodes if spec.gang is not None else 1,
-        gpus=spec.request.get("gpu"),
-        qos=spec.queueing.qos,
-        held_s=sum(each.held_s for each in (task.result, *(old.result for old in task.previous)) if each is not None),
+        gpus=(terms or spec).request.get("gpu"),
+        qos=payer.qos,
+        held_s=held_s,
     )
+
+
+def _size(job: Job, index: int, result: Result) -> tuple[int, int]:
+    """Return the mean millicores and memory that an attempt held."""
+    request, terms = task_request(job.spec, index), terms_at(job.record.former_terms, result.started_unix_s)
+    if terms and terms.request != job.spec.request:  # A heterogeneous job cannot be resized.
+        request = terms.request
+    return result.mean_request or occupied(job.spec, request, result.whole_node)

@@ -262,6 +262,26 @@ CANCELLED_BY = "cancelled by "
 """The start of `JobRecord.why_cancelled` if someone other than the owner cancelled the job. The user's name follows."""
 
 
+FORMER_TERMS_MAX = 100
+
+
+class FormerTerms(msgspec.Struct, frozen=True, gc=False):
+    """The request and the payer of a job before an update. Reports describe earlier attempts with them."""
+
+    until_unix_s: float
+    attempts: int
+    """The number of attempts of all tasks at that time."""
+    request: Resources
+    account: str
+    partition: str
+    qos: str
+
+
+def terms_at(former: Sequence[FormerTerms], started_unix_s: float) -> FormerTerms | None:
+    """Return the terms under which an attempt started, or None if they are the current ones or it never started."""
+    return next((each for each in former if 0 < started_unix_s < each.until_unix_s), None)
+
+
 class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """The home's durable record of a job. Each task has a separate record.
 
@@ -296,6 +316,18 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
 
     Attempt 0 stands for all later attempts of a task that was updated while it was pending.
     """
+    former_terms: tuple[FormerTerms, ...] = ()
+    """The terms that updates have replaced, oldest first."""
+
+    def before_update(self, spec: JobSpec, attempts: int, unix_s: float) -> JobRecord:
+        """Return the record with its current terms preserved, if `spec` changes them and an attempt has used them."""
+        old, new = (
+            FormerTerms(unix_s, attempts, request, queueing.account, queueing.partition, queueing.qos)
+            for request, queueing in ((self.spec.request, self.spec.queueing), (spec.request, spec.queueing))
+        )
+        if old == new or attempts == (self.former_terms[-1].attempts if self.former_terms else 0):
+            return self
+        return msgspec.structs.replace(self, former_terms=(*self.former_terms, old)[-FORMER_TERMS_MAX:])
 
     @property
     def cancelled_by(self) -> str:

@@ -27,15 +27,10 @@ class JobUsage:
     cpu_s: float
     peak_bytes: int
     longest_s: float
-    core_s: float = 0.0
-    """The reserved cores times the run time."""
 
 
-def summarize_usage(tasks: Sequence[Mapping[str, Any]], cpu_milli: int = 0) -> JobUsage | None:
-    """Summarize the usage in task documents, or return None if no task has finished.
-
-    `cpu_milli` is the request of the tasks that were not resized.
-    """
+def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
+    """Summarize the usage in task documents, or return None if no task has finished."""
     ended = [result for task in tasks if (result := task.get("result")) and result["started_unix_s"]]
     if not ended:
         return None
@@ -46,7 +41,6 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]], cpu_milli: int = 0) -> J
         sum(each["cpu_ns"] for each in ended) / 1e9,
         max(each["memory_peak_bytes"] for each in ended),
         max(spans),
-        sum(span * each.get("mean_request", [cpu_milli])[0] for span, each in zip(spans, ended, strict=True)) / 1000,
     )
 
 

@@ -128,7 +128,9 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     `unhealthy` is the message of the last health check if that check caused the stop. `last_lines` holds the last
     output lines of a failed attempt. `artifacts` is the digest of the attempt's artifacts, if it has any.
     `frozen_s` is the time that was not charged because of suspension or preemption. `mean_request` has the mean
-    millicores and bytes of memory of an attempt that was resized.
+    millicores and bytes of memory of an attempt that was resized. If the job was updated after the attempt had started,
+    `asked` has the attempt's own `account`, `partition` and `qos` and, unless it was resized, its `cpu_milli`,
+    `memory_bytes` and `extra`.
     """
 
     exit_code: int | None
@@ -145,6 +147,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     artifacts: str = ""
     frozen_s: float | msgspec.UnsetType = msgspec.UNSET
     mean_request: tuple[int, int] | msgspec.UnsetType = msgspec.UNSET
+    asked: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from functools import cache
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -27,8 +27,8 @@ from node.base.notation.task_ranges import id_of_element
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
 from scheduler.model.allocated import whole_node
-from scheduler.model.job import ArrayRange, JobSpec, OnLost, State, format_constraint
-from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
+from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
+from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
@@ -99,9 +99,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         on_lost="requeue" if spec.on_lost is OnLost.REQUEUE else spec.on_lost,
         command=tuple(word[:WORD_LENGTH_MAX] for word in spec.words[:WORDS_MAX]),
         image=spec.image,
-        cpu_milli=spec.request.cpu_milli,
-        memory_bytes=spec.request.memory_bytes,
-        extra={name: count for name, count in spec.request.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES)},
+        **_request_fields(spec.request),
         time_limit_s=spec.time_limit_s,
         priority=spec.priority,
         partition=queueing.partition,
@@ -172,18 +170,31 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
-        result=_result(task.result),
+        result=_result(task.result, task.former_terms),
         previous=tuple(
-            to_document(PreviousAttemptDocument, each, result=_result(each.result)) for each in task.previous
+            to_document(PreviousAttemptDocument, each, result=_result(each.result, task.former_terms))
+            for each in task.previous
         ),
     )
 
 
-def _result(result: Result | None) -> ResultDocument | None:
+def _result(result: Result | None, former: Sequence[FormerTerms]) -> ResultDocument | None:
     if result is None:
         return None
     frozen_s = round(result.stood.sum_s, 3) if result.stood is not None else msgspec.UNSET
-    return to_document(ResultDocument, result, frozen_s=frozen_s, mean_request=result.mean_request or msgspec.UNSET)
+    asked: dict[str, Any] = {}
+    if terms := terms_at(former, result.started_unix_s):
+        asked = {"account": terms.account, "partition": terms.partition, "qos": terms.qos}
+        asked |= {} if result.mean_request else _request_fields(terms.request)
+    mean_request = result.mean_request or msgspec.UNSET
+    return to_document(
+        ResultDocument, result, frozen_s=frozen_s, mean_request=mean_request, asked=asked or msgspec.UNSET
+    )
+
+
+def _request_fields(request: Resources) -> dict[str, Any]:
+    extra = {name: count for name, count in request.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES)}
+    return {"cpu_milli": request.cpu_milli, "memory_bytes": request.memory_bytes, "extra": extra}
 
 
 def explanation(explained: Explanation) -> ExplanationDocument:

@@ -56,7 +56,7 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
     if not shown:
         return [f"Job not found: {job['id']}"]
     line = next((each for each in shown if each.state in FAILURES), shown[0])
-    use = summarize_usage(listed, line.asked.get("cpu_milli", 0))
+    use = summarize_usage(listed)
     code, _, signal = line.exit_code.partition(":")
     code = code if signal == "0" else line.exit_code
     report = [f"Job ID: {line.id if ranges else job['id']}", f"Cluster: {cluster_name()}"]
@@ -68,16 +68,20 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
             "Efficiency is available after the job has finished. Use sstat for running jobs.",
         ]
     report.append(f"State: {line.state} (exit code {code})")
-    return [*report, *_efficiency(line, use), *(f"Advice: {each}" for each in advice(line.asked, use))]
+    return [
+        *report,
+        *_efficiency(line, use, sum(each.core_s for each in shown)),
+        *(f"Advice: {each}" for each in advice(line.asked, use)),
+    ]
 
 
-def _efficiency(line: JobRow, use: JobUsage) -> list[str]:
+def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
     """Return the efficiency lines.
 
     CPU time is summed over tasks. Memory is the highest peak, since it is requested per task.
     """
     cores = max(1, line.cpus // line.node_count)
-    reserved_s, requested_bytes = use.core_s, line.asked.get("memory_bytes", 0)
+    requested_bytes = line.asked.get("memory_bytes", 0)
     return [
         *([f"Tasks: {use.tasks}"] if use.tasks > 1 else []),
         *(["Cores: 1"] if line.cpus == 1 else [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]),

@@ -410,3 +410,17 @@ def test_free_cores_of_draining_node_are_not_idle(
     monkeypatch.setattr(AgentClient, "get", lambda self, path: nodes if path == "/v1/nodes" else [])
     assert sinfo_main(["-h", "-o", "%C"]) == 0
     assert capsys.readouterr().out == "1/4/3/8\n"
+
+
+def test_core_time_follows_each_member_and_the_terms_of_each_attempt() -> None:
+    def ran(index, seconds, **more):
+        return task(index, "succeeded", f"n{index}", started_unix_s=1000.0, ended_unix_s=1000.0 + seconds, **more)
+
+    def row(listed, **asked):
+        return next(lines(job("succeeded", ended_unix_s=1010.0, listed=listed, asked={"cpu_milli": 1000, **asked})))
+
+    assert row([ran(0, 10), ran(1, 2)], nodes=2).cpu_time_s == 12
+    mixed = row([ran(0, 10), ran(1, 10)], nodes=2, components=[{"cpu_milli": 1000}, {"cpu_milli": 3000}])
+    assert (mixed.core_s, mixed.cpu_time_s) == (40, 40)
+    earlier = row([ran(0, 10, asked={"cpu_milli": 3000, "account": "old"})], account="new")
+    assert (earlier.cpu_time_s, earlier.asked["account"]) == (30, "old")

@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.home import meters
+from scheduler.home.history import ended_tasks
 from scheduler.home.usage import interval_usage
 from scheduler.model import codec
-from scheduler.model.events import CancelJob, MessagesReceived, RequeueJob, SetSetting, SuspendTask, UpdateJob
+from scheduler.model.events import CancelJob, HoldJob, MessagesReceived, RequeueJob, SetSetting, SuspendTask, UpdateJob
 from scheduler.model.job import ArrayRange, Constraint, OnLost, Operator, State
 from scheduler.model.messages import Ended
 from scheduler.model.resources import Resources
@@ -125,6 +126,23 @@ def test_running_job_is_reported_and_its_result_has_its_mean_size(monkeypatch: p
     request(cluster, "n1", CancelJob(job, 0.0))
     (task,) = cluster.agent("n1").job(job).tasks
     assert task.result.mean_request[0] == pytest.approx(505, abs=15)
+
+
+def test_update_of_a_requeued_job_does_not_change_its_earlier_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    truth = Truth(cluster, monkeypatch)
+    job = cluster.submit("n1", sized(1000))
+    cluster.run(20)
+    request(cluster, "n1", HoldJob(job))
+    request(cluster, "n1", RequeueJob(job))
+    for cpu_milli in (500, 10):
+        spec = cluster.agent("n1").job(job).spec
+        request(cluster, "n1", UpdateJob(job, replace(spec, request=sized(cpu_milli).request)))
+    request(cluster, "n1", CancelJob(job, 0.0))
+    jobs = cluster.agent("n1").parts.home.jobs
+    assert [each.request.cpu_milli for each in jobs[job].record.former_terms] == [1000]
+    (row,), _ = ended_tasks(jobs, None, (0, 0), 1)
+    assert row.cpu_milli / 1000 * row.held_s == pytest.approx(truth.core_s[job], abs=0.3)
 
 
 def test_new_leader_holds_limited_jobs_until_the_usage_of_every_home_is_known() -> None:
