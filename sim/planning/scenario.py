@@ -31,10 +31,11 @@ OnStart = Callable[[int, tuple[str, ...]], None]
 
 
 class Replica(NamedTuple):
-    """A running instance of a service."""
+    """An instance of a service. `node` is "" if it is waiting for one."""
 
     node: str
     request: Resources
+    service: str = ""
 
 
 class Scenario(NamedTuple):

@@ -126,7 +126,8 @@ def unknown_jobs(source: BatchTrace) -> int:
 def with_unserved(source: BatchTrace) -> Workload:
     """Return the jobs that ran and those that waited in vain. Raises BadValue if there are too many of the latter.
 
-    Such a job runs for the share of its time limit that the other jobs used, or else for their median run time.
+    Such a job runs for the share of its time limit that the other jobs used, or else for their median run time. Its
+    recorded wait lasts until it was cancelled, or until the last submission.
     """
     ran = source.workload
     unserved = [each for each in source.unserved or () if each.need]
@@ -138,7 +139,7 @@ def with_unserved(source: BatchTrace) -> Workload:
     used_share, typical_s = sum(ran.run_s) / sum(ran.estimate_s), median(ran.run_s)
     users = {each.user: number for each, number in zip(ran.details, ran.users, strict=False)}
     work, knows_memory = ran.select(range(len(ran))), source.knows_memory
-    work.recorded_waits_s = []
+    end_s = max(ran.submit_s[-1], *(each.submit_s for each in unserved))
     for each in unserved:
         run_s = ceil(each.limit_s * used_share) or typical_s
         user = users.setdefault(each.details.user, len(ran) + len(users))
@@ -146,5 +147,6 @@ def with_unserved(source: BatchTrace) -> Workload:
         for _ in range(each.count_of_jobs):
             work.append(Job(0, each.submit_s, run_s, max(each.limit_s, run_s), each.need, user))
             work.details += [details] * bool(ran.details)
+            work.recorded_waits_s += [each.waited_s or end_s - each.submit_s] * bool(ran.recorded_waits_s)
     work.sort()
     return work

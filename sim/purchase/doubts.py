@@ -11,6 +11,7 @@ from sim.purchase.causes import UNEXPLAINED, Causes
 from sim.purchase.demand import unknown_jobs
 from sim.purchase.offers import partition_members
 from sim.purchase.request import WaitTarget
+from sim.replay.workload import Workload
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR
 
@@ -59,13 +60,8 @@ def wait_doubts(
     scenario: Scenario, metric: WaitTarget, causes: Causes | None, starts_s: Sequence[float | None]
 ) -> Iterator[Doubt]:
     """Yield the doubts about one metric, given the causes of its jobs' recorded waits and the best model's starts."""
-    work = scenario.source.workload
-    pairs = [
-        (recorded_s, start_s - work.submit_s[job])
-        for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False))
-        if recorded_s is not None and start_s is not None and metric.applies(work, job)
-    ]
-    recorded_s, simulated_s = (metric.statistic([each[index] for each in pairs]) for index in (0, 1))
+    waits = _paired_waits(scenario.source.workload, starts_s, metric)
+    recorded_s, simulated_s = map(metric.statistic, waits)
     relevant_s = max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
     if causes and causes.shares[UNEXPLAINED] > UNEXPLAINED_MAX and recorded_s > relevant_s:
         where = f" in partition {metric.partition}" if metric.partition else ""
@@ -79,7 +75,7 @@ def wait_doubts(
                 "waited at that level, which suggests a limit."
             )
         yield Doubt(reason, _missing(scenario, causes))
-    elif len(pairs) >= JOBS_MIN and (
+    elif len(waits[0]) >= JOBS_MIN and (
         max(recorded_s, simulated_s) + relevant_s > ROUGH_FACTOR * (min(recorded_s, simulated_s) + relevant_s)
     ):
         reason = (
@@ -87,6 +83,36 @@ def wait_doubts(
             f"{format_wait(simulated_s)}."
         )
         yield Doubt(reason, _missing(scenario, causes) if recorded_s > simulated_s else ["cluster"])
+
+
+def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
+    """Yield a doubt if jobs waited in vain although a replay starts them soon. `demand` includes those jobs."""
+    work, ran = demand.source.workload, recorded.source.workload
+    if len(work) == len(ran) or not work.recorded_waits_s:
+        return
+    total_s, of_ran_s = (sum(filter(None, each.recorded_waits_s)) for each in (work, ran))
+    starts_s = demand.replay().starts_s if total_s - of_ran_s > UNEXPLAINED_MAX * total_s else []
+    for metric in metrics:
+        recorded_s, simulated_s = _paired_waits(work, starts_s, metric)
+        is_relevant = metric.statistic(recorded_s) > max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
+        if is_relevant and sum(recorded_s) > ROUGH_FACTOR * sum(simulated_s):
+            reason = (
+                f"{len(work) - len(ran):,} jobs waited and never started, but the described cluster had room for them."
+            )
+            yield Doubt(reason, ["limits", "holds"])
+            return
+
+
+def _paired_waits(
+    work: Workload, starts_s: Sequence[float | None], metric: WaitTarget
+) -> tuple[list[float], list[float]]:
+    """Return the recorded and the simulated waits of the metric's jobs that have both."""
+    pairs = [
+        (recorded_s, start_s - work.submit_s[job])
+        for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False))
+        if recorded_s is not None and start_s is not None and metric.applies(work, job)
+    ]
+    return [each[0] for each in pairs], [each[1] for each in pairs]
 
 
 def _suggests_limits(causes: Causes) -> bool:

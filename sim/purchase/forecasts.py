@@ -11,7 +11,7 @@ from sim.planning.sweep import parallel_map
 from sim.purchase.backtest import Errors
 from sim.purchase.calibration import WaitModel
 from sim.purchase.demand import Demand, covered_s
-from sim.purchase.future import Future, place_services
+from sim.purchase.future import Future, displaced_by_failures, place_services
 from sim.purchase.offers import Expansion
 from sim.purchase.periods import Periods, split
 from sim.purchase.request import PurchaseRequest, WaitTarget
@@ -75,7 +75,10 @@ class Forecaster:
     def bought(self, future: Future, fleet: Fleet) -> tuple[Scenario, int]:
         """Return the cluster that batch jobs can use after a purchase, and the number of replicas without a node."""
         scenario, unplaced = place_services(self._expansion.apply(future.scenario, fleet), future.requests)
-        return scenario, len(unplaced)
+        if self._failures is None or not scenario.services:
+            return scenario, len(unplaced)
+        down_share = self._failures[1] / sum(self._failures)
+        return scenario, len(unplaced) + displaced_by_failures(scenario, down_share, self._request.confidence)
 
     def get(self, trial: Trial, fleet: Fleet) -> Forecast:
         return self.all([(trial, fleet)])[0]
@@ -121,7 +124,9 @@ class Forecaster:
             self._judge(work, {job: waits[job] for job in jobs if job in waits}, unrunnable + unplaced, trial)
             for jobs in split(work, self._periods.edges_s)
         ]
-        return Forecast(whole.waits_s, whole.score._replace(met=whole.score.met and not unstable), periods, unstable)
+        if unstable:
+            whole, *periods = (each._replace(score=each.score._replace(met=False)) for each in (whole, *periods))
+        return whole._replace(periods=periods, unstable=unstable)
 
     def _waits(self, model: WaitModel, scenario: Scenario) -> tuple[dict[int, float], int]:
         """Return the waits of the jobs that start, and the number of others that some purchase would let run."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from math import ceil
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from heapq import nlargest
+from math import ceil, sqrt
+from statistics import NormalDist
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -14,6 +17,7 @@ from sim.errors import BadValue
 from sim.planning.cluster import Cluster, NodeType
 from sim.planning.scenario import Replica, Scenario
 from sim.purchase.growth import grow
+from sim.purchase.periods import ROUNDING
 from sim.purchase.request import PurchaseRequest
 from sim.replay.job_shapes import GPU
 
@@ -23,7 +27,7 @@ class Future(NamedTuple):
 
     scenario: Scenario
     requests: Sequence[Resources] = ()
-    """The service replicas that need a node, because they are new or their node was retired."""
+    """The service replicas that need a node, because they are waiting, new or larger, or their node was retired."""
     share: float = 0.0
     """The part of the growth period that has passed."""
 
@@ -32,28 +36,61 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
     """Return the cluster after some months. Raises BadValue if a node to retire does not exist."""
     share = months / request.months
     scenario = today.with_workload(grow(today.source.workload, request.growth, share, request.seed * 1000))
-    whole, part = divmod((1 + request.service_growth) ** share - 1, 1)
-    requests = [each.request for each in today.services] * int(whole)
-    if part:  # Rounding each service up to whole replicas would exaggerate the growth of small services.
-        requests += [_part_of(each.request, part) for each in today.services]
-    if request.retire and share >= 1:
-        retired = retired_nodes(today, request.retire)
-        requests += [each.request for each in today.services if each.node in retired]
-        services = [each for each in today.services if each.node not in retired]
-        scenario = _without_nodes(scenario, retired)._replace(services=services)
-    return Future(scenario, sorted(requests, key=lambda each: (-each.get(GPU), -each.cpu_milli)), share)
+    retired = retired_nodes(today, request.retire) if request.retire and share >= 1 else set()
+    factor, counts = (1 + request.service_growth) ** share, Counter(each.service for each in today.services)
+    # A service with one replica gets a larger one, because a second replica would double even a slow growth.
+    requests = [
+        each.request
+        for name, each in {each.service: each for each in today.services}.items()
+        for _ in range(ceil(counts[name] * (factor - 1) - ROUNDING) if counts[name] > 1 else 0)
+    ]
+    moving = []
+    for each in today.services:
+        wanted = _scaled(each.request, factor) if counts[each.service] == 1 else each.request
+        if wanted != each.request or not each.node or each.node in retired:
+            moving.append(each)
+            requests.append(wanted)
+    scenario = _released(scenario, moving)
+    return Future(_without_nodes(scenario, retired) if retired else scenario, _largest_first(requests), share)
 
 
-def _part_of(request: Resources, part: float) -> Resources:
-    extra = tuple((name, ceil(count * part)) for name, count in request.extra)
-    return Resources(round(request.cpu_milli * part), round(request.memory_bytes * part), extra)
+def _scaled(request: Resources, factor: float) -> Resources:
+    extra = tuple((name, int(count * factor)) for name, count in request.extra)
+    return Resources(round(request.cpu_milli * factor), round(request.memory_bytes * factor), extra)
+
+
+def _largest_first(requests: Iterable[Resources]) -> list[Resources]:
+    return sorted(requests, key=lambda each: (-each.get(GPU), -each.cpu_milli, -each.memory_bytes))
+
+
+def _released(scenario: Scenario, replicas: Sequence[Replica]) -> Scenario:
+    """Return the scenario without some replicas, whose nodes regain their resources."""
+    if not replicas:
+        return scenario
+    kinds, sizes = _kinds(scenario), dict[str, Resources]()
+    for each in (each for each in replicas if each.node in kinds):
+        sizes[each.node] = sizes.get(each.node, _size(kinds[each.node])) + each.request
+    remaining = Counter(scenario.services) - Counter(replicas)
+    return _with_sizes(scenario, sizes)._replace(services=list(remaining.elements()))
+
+
+def displaced_by_failures(scenario: Scenario, down_share: float, confidence: float) -> int:
+    """Return how many replicas find no node if the largest nodes fail. Their number is a quantile, and at least 1."""
+    totals = {name: _size(kind) for name, kind in _kinds(scenario).items()}
+    for each in scenario.services:
+        totals[each.node] = totals.get(each.node, Resources()) + each.request
+    mean = len(totals) * down_share
+    count = max(1, round(mean + NormalDist().inv_cdf(max(0.5, confidence)) * sqrt(mean * (1 - down_share))))
+    down = set(nlargest(count, totals, key=lambda name: (totals[name].cpu_milli, totals[name].memory_bytes)))
+    requests = _largest_first(each.request for each in scenario.services if each.node in down)
+    return len(place_services(_without_nodes(scenario, down), requests)[1])
 
 
 def retired_nodes(scenario: Scenario, names: Sequence[str]) -> set[str]:
     """Return the nodes that have one of the names, or whose type has. Raises BadValue for an unknown name."""
     assert scenario.cluster is not None
     groups = {kind.name: [each.name for each in kind.specs()] for kind in scenario.cluster.types}
-    nodes = [*(each.name for each in scenario.cluster.specs), *(each.node for each in scenario.services)]
+    nodes = [*(each.name for each in scenario.cluster.specs), *(each.node for each in scenario.services if each.node)]
     # A type that comes from a live cluster is named after its first node, and the name then means that node.
     groups |= {name: [name] for name in nodes}
     if unknown := [name for name in names if name not in groups]:
@@ -73,8 +110,7 @@ def place_services(scenario: Scenario, requests: Sequence[Resources]) -> tuple[S
     """Reserve the requests by best fit. Return the scenario with the remaining capacity, and those that do not fit."""
     if not requests:
         return scenario, []
-    assert scenario.cluster is not None
-    kinds = {spec.name: kind for kind in scenario.cluster.types for spec in kind.specs()}
+    kinds = _kinds(scenario)
     by_size: dict[Resources, list[str]] = {}  # Most nodes are alike, so this avoids a pass over all of them.
     for name, kind in reversed(kinds.items()):
         by_size.setdefault(_size(kind), []).append(name)
@@ -92,10 +128,19 @@ def place_services(scenario: Scenario, requests: Sequence[Resources]) -> tuple[S
         left[name] = size - request
         by_size.setdefault(left[name], []).append(name)
         placed.append(Replica(name, request))
-    reduced = [_resized(kinds[name], name, size) for name, size in left.items()]
-    others = _without_nodes(scenario, set(left))
+    return _with_sizes(scenario, left)._replace(services=placed), unplaced
+
+
+def _kinds(scenario: Scenario) -> dict[str, NodeType]:
+    assert scenario.cluster is not None
+    return {spec.name: kind for kind in scenario.cluster.types for spec in kind.specs()}
+
+
+def _with_sizes(scenario: Scenario, sizes: Mapping[str, Resources]) -> Scenario:
+    kinds, others = _kinds(scenario), _without_nodes(scenario, set(sizes))
     assert others.cluster is not None
-    return others._replace(cluster=Cluster((*others.cluster.types, *reduced)), services=placed), unplaced
+    resized = (_resized(kinds[name], name, size) for name, size in sizes.items())
+    return others._replace(cluster=Cluster((*others.cluster.types, *resized)))
 
 
 def _size(kind: NodeType) -> Resources:

@@ -46,11 +46,11 @@ def batch_capacity(
     reports = {each.node: _overcommitted(each.report, changes) for each in nodes if each.report is not None}
     if any(each.cpu_ratio_permille > 1000 or each.memory_ratio_permille > 1000 for each in reports.values()):
         findings.assume("overcommit makes the nodes larger by its ratios, and does not slow jobs down")
-    replicas = [each for each in running_replicas(live, moved) if each.node in reports]
-    for node, request in replicas:
+    replicas = [each for each in service_replicas(live, moved) if each.node in reports]
+    for node, request, _ in replicas:
         reports[node] = replace(reports[node], allocatable=reports[node].allocatable - request)
     if replicas:
-        cores = sum(request.cpu_milli for _, request in replicas) / 1000
+        cores = sum(each.request.cpu_milli for each in replicas) / 1000
         findings.assume(f"{len(replicas)} service replicas keep their {cores:g} cores and their memory")
     for name, report in reports.items():  # A node that was overcommitted earlier can hold more than its size.
         size = report.allocatable
@@ -65,14 +65,19 @@ def batch_capacity(
     return to_cluster(replace(live, nodes=usable, states=states)), list(settings.items())
 
 
-def running_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
+def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
+    """Return the instances of services that are running or waiting for a node."""
     destinations = {each.task: each.now for each in moved}
-    return [
-        Replica(destinations.get(f"{job.record.id}.{index}", task.node), job.record.spec.request)
-        for _, job in live.jobs()
-        for index, task in job.tasks
-        if job.record.spec.kind is JobKind.SERVICE and task.state is State.RUNNING
-    ]
+    replicas = []
+    for _, job in live.jobs():
+        record, spec = job.record, job.record.spec
+        if spec.kind is JobKind.SERVICE:
+            running = [(f"{record.id}.{index}", task.node) for index, task in job.tasks if task.state is State.RUNNING]
+            nodes = [destinations.get(name, node) for name, node in running]
+            nodes += [""] * (0 if record.cancelled or record.held else pending_tasks(job))
+            service = f"{record.owner}/{spec.service.name if spec.service else record.id}"
+            replicas += [Replica(node, spec.request, service) for node in nodes]
+    return replicas
 
 
 def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float) -> Iterator[Unserved]:
@@ -82,7 +87,8 @@ def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float
         if task.kind == "batch" and not (task.started_unix_s or (task.gang and task.index)) and waited_s >= GAVE_UP_S:
             request = Resources(task.cpu_milli, task.memory_bytes, ((GPU, task.gpus),))
             details = Details(task.owner, task.account, task.partition, nodes=task.nodes, qos=task.qos)
-            yield _unserved(task.submitted_unix_s - begin_unix_s, task.time_limit_s, request, task.gang, details, 1)
+            gave_up = _unserved(task.submitted_unix_s - begin_unix_s, task.time_limit_s, request, task.gang, details, 1)
+            yield gave_up._replace(waited_s=waited_s)
     for _, job in live.jobs():
         record, spec, queueing = job.record, job.record.spec, job.record.spec.queueing
         is_held = record.held or record.owner_holds or record.operator_holds or queueing.hold or queueing.after

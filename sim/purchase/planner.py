@@ -13,11 +13,11 @@ from sim.planning.fleet_search import Fleet, FleetSearch, Score
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario
 from sim.purchase.backtest import COVERAGE
-from sim.purchase.calibration import PLAIN, WaitModel
+from sim.purchase.calibration import CALIBRATED, PLAIN, WaitModel
 from sim.purchase.causes import CAUSES, Attribution, Causes, free_changes, without_limits
 from sim.purchase.confidence import ConfidentSearch, trials_needed
 from sim.purchase.demand import Load, service_loads, unknown_jobs, with_unserved
-from sim.purchase.doubts import Doubt
+from sim.purchase.doubts import Doubt, unserved_doubts
 from sim.purchase.evidence import weigh_evidence
 from sim.purchase.forecasts import Forecast, Forecaster, Progress, Trial, can_replay
 from sim.purchase.future import Future, future_of, place_services, retired_nodes
@@ -99,7 +99,10 @@ class _Planner:
 
     def plan(self) -> PurchasePlan:
         request, evidence, source = self._request, self._evidence, self._today.source
-        models, doubts = evidence.credible, list(evidence.doubts)
+        models, doubts = (
+            evidence.credible,
+            [*evidence.doubts, *unserved_doubts(self._recorded, self._today, self._metrics)],
+        )
         drawn = self._draw(models, max(trials_needed(request.confidence), DRAWN_MIN * self._is_thorough), 0)
         fleet, exhaustive, needed = self._search(models[0], drawn)
         if fleet is None and models[0].name != PLAIN and request.model == AUTO:
@@ -247,14 +250,19 @@ class _Planner:
     def _search(self, model: WaitModel, drawn: Sequence[Trial]) -> tuple[Fleet | None, bool, Fleet | None]:
         """Return the best fleet, whether the search was exhaustive, and a sufficient fleet that exceeds the budget.
 
-        If no fleet reaches the confidence, the best one meets the targets on the history as a whole. It is None if
-        there is no budget and no fleet does even that.
+        If no fleet reaches the confidence, the best one reaches it without the models' errors and delays, or else meets
+        the targets on the history as a whole. It is None if there is no budget and no fleet does even that.
         """
         request, history = self._request, self._history(model)
         plain = self._fleet_search(lambda each: each.score, history)
         fleet = None
-        for trials, confidence in dict.fromkeys([(True, request.confidence), (False, 0.0)] * self._has_goal):
-            search = self._confident_search(history, drawn if trials else [], confidence)
+        attempts = [(drawn, request.confidence)]
+        if any(each.errors or each.model.name != PLAIN for each in drawn):
+            simple = model if model.name != CALIBRATED else self._evidence.models[0]
+            exact = [each._replace(name=f"{each.name} without error", model=simple, errors=()) for each in drawn]
+            attempts.append((exact, request.confidence))
+        for trials, confidence in (attempts + [([], 0.0)] * bool(request.confidence)) * self._has_goal:
+            search = self._confident_search(history, trials, confidence)
             fleet, exhaustive = search.cheapest(self._first_guess())
             if fleet is not None and (request.budget is None or plain.cost(fleet) <= request.budget):
                 return fleet, exhaustive, None
@@ -371,7 +379,7 @@ class _Planner:
         """Return the loads of today, of the future without a purchase, and of the future with it."""
         loads = []
         for future, added in (
-            (Future(self._today), self._nothing),
+            (future_of(self._today, self._request, 0), self._nothing),
             (self._future, self._nothing),
             (self._future, fleet),
         ):
@@ -424,7 +432,7 @@ class _Planner:
         bought = self._forecaster.bought(self._future, fleet)[0].with_workload(work)
         left_out = bought.queue().refusals(work).total() if bought.policy == AGENTS and can_replay(bought) else 0
         assert self._today.cluster is not None
-        nodes = {each.name for each in self._today.cluster.specs} | {each.node for each in services}
+        nodes = {each.name for each in self._today.cluster.specs} | {each.node for each in services if each.node}
         return Basis(
             len(self._recorded.source.workload), work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0,
             len(nodes), self._today.processors, sum(each.gpus for each in hosts), left_out, self._failures,
@@ -443,10 +451,11 @@ class _Planner:
 
     def _assumptions(self) -> list[str]:
         request, notes = self._request, []
-        if self._future.requests:
+        if self._future.requests or (self._today.services and self._failures):
             notes.append("Service replicas can run on any node that has room for their requests.")
-        if self._today.services and not request.service_growth:
-            notes.append("Services do not grow. --service-growth changes this.")
+        if self._today.services:
+            grows = "A service with one replica grows in size. The others get more replicas."
+            notes.append(grows if request.service_growth else "Services do not grow. --service-growth changes this.")
         if not len(self._today.source.workload):
             return notes
         notes.append(

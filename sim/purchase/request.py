@@ -110,7 +110,7 @@ class PurchaseRequest(NamedTuple):
         if not 0 < self.years <= 100:
             raise BadValue("years", self.years, "Use a number greater than 0 and at most 100.")
         if not 0 <= self.confidence <= CONFIDENCE_MAX:
-            raise BadValue("confidence", self.confidence, f"Use a share from 0 to {CONFIDENCE_MAX}, such as 0.9.")
+            raise BadValue("confidence", f"{self.confidence:.1%}", f"Use 0% to {CONFIDENCE_MAX:.0%}.")
         if not 0 <= self.service_growth <= GROWTH_MAX:
             raise BadValue("service-growth", f"{self.service_growth:.0%}", f"Use 0% to {GROWTH_MAX:.0%}.")
         for growth in self.growth.values():

@@ -66,6 +66,8 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
         return f"no node has room for {_count(unrunnable, 'service replica')}" if unrunnable else "all services fit"
     pairs = zip(plan.metrics, forecast.waits_s, strict=True)
     text = " and ".join(f"the {each.label} is {format_wait(value)}" for each, value in pairs)
+    if unrunnable >= plan.basis.jobs and not any(forecast.waits_s):
+        return f"{_count(unrunnable, 'job')} cannot run"
     if forecast.unstable:
         text = f"the queue grows without bound. Over the length of the history, {text}"
     kinds = "jobs or service replicas" if plan.basis.replicas else "jobs"
@@ -126,7 +128,9 @@ def _headline(plan: PurchasePlan) -> list[str]:
         cost = f" for {money(best.price)}" * bool(best.add)
         return [
             f"No purchase{within} meets the targets with {request.confidence:.0%} confidence.",
-            f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in busy periods.",
+            f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in enough periods.",
+            "Busy periods or the simulation's error on past periods exceed the margin. Add any limits that the inputs "
+            "lack, relax a target, or lower --confidence.",
         ]
     if best.add:
         return [f"Buy {describe_nodes(best)} for {money(best.price)}."]
@@ -185,11 +189,13 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     lines, basis = [], plan.basis
     if basis.jobs_left_out:
         lines.append(
-            f"Caution: this result omits {basis.jobs_left_out:,} of {_count(basis.jobs, 'job')}, which the described "
-            "nodes and settings cannot run."
+            f"Caution: this result omits {basis.jobs_left_out:,} of {_count(basis.jobs + basis.jobs_unserved, 'job')}, "
+            "which the described nodes and settings cannot run."
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
         lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
+    if plan.recommendation.forecast.unstable and not plan.request.targets:
+        lines.append("Caution: the queue grows without bound even after this purchase.")
     if plan.model == PLAIN and plan.validation.verdict == UNRELIABLE:
         lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
     met, tried = plan.variations
@@ -222,7 +228,7 @@ def _demand(plan: PurchasePlan) -> list[str]:
 def _basis(plan: PurchasePlan) -> list[str]:
     basis = plan.basis
     gpus = f" and {_count(basis.gpus, 'GPU')}" if basis.gpus else ""
-    where = f"beside {_count(basis.replicas, 'service replica')}" if basis.replicas else "in total"
+    where = f"that its {_count(basis.replicas, 'service replica')} do not use" if basis.replicas else "in total"
     lines = [f"Today's cluster has {_count(basis.nodes, 'node')} with {_count(basis.cores, 'core')}{gpus} {where}."]
     if basis.jobs:
         lines.append(f"The history has {_count(basis.jobs, 'job')} and covers {format_wait(basis.span_s)}.")
@@ -244,7 +250,7 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
         plan.validation.jobs
         and max(plan.validation.recorded_mean_wait_s, plan.validation.replayed_mean_wait_s) < NEGLIGIBLE_S
     ):
-        lines.append("Jobs hardly waited in the history, so it cannot show how accurately waiting is simulated.")
+        lines.append("The jobs that ran hardly waited, so the history cannot show how accurately waiting is simulated.")
     elif plan.model == PLAIN:
         lines.append(f"The accuracy on past jobs is {plan.validation.verdict}. {plan.validation.describe()}")
     else:

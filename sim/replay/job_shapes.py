@@ -100,7 +100,7 @@ class JobShapes:
         return known
 
     def _split(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
-        largest = max((capacity.cpu_milli for capacity in capacities), default=1) // 1000
+        largest = max(1, max((capacity.cpu_milli for capacity in capacities), default=0) // 1000)
         models = [details.gpu_model] if details.gpu_model in self._models else []
         nodes_max = 1 if details.nodes == 1 else capacities.total()
         for nodes in range(max(1, details.nodes, ceil(need / largest)), nodes_max + 1):

@@ -35,6 +35,8 @@ class Unserved(NamedTuple):
     details: Details
     count_of_jobs: int = 1
     """The number of equal jobs, such as the pending elements of an array."""
+    waited_s: float | None = None
+    """The time until the job was cancelled, or None if it is still pending."""
 
 
 class BatchTrace(NamedTuple):

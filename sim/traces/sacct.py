@@ -223,7 +223,7 @@ class _Reader:
         ready_s, left_s = max(submit_s, eligible_s or 0), end_s or start_s  # Before 22.05, a cancellation set Start.
         if left_s is None or left_s - ready_s >= GAVE_UP_S:
             limit_s, count = self._limit_s(self._cell(row, "limit")), _element_count(self._cell(row, "name"))
-            job = Unserved(ready_s, limit_s, need, self._details(row, need), count)
+            job = Unserved(ready_s, limit_s, need, self._details(row, need), count, left_s and left_s - ready_s)
             self.unserved[self._cell(row, "job"), submit_s] = job
 
     def _cell(self, row: Cells, field: str) -> str:

@@ -111,7 +111,8 @@ def plan(
         _confidence(confidence), retire, seed=seed,
     )  # fmt: skip
     rate = None if failures is None else parse_rate(failures)
-    scenario, name, findings, _ = inputs = read_inputs(**files)
+    needs_history = bool(target_texts) or budget is not None or service_growth in (None, RECORDED)
+    scenario, name, findings, _ = inputs = read_inputs(**files, needs_history=needs_history)
     if not target_texts and budget is None and len(scenario.source.workload):
         raise no_goal
     request = _with_service_growth(request, service_growth, inputs)
@@ -134,8 +135,9 @@ def plan(
     if not result.is_feasible:
         remedy = "Raise --budget" if budget is not None else "Offer other node types, change the settings"
         raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
-    if as_json and not result.meets_targets:
-        print(f"warning: {summary(result)[0][1].splitlines()[0]}", file=sys.stderr)
+    for number, line in enumerate(summary(result)[0][1].splitlines() if as_json else ()):
+        if line.startswith("Caution: ") or not (number or result.meets_targets):
+            print(f"warning: {line.removeprefix('Caution: ')}", file=sys.stderr)
 
 
 def _indent(text: str) -> str:
@@ -171,6 +173,8 @@ def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inp
     from sim.purchase.request import GROWTH_MAX
 
     if not len(inputs.scenario.source.workload):
+        if inputs.live_history is None:
+            inputs.findings[0].assume("batch jobs are not planned, because there is no TRACE, --target or --budget")
         if request.targets:
             inputs.findings[0].assume("--target has no effect, because the history has no batch jobs")
         if text is not None and request.growth:

@@ -57,11 +57,12 @@ def read_scenario(
 
 def read_inputs(
     trace: str | None, slurm_conf: str | None, assoc: str | None, cluster: str | None, settings: str | None,
-    mapping: str | None, strict: bool, qos: str | None,
+    mapping: str | None, strict: bool, qos: str | None, *, needs_history: bool = True,
 ) -> Inputs:  # fmt: skip
+    """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
     from sim.planning.cluster import read_cluster
     from sim.planning.scenario import Scenario, default_policy
-    from sim.purchase.live import batch_capacity, running_replicas
+    from sim.purchase.live import batch_capacity, service_replicas
     from sim.replay.jobs import AGENTS
     from sim.text_files import Findings
     from sim.traces.batch import read_batch
@@ -75,7 +76,7 @@ def read_inputs(
     findings = Findings(slurm_conf or cluster or "live cluster")
     site = None if slurm_conf is None else read_site(slurm_conf, assoc, qos)
     live = None if site else _snapshot(cluster)
-    finished = None if trace else _finished_tasks(findings)
+    finished = None if trace or (cluster and live and not needs_history) else _finished_tasks(findings)
     source = read_batch(trace, ANY_SIZE, False, strict, mapping) if trace else _history(finished or (), live, strict)
     rules: Settings = ()
     if site is not None:
@@ -88,7 +89,7 @@ def read_inputs(
         nodes, rules = batch_capacity(live, findings, has_jobs=bool(len(source.workload)))
     else:
         nodes = read_cluster(str(cluster), findings)
-    services = running_replicas(live) if live else []
+    services = service_replicas(live) if live else []
     live_history = (live, finished) if live and finished is not None else None
     if not len(source.workload):
         if not services:

@@ -41,6 +41,7 @@ def test_overloaded_cluster_misses_even_a_generous_target(fofoca):
     load = next(each for each in result["load"] if each["resource"] == "cpu")
     assert (load["today"], load["without_purchase"], load["with_purchase"]) == pytest.approx((0.9, 1.08, 0.72))
     assert result["without_purchase"]["unstable"]
+    assert result["recommendation"]["cost_range"] == [1, 1]
     assert (result["verdict"], result["recommendation"]["add"]) == ("buy", {"new": 1})
 
 
@@ -108,3 +109,14 @@ def test_report_has_a_step_chart_and_both_neighbours(fofoca):
     assert parts["Cost and waiting time"]["steps"]
     names = [each["name"] for each in parts["Nearby options"]["rows"]]
     assert names[1:4] == ["1 new node", "2 new nodes (recommended)", "3 new nodes"]
+
+
+def test_all_nodes_of_a_partition_can_be_retired(fofoca):
+    Path("slurm.conf").write_text("NodeName=c[1-2] CPUs=16\nPartitionName=p Nodes=c1\nPartitionName=q Nodes=c2\n")
+    result = plan(fofoca, [ran(1, 0, 0, HOUR)], "--target", "max_wait<1m", "--retire", "c1")
+    assert result["recommendation"]["add"] == {"new": 1}
+
+
+def test_jobs_that_gave_up_beside_idle_nodes_prevent_an_answer(fofoca):
+    rows = [ran(1, 0, 0, HOUR), never_started(2, end=BEGIN + 2 * DAY)]
+    assert plan(fofoca, rows, "--target", "max_wait<1h")["verdict"] == "cannot_tell"

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 import sim
 from scheduler.home.history import EndedTask
-from scheduler.model.job import JobKind
-from sim.purchase.live import batch_capacity, running_replicas, service_trend, unserved_jobs
+from scheduler.model.job import ArrayRange, JobKind
+from sim.purchase.live import batch_capacity, service_replicas, service_trend, unserved_jobs
 from sim.replay.workload import DAY_S
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
@@ -47,12 +47,27 @@ def test_trend_of_services_continues_their_recorded_growth() -> None:
     assert service_trend(live, one_per_day[:10], 2, 0.9) is None
 
 
-@pytest.mark.parametrize(("options", "add"), [({}, 0), ({"service_growth": 1.0}, 2), ({"retire": ["n1"]}, 1)])
-def test_cluster_without_batch_jobs_is_planned_for_its_services(options, add) -> None:
+def services_plan(cores: dict[str, int], replicas: int = 1, failures=None, **options) -> int:
+    """Return the number of nodes to add to two with four cores each."""
     cluster, findings = Cluster(2), Findings("live")
-    for name in "ab":
-        cluster.submit(name, cores=3, kind=JobKind.SERVICE)
+    for name, count in cores.items():
+        cluster.submit(name, cores=count, kind=JobKind.SERVICE, array=ArrayRange(1, replicas) if replicas > 1 else None)
     live, no_jobs = cluster.snapshot(), BatchTrace(sim.Workload("history"), 0, findings, {})
-    today = sim.Scenario(no_jobs, batch_capacity(live, findings)[0], services=running_replicas(live))
-    plan = sim.plan_purchase(today, sim.PurchaseRequest([sim.parse_offer("new:cpu=4,memory=8G,price=1")], **options))
-    assert (plan.meets_targets, plan.recommendation.add.get("new", 0)) == (True, add)
+    today = sim.Scenario(no_jobs, batch_capacity(live, findings, has_jobs=False)[0], services=service_replicas(live))
+    request = sim.PurchaseRequest([sim.parse_offer("new:cpu=4,memory=8G,price=1")], **options)
+    plan = sim.plan_purchase(today, request, failures)
+    assert plan.meets_targets
+    return plan.recommendation.add.get("new", 0)
+
+
+def test_cluster_without_batch_jobs_is_planned_for_its_services() -> None:
+    assert services_plan({"a": 3, "b": 3}) == 0
+    assert services_plan({"a": 3, "b": 3, "pending": 3}) == 1
+    assert services_plan({"a": 3, "b": 3}, retire=["n1"]) == 1
+    assert services_plan({"a": 3, "b": 3}, failures=(30 * DAY_S, 3600)) == 1
+
+
+def test_services_grow_by_whole_replicas_or_by_size() -> None:
+    assert services_plan({"a": 3}, replicas=2, service_growth=0.1) == 1
+    assert services_plan({"a": 3, "b": 3}, service_growth=0.3) == 0
+    assert services_plan(dict.fromkeys("abcd", 2), service_growth=0.1) == 2
