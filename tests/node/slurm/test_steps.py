@@ -388,3 +388,19 @@ def test_options_without_effect_are_reported(job: Job) -> None:
     assert "--cpu-bind is ignored: the job has no dedicated cores on n1" in job("--cpu-bind=cores", "true")[2]
     assert job("--mem=1G", "-p", "long", "true")[2].count(" is ignored: ") == 2
     assert job("--cpu-bind=none", "-u", "true")[2] == job("-Q", "--mem=1G", "true")[2] == ""
+
+
+def test_task_whose_directory_is_missing_does_not_stay_in_that_of_srun(job: Job) -> None:
+    assert job("--chdir=/nonexistent", "pwd", "-P")[:2] == (0, ["/tmp"])
+
+
+def test_bound_task_gets_its_masks_and_a_nested_step_does_not_reuse_them(job: Job) -> None:
+    job.environment |= {
+        "FOFOCA_DEDICATED_CORES": "1",
+        "SLURM_CPU_BIND": "mask_cpu:0x0",
+        "SLURM_CPU_BIND_LIST": "0x0",
+    }
+    assert job("true")[0] == 0
+    mask = hex(1 << min(os.sched_getaffinity(0)))
+    output = job("-n2", f"--cpu-bind=mask_cpu:{mask}", "printenv", "SLURM_CPU_BIND")[1]
+    assert output == [f"quiet,mask_cpu:{mask},{mask}"] * 2

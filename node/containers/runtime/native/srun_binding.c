@@ -152,7 +152,16 @@ static void choose_cpus(int needed, int spread, int uses_locks) {
     }
 }
 
+static const char *const VARIABLES[] = {"SLURM_CPU_BIND_VERBOSE", "SLURM_CPU_BIND_TYPE", "SLURM_CPU_BIND_LIST",
+                                        "SLURM_CPU_BIND", NULL};
+
 void plan_binding(int tasks, int uses_locks, int is_first) {
+    /* The variables of an enclosing step describe its CPUs, and are not a request. */
+    const char *masks = getenv("SLURM_CPU_BIND_LIST"), *request = getenv("SLURM_CPU_BIND");
+    int is_inherited = masks && *masks && request && strstr(request, masks);
+    for (int each = 0; is_inherited && VARIABLES[each]; each++) {
+        unsetenv(VARIABLES[each]);
+    }
     const char *option = binding.option ? binding.option : getenv("SLURM_CPU_BIND"),
                *hint = binding.hint ? binding.hint : getenv("SLURM_HINT");
     int has_type = option && parse_binding(option), threads = binding.threads_per_core;
@@ -246,15 +255,8 @@ static const char *format_mask(const struct cpu_mask *mask) {
     return text;
 }
 
-void bind_task(int rank, int local) {
-    struct cpu_mask mask = {0}, own = {0};
-    int is_inside = 0;
-    if (!binding.unit && !binding.verbose) {
-        return;
-    }
-    for (int each = 0; each < binding.count; each++) {
-        add_cpu(&own, binding.cpus[each].number);
-    }
+static struct cpu_mask mask_of(int local) {
+    struct cpu_mask mask = {0};
     if (binding.unit >= CPU_MAP) {
         add_listed_cpus(&mask, list_item(local));
     }
@@ -266,8 +268,37 @@ void bind_task(int rank, int local) {
             }
         }
     }
+    return mask;
+}
+
+/* Describe the binding as Slurm does, with the masks of the node's tasks. */
+static void export_binding(void) {
+    static char text[1 << 16];
+    const char *verbose = binding.verbose ? "verbose" : "quiet";
+    size_t start = snprintf(text, sizeof text, "%s,mask_cpu:", verbose), length = start;
+    for (int local = 0; local < self.local && length + CPUS_MAX / 4 + 4 < sizeof text; local++) {
+        struct cpu_mask mask = mask_of(local);
+        length += snprintf(text + length, sizeof text - length, "%s0x%s", local ? "," : "", format_mask(&mask));
+    }
+    const char *values[] = {verbose, "mask_cpu:", text + start, text};
+    for (int each = 0; VARIABLES[each]; each++) {
+        setenv(VARIABLES[each], values[each], 1);
+    }
+}
+
+void bind_task(int rank, int local) {
+    int is_inside = 0;
+    if (!binding.unit && !binding.verbose) {
+        return;
+    }
+    struct cpu_mask mask = mask_of(local), own = {0};
+    for (int each = 0; each < binding.count; each++) {
+        add_cpu(&own, binding.cpus[each].number);
+    }
     if (!binding.unit) {
         mask = own;
+    } else {
+        export_binding();
     }
     for (size_t each = 0; each < sizeof mask.bits / sizeof *mask.bits; each++) {
         is_inside |= (mask.bits[each] &= own.bits[each]) != 0;

@@ -197,7 +197,10 @@ static void start(struct task *task, int local) {
     dup2(self.label ? pipes[2][1] : task->to[1], 2);
     if (self.directory && chdir(self.directory) < 0) {
         print_message("error: cannot change to %s: %s%s; going to /tmp instead", self.directory, strerror(errno),
-                      strncmp(self.directory, "/tmp/", 5) ? "" : " (a job has its own /tmp)");
+                      strncmp(self.directory, "/tmp/", 5) ? "" : " (a job has its own /tmp on each node)");
+        if (chdir("/tmp") < 0) {
+            fail("/tmp");
+        }
     }
     bind_task(task->rank, local);
     if (self.limits) {
