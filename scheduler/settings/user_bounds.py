@@ -90,6 +90,9 @@ def clamp(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
         if cpu_milli < limit.cpu_milli or memory_bytes < limit.memory_bytes or spec.limits.swap_bytes:
             changed.append("the limits for CPU, memory and swap were lowered to the request")
         limits = replace(spec.limits, swap_bytes=0) if spec.limits.swap_bytes else spec.limits
+        if (limits.cpu_weight or 0) > max(1, request.cpu_milli // 10):
+            changed.append("the CPU weight was lowered to that of the request")
+            limits = replace(limits, cpu_weight=None)
         spec = replace(spec, limit=Resources(cpu_milli, memory_bytes), limits=limits)
     return spec, [
         JobWarning(f"{each}, as this cluster's policy requires", WarningCode.OPERATORS_ONLY) for each in changed

@@ -78,9 +78,9 @@ def test_without_bursting_an_exclusive_job_is_limited_in_the_resources_that_are_
 
 
 def test_without_bursting_a_job_can_use_only_what_it_is_charged_for():
-    greedy = replace(JOB, limit=Resources(8000, 9 * GIB), limits=Limits(swap_bytes=GIB))
+    greedy = replace(JOB, limit=Resources(8000, 9 * GIB), limits=Limits(swap_bytes=GIB, cpu_weight=101))
     spec, warnings = user_bounds.clamp(Policy(bursting=False), greedy)
-    assert (spec.limit, spec.limits.swap_bytes, len(warnings)) == (JOB.request, 0, 1)
+    assert (spec.limit, spec.limits.swap_bytes, spec.limits.cpu_weight, len(warnings)) == (JOB.request, 0, None, 2)
     assert user_bounds.clamp(Policy(bursting=False), JOB) == (replace(JOB, limit=Resources(1000)), [])
 
 
