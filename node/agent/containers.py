@@ -148,9 +148,8 @@ class NodeContainers:
 
     def disk_watch(self, base: BaseParts) -> DiskWatch | None:
         low_bytes = self._config.resources.low_disk_bytes
-        return (
-            DiskWatch(base.runtime, self._directory.root, low_bytes, work=self._directory.work) if low_bytes else None
-        )
+        root, work, volumes = self._directory.root, self._directory.work, self._directory.user_volumes
+        return DiskWatch(base.runtime, root, low_bytes, work=work, volumes=volumes) if low_bytes else None
 
     @property
     def _uses_part_of_host(self) -> bool:

@@ -4,7 +4,8 @@ The victim is the task that exceeds its request the most. It is stopped only if 
 space, so that stopping it helps. Containers of finished tasks are removed before any running task is stopped.
 
 Requests do not reserve disk space, and many small writers can fill a disk too. If the disk is about to be full, the
-task that wrote the most is therefore stopped regardless of its request.
+task that wrote the most is therefore stopped regardless of its request. So are the tasks that can write to a
+volume that is using up the remaining space, because most file systems do not enforce the quota of volumes.
 
 The agent measures usage only while free space is low. This module does not access file systems.
 """
@@ -12,12 +13,13 @@ The agent measures usage only while free space is low. This module does not acce
 from __future__ import annotations
 
 from scheduler.core.effects import Effects
+from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared, StopTaskCallback
 from scheduler.model.actions import RemoveContainer
-from scheduler.model.events import DiskMeasured
+from scheduler.model.events import DiskMeasured, VolumeGrowth
 from scheduler.model.resources import format_amount
-from scheduler.model.spec.files import Files
-from scheduler.model.task import AllocationId
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files
+from scheduler.model.task import Allocation, AllocationId
 
 CRITICAL_DIVISOR = 4
 """The disk is about to be full when less than 1/CRITICAL_DIVISOR of the required free space remains."""
@@ -30,6 +32,14 @@ class DiskGuard(NodePart):
 
     def on_measured(self, fx: Effects, event: DiskMeasured) -> None:
         """Handle low disk space by stopping one task, unless the tasks that are already exiting free enough."""
+        critical = event.minimum // CRITICAL_DIVISOR
+        for volume in (each for each in event.volumes if event.free < critical <= each.amount):
+            for writer in [
+                each for each in self._allocations.values() if each.live and _writes_to(each.allocation, volume)
+            ]:
+                self._stop(
+                    fx, writer, f"{_format_usage(volume.amount, event.counts_files)} in the volume {volume.name}", event
+                )
         reclaimable, excess = 0, dict[AllocationId, int]()
         for id_, amount in event.tasks:
             local = self._allocations.get(id_)
@@ -45,14 +55,23 @@ class DiskGuard(NodePart):
         written = {id_: amount for id_, amount in event.tasks if id_ in excess}
         if excess[victim] >= event.minimum:
             wrote = f"{_format_usage(excess[victim], event.counts_files)} more than it requested"
-        elif event.free + reclaimable < event.minimum // CRITICAL_DIVISOR and sum(written.values()) >= event.minimum:
+        elif event.free + reclaimable < critical and sum(written.values()) >= event.minimum:
             victim = max(written, key=written.__getitem__)
             wrote = f"{_format_usage(written[victim], event.counts_files)}, the most of all tasks,"
         else:
             return
-        local, free = self._allocations[victim], _format_usage(event.free, event.counts_files)
+        self._stop(fx, self._allocations[victim], wrote, event)
+
+    def _stop(self, fx: Effects, local: LocalAllocation, wrote: str, event: DiskMeasured) -> None:
+        free = _format_usage(event.free, event.counts_files)
         local.unhealthy = f"wrote {wrote} to the disk of {self._me}, which has {free} left"
         self._stop_task(fx, local, local.unhealthy, 0.0)
+
+
+def _writes_to(allocation: Allocation, volume: VolumeGrowth) -> bool:
+    mounts = (each for each in allocation.spec.files.volumes if each.name == PERSONAL_VOLUMES_ROOT)
+    is_mounted = any(each.folder.partition("/")[0] == volume.name and not each.read_only for each in mounts)
+    return allocation.owner == volume.owner and (is_mounted or allocation.id.job == volume.job)
 
 
 def _requested_bytes(files: Files) -> int:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -344,6 +345,15 @@ class MemoryMeasured(Event, frozen=True, gc=False):
     """Whether a `SwapOut` action is in progress."""
 
 
+class VolumeGrowth(NamedTuple):
+    """The amount by which a user's volume has grown. `job` is set for the private volume of a service's instance."""
+
+    owner: str
+    name: str
+    amount: int
+    job: int = 0
+
+
 class DiskMeasured(Event, frozen=True, gc=False):
     """The free space on the disk that containers write to has fallen below `minimum`."""
 
@@ -353,6 +363,8 @@ class DiskMeasured(Event, frozen=True, gc=False):
     """The disk usage of each container, including containers that are being removed."""
     counts_files: bool = False
     """Whether the amounts count files instead of bytes."""
+    volumes: tuple[VolumeGrowth, ...] = ()
+    """The volumes that are still growing, with their growth since the free space fell below `minimum`."""
 
 
 class ContainerStarted(ContainerEvent, frozen=True, gc=False):

@@ -86,6 +86,10 @@ def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallN
     assert min_free > RESERVE_BYTES // 2
     eventually("its space is free", lambda: node.free_bytes() > 2 * RESERVE_BYTES, 60)
     lab.ok("wait", lab.submit(*SMALL, "--", "true"), "--timeout", "60s")
+    if not reuse:
+        lab.ok("settings", "set", "volumes/all", "size_max=8M")
+        hog = lab.submit(*SMALL, "--volume", "big:/d", "--", "sh", "-c", fills.replace("/fill", "/d/fill"))
+        eventually("the writer is stopped", lambda: "in the volume big" in str(lab.task(hog)), 60)
     assert node.running(quiet)["attempt"] == 1
 
 

@@ -47,7 +47,7 @@ from scheduler.views import JobView, TaskView
 PIECE_BYTES_DEFAULT = 1 << 20
 LINES_MAX = 1_000_000
 PREVIOUS = "previous"
-EVICTED = "the node retains only recent output and has deleted the output of this attempt"
+EVICTED = "the node retains only recent output and has deleted the output of this attempt, or its disk was full"
 
 
 @route(

@@ -38,11 +38,12 @@ from scheduler.model.events import (
     ServiceEvent,
     TaskUse,
     Timer,
+    VolumeGrowth,
 )
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.messages import Admit, Ended, UpdateTasks
 from scheduler.model.resources import Resources
-from scheduler.model.spec.files import Files, Scratch
+from scheduler.model.spec.files import Files, Scratch, Volume
 from scheduler.model.task import AllocationId, Result
 from scheduler.overcommit.relief import kernel_score
 
@@ -336,3 +337,14 @@ def test_full_disk_stops_only_tasks_that_exceed_their_request():
         node.handle(DiskMeasured(10, 1000, ((calm, 999), (requested, 1000)), counts_files=True)), StopContainer
     )
     assert (stop.id, "wrote 1000 files" in stop.reason) == (requested, True)
+
+
+@pytest.mark.parametrize(("free", "growth", "stops"), [(8, 2, True), (2, 2, False), (8, 8, False)])
+def test_volume_that_uses_up_the_disk_stops_only_its_writers(free, growth, stops):
+    node = Node()
+    node.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), (("volumes", "own"), ("volumes-writable", "own"))))
+    mounts = (Volume("own", "/d", "big/sub"), Volume("own", "/d", "big", read_only=True), Volume("own", "/d", "other"))
+    writer, *_ = (node.run(files=Files(volumes=(each,))) for each in mounts)
+    volumes = VolumeGrowth("ana", "big", GIB // growth), VolumeGrowth("ben", "other", GIB)
+    stopped = of_type(node.handle(DiskMeasured(GIB // free, GIB, (), volumes=volumes)), StopContainer)
+    assert [(each.id, "in the volume big" in each.reason) for each in stopped] == [(writer, True)] * stops

@@ -9,14 +9,17 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping
+from math import inf
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.host.disk_usage import usage_by_directory
 from node.containers.runtime.runtime import Runtime
+from node.containers.volumes.growth import GrowthMeter
 from scheduler.model.events import DiskMeasured, Event
 from scheduler.model.task import AllocationId
 
@@ -46,16 +49,46 @@ class DiskWatch:
         statvfs: Callable[[Path], os.statvfs_result] = os.statvfs,
         *,
         work: Path | None = None,
+        volumes: Path | None = None,
     ) -> None:
-        """`work` holds the tasks' work directories, which count toward their usage."""
-        self._work = work
+        """`work` holds the tasks' work directories, which count toward their usage. `volumes` holds user volumes."""
+        self._work, self._volumes = work, volumes
         self._runtime = runtime
         self._directory = directory
         self._low_bytes = low_bytes
         self._statvfs = statvfs
+        self._is_low = trio.Event()
 
     async def run(self, post: Callable[[Event], None]) -> None:
-        """Poll the disk until cancelled."""
+        """Poll the disk until cancelled. Volumes can take minutes to scan, which must not delay the other checks."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_tasks, post)
+            nursery.start_soon(self._watch_volumes, post)
+
+    async def _watch_volumes(self, post: Callable[[Event], None]) -> None:
+        while True:
+            await self._is_low.wait()
+            try:
+                await self._follow_volumes(post)
+            except (OSError, ValueError) as error:
+                log.warning("cannot measure the growth of volumes", why=str(error))
+            await aligned_sleep(IDLE_S)
+            self._is_low = trio.Event()
+
+    async def _follow_volumes(self, post: Callable[[Event], None]) -> None:
+        """Report the growth of volumes for as long as the disk is low. They are scanned only if it loses space."""
+        shortage = self._shortage(self._statvfs(self._directory))
+        if shortage is None or self._volumes is None or not _is_on_disk_of(self._volumes, self._directory):
+            return
+        meter, scanned_at = GrowthMeter(self._volumes, files=shortage.counts_files), inf
+        while (now := self._shortage(self._statvfs(self._directory))) and now.counts_files == shortage.counts_files:
+            if now.free < REMEASURE_SHARE * scanned_at:
+                scanned_at = now.free
+                post(replace(now, volumes=await meter.measure()))
+            scanned_at = max(scanned_at, now.free)
+            await trio.sleep(POLL_INTERVAL_S)
+
+    async def _watch_tasks(self, post: Callable[[Event], None]) -> None:
         while True:
             started_s = trio.current_time()
             try:
@@ -85,24 +118,33 @@ class DiskWatch:
 
         Return the earliest time, in seconds, at which it could become low.
         """
-        free, low = (
-            disk.f_bavail * disk.f_frsize,
-            min(self._low_bytes, disk.f_blocks * disk.f_frsize // THRESHOLD_DIVISOR),
-        )
-        low_files = min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR)  # some file systems do not count inodes
-        if free < low:
-            post(DiskMeasured(free, low, _by_id(await self._usage(files=False))))
-        elif disk.f_favail < low_files:
-            written = _by_id(await self._usage(files=True))
-            post(DiskMeasured(disk.f_favail, low_files, written, counts_files=True))
+        if shortage := self._shortage(disk):
+            self._is_low.set()
+            post(replace(shortage, tasks=_by_id(await self._usage(files=shortage.counts_files))))
+        low, low_files = self._thresholds(disk)
         by_files = (disk.f_favail - low_files) / FASTEST_FILES if disk.f_files else IDLE_S
-        return min(IDLE_S, max(0.0, min((free - low) / FASTEST_BYTES, by_files)))
+        return min(IDLE_S, max(0.0, min((disk.f_bavail * disk.f_frsize - low) / FASTEST_BYTES, by_files)))
+
+    def _thresholds(self, disk: os.statvfs_result) -> tuple[int, int]:
+        """Return the bytes and the files that should remain free. Some file systems do not count inodes."""
+        low = min(self._low_bytes, disk.f_blocks * disk.f_frsize // THRESHOLD_DIVISOR)
+        return low, min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR)
+
+    def _shortage(self, disk: os.statvfs_result) -> DiskMeasured | None:
+        (low, low_files), free = self._thresholds(disk), disk.f_bavail * disk.f_frsize
+        if free < low:
+            return DiskMeasured(free, low, ())
+        return DiskMeasured(disk.f_favail, low_files, (), counts_files=True) if disk.f_favail < low_files else None
 
     async def _usage(self, *, files: bool) -> Mapping[str, int]:
         amounts = Counter(await self._runtime.disk_usage(files=files))
         if self._work is not None:
             amounts.update(await usage_by_directory(self._work, files=files))
         return amounts
+
+
+def _is_on_disk_of(path: Path, other: Path) -> bool:
+    return path.exists() and path.stat().st_dev == other.stat().st_dev
 
 
 def _by_id(written: Mapping[str, int]) -> tuple[tuple[AllocationId, int], ...]:
