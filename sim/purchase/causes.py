@@ -238,7 +238,9 @@ class _Sweep:
     def _cause(self, job: int) -> str:
         request, nodes = self._request(job)
         hosts = self._queue.shapes.hosts_in(self._work.details_of(job).partition) if self._queue else [self._pool]
-        free = [self._free[host.name] for host in hosts if fits(request, self._capacities[host.name])]
+        # A job that waits for a large-memory node beside idle nodes lacks memory, and not cores.
+        suitable = (host for host in hosts if fits(replace(request, memory_bytes=0), self._capacities[host.name]))
+        free = [self._free[host.name] for host in suitable]
         cpu, memory, gpus = _amounts(request)
         for cause, index, amount in ((GPUS, 2, gpus), (CPU, 0, cpu), (MEMORY, 1, memory)):
             if sum(each[index] for each in free) < amount * nodes:

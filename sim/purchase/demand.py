@@ -82,7 +82,7 @@ class Demand:
         loads = []
         for partition in ["", *used] if len(used) != 1 or len(members[used[0]]) < len(hosts) else used:
             nodes = members.get(partition, set(hosts))
-            inside = {name for name, _ in self._sums if members.get(name, set(hosts)) <= nodes}
+            inside = {name for name, _ in self._sums if set() < members.get(name, set(hosts)) <= nodes or not partition}
             sizes = [(hosts[name], speeds[name]) for name in nodes]
             capacities = (
                 sum(host.processors * speed for host, speed in sizes),

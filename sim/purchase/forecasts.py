@@ -112,7 +112,7 @@ class Forecaster:
     def _forecast(self, trial: Trial, fleet: Fleet) -> Forecast:
         scenario, unplaced = self.bought(trial.future, fleet)
         work = scenario.source.workload
-        waits, unrunnable = self._waits(trial.model, scenario)
+        waits, unrunnable = self._waits(trial.model, self._with_failures(scenario))
         if trial.begin_s is not None:
             jobs = split(work, [trial.begin_s])[0]
             return self._judge(work, {job: waits[job] for job in jobs if job in waits}, unrunnable + unplaced, trial)
@@ -128,15 +128,17 @@ class Forecaster:
             whole, *periods = (each._replace(score=each.score._replace(met=False)) for each in (whole, *periods))
         return whole._replace(periods=periods, unstable=unstable)
 
+    def _with_failures(self, scenario: Scenario) -> Scenario:
+        if self._failures is None or not can_replay(scenario):
+            return scenario
+        times_s, seed = scenario.source.workload.submit_s, self._request.seed
+        return scenario._replace(outages=by_rate(len(scenario.hosts), times_s[-1], *self._failures, seed, times_s[0]))
+
     def _waits(self, model: WaitModel, scenario: Scenario) -> tuple[dict[int, float], int]:
         """Return the waits of the jobs that start, and the number of others that some purchase would let run."""
         work = scenario.source.workload
         if not can_replay(scenario):
             return {}, len(work)
-        if self._failures is not None:
-            seed = self._request.seed
-            outages = by_rate(len(scenario.hosts), work.submit_s[-1], *self._failures, seed, work.submit_s[0])
-            scenario = scenario._replace(outages=outages)
         waits = {job: at_s - work.submit_s[job] for job, at_s in enumerate(model.starts(scenario)) if at_s is not None}
         if len(waits) == len(work):
             return waits, 0
@@ -162,8 +164,10 @@ class Forecaster:
         repetition.
         """
         work, span_s = scenario.source.workload, covered_s(scenario.source.workload)
-        if span_s < DAY_S or self._failures is not None:  # Random failures make the repetitions differ.
+        if span_s < DAY_S:
             return False
+        if self._failures is not None:  # Random failures would make the repetitions differ.
+            waits = self._waits(model, scenario)[0]
         quarters = split(work, [work.submit_s[0] + span_s * each / 4 for each in range(4)])
         first, *_, last = (self._mean_wait_s(work, waits, jobs) for jobs in quarters)
         if last <= RISING * first + NEGLIGIBLE_S:

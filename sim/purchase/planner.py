@@ -55,7 +55,7 @@ def plan_purchase(
     """
     if scenario.cluster is None:
         raise BadValue("cluster", None, "A plan needs the nodes of the existing cluster.")
-    request.check(scenario.source.workload)
+    request.check(with_unserved(scenario.source))
     if request.service_growth and not scenario.services:
         remedy = "No service is running. Plan the live cluster or a snapshot of it, or remove the option."
         raise BadValue("service-growth", f"{request.service_growth:.0%}", remedy)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from sim.purchase.backtest import summarize
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
-from sim.purchase.demand import CPU, GPUS, MEMORY, SERVICES
+from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, SERVICES
 from sim.purchase.doubts import MISSING_INPUTS
 from sim.purchase.forecasts import Forecast
 from sim.purchase.result import BURSTS, CANNOT_TELL, LOW_CONFIDENCE, OVERLOAD, Purchase, PurchasePlan
@@ -28,7 +28,7 @@ CAUSE_LABELS = {
 }
 MAIN_CAUSES = {
     OVERLOAD: "The load is high, so jobs queue for cores even if they arrive evenly.",
-    BURSTS: "The cores suffice on average, but jobs arrive in bursts.",
+    BURSTS: "The cores suffice on average, but not at busy times.",
 }
 RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
 
@@ -66,7 +66,7 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
         return f"no node has room for {_count(unrunnable, 'service replica')}" if unrunnable else "all services fit"
     pairs = zip(plan.metrics, forecast.waits_s, strict=True)
     text = " and ".join(f"the {each.label} is {format_wait(value)}" for each, value in pairs)
-    if unrunnable >= plan.basis.jobs and not any(forecast.waits_s):
+    if unrunnable and not plan.basis.replicas and not any(forecast.waits_s):
         return f"{_count(unrunnable, 'job')} cannot run"
     if forecast.unstable:
         text = f"the queue grows without bound. Over the length of the history, {text}"
@@ -194,8 +194,10 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
         lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
-    if plan.recommendation.forecast.unstable and not plan.request.targets:
-        lines.append("Caution: the queue grows without bound even after this purchase.")
+    overloaded = [each.partition for each in plan.loads[-1] if each.kind == BATCH and each.share >= 1]
+    if plan.meets_targets and (overloaded or plan.recommendation.forecast.unstable):
+        where = ", ".join(dict.fromkeys(filter(None, overloaded)))
+        lines.append(f"Caution: the queue{f' of partition {where}' * bool(where)} still grows without bound.")
     if plan.model == PLAIN and plan.validation.verdict == UNRELIABLE:
         lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
     met, tried = plan.variations
@@ -229,7 +231,8 @@ def _basis(plan: PurchasePlan) -> list[str]:
     basis = plan.basis
     gpus = f" and {_count(basis.gpus, 'GPU')}" if basis.gpus else ""
     where = f"that its {_count(basis.replicas, 'service replica')} do not use" if basis.replicas else "in total"
-    lines = [f"Today's cluster has {_count(basis.nodes, 'node')} with {_count(basis.cores, 'core')}{gpus} {where}."]
+    cores = _count(basis.cores, "whole core" if basis.replicas else "core")
+    lines = [f"Today's cluster has {_count(basis.nodes, 'node')} with {cores}{gpus} {where}."]
     if basis.jobs:
         lines.append(f"The history has {_count(basis.jobs, 'job')} and covers {format_wait(basis.span_s)}.")
     if basis.jobs_unserved:
@@ -252,7 +255,8 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
     ):
         lines.append("The jobs that ran hardly waited, so the history cannot show how accurately waiting is simulated.")
     elif plan.model == PLAIN:
-        lines.append(f"The accuracy on past jobs is {plan.validation.verdict}. {plan.validation.describe()}")
+        jobs = "past jobs of all partitions together" if plan.validation.partitions else "past jobs"
+        lines.append(f"The accuracy on {jobs} is {plan.validation.verdict}. {plan.validation.describe()}")
     else:
         lines.append(
             f"A plain replay of the past gives a mean wait of {format_wait(plan.validation.replayed_mean_wait_s)}, "
@@ -321,7 +325,8 @@ def ranked_causes(plan: PurchasePlan) -> list[tuple[str, float]]:
 
 def _causes(plan: PurchasePlan) -> list[str]:
     shares = [f"{share:.0%}: {label}" for label, share in ranked_causes(plan) if share >= NOTABLE_SHARE]
-    main = [MAIN_CAUSES[plan.main_cause]] if plan.main_cause in MAIN_CAUSES and plan.loads[0] else []
+    is_for_cores = bool(plan.loads[0]) and plan.causes[CPU] >= plan.causes[FRAGMENTATION]
+    main = [MAIN_CAUSES[plan.main_cause]] if is_for_cores and plan.main_cause in MAIN_CAUSES else []
     return [describe_causes(plan), *shares, *main] if shares else []
 
 

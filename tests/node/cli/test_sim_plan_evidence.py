@@ -113,10 +113,37 @@ def test_report_has_a_step_chart_and_both_neighbours(fofoca):
 
 def test_all_nodes_of_a_partition_can_be_retired(fofoca):
     Path("slurm.conf").write_text("NodeName=c[1-2] CPUs=16\nPartitionName=p Nodes=c1\nPartitionName=q Nodes=c2\n")
-    result = plan(fofoca, [ran(1, 0, 0, HOUR)], "--target", "max_wait<1m", "--retire", "c1")
+    rows = [ran(1, 0, 0, HOUR), ran(2, DAY, 0, HOUR).replace("|p|", "|q|")]
+    result = plan(fofoca, rows, "--target", "max_wait<1m", "--retire", "c1", "--confidence", "0")
     assert result["recommendation"]["add"] == {"new": 1}
+    (load,) = (each for each in result["load"] if each["partition"] == "q")
+    assert load["today"] == load["without_purchase"]
 
 
 def test_jobs_that_gave_up_beside_idle_nodes_prevent_an_answer(fofoca):
     rows = [ran(1, 0, 0, HOUR), never_started(2, end=BEGIN + 2 * DAY)]
     assert plan(fofoca, rows, "--target", "max_wait<1h")["verdict"] == "cannot_tell"
+
+
+@pytest.mark.parametrize("failures", [(), ("--failures", "every=365d,repair=1h")])
+def test_poor_packing_makes_a_queue_unstable(fofoca, failures):
+    rows = [ran(job, job * 4 * HOUR, job // 2 * 2 * HOUR, 10 * HOUR, cores=9) for job in range(24)]
+    result = plan(fofoca, rows, "--target", "max_wait<30d", "--confidence", "0", *failures)
+    assert (result["without_purchase"]["unstable"], result["recommendation"]["add"]) == (True, {"new": 1})
+
+
+def test_waiting_for_the_only_large_node_is_a_shortage_of_memory(fofoca):
+    Path("slurm.conf").write_text(
+        "SelectTypeParameters=CR_Core_Memory\nNodeName=c1 CPUs=16 RealMemory=500\nNodeName=m1 CPUs=16 RealMemory=9000\n"
+        "PartitionName=p Nodes=ALL\n"
+    )
+    rows = [ran(job, 0, job * HOUR, HOUR) for job in range(3)]
+    assert plan(fofoca, rows, "--target", "max_wait<1m")["main_cause"] == "memory"
+
+
+def test_partition_with_only_pending_jobs_can_have_a_target(fofoca):
+    Path("slurm.conf").write_text(
+        "NodeName=c1 CPUs=16\nNodeName=c2\nPartitionName=p Nodes=c1\nPartitionName=new Nodes=c2\n"
+    )
+    rows = [ran(1, 0, 0, HOUR), never_started(2).replace("|p|", "|new|")]
+    assert plan(fofoca, rows, "--target", "new:max_wait<1m")["recommendation"]["add"] == {"new": 1}
