@@ -13,6 +13,7 @@ from math import inf
 import msgspec
 
 from scheduler.core.clock import WallClock, format_time
+from scheduler.model.allocated import whole_node
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
 from scheduler.model.formatting import format_duration, format_size
@@ -472,6 +473,11 @@ def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> Job
         expected = f"Partition {name} allows at most {format_size(maximum)} per node."
         raise InvalidSpec("memory_bytes", request.memory_bytes, expected)
     cores = -(-request.memory_bytes // partition.memory_per_cpu_bytes_max) if partition.memory_per_cpu_bytes_max else 0
+    if spec.queueing.exclusive and whole_node(spec) in ("memory", "all"):
+        per_cpu = partition.memory_per_cpu_bytes_max * (whole_node(spec) == "memory")
+        allowed = filter(None, (maximum // per_node, per_cpu * max(cores, -(-request.cpu_milli // 1000))))
+        limit = msgspec.structs.replace(spec.limit, memory_bytes=min([spec.limit.memory_bytes, *allowed]))
+        spec = msgspec.structs.replace(spec, limit=limit)
     if cores <= -(-request.cpu_milli // 1000):
         return spec
     limit = msgspec.structs.replace(

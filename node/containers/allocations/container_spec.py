@@ -19,10 +19,12 @@ from node.containers.images.stack import ContainerUser, ImageStack
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, OWN_ADDRESS, SYSTEMD_HALT, ContainerSpec
+from scheduler.model.allocated import exclusive_amount, whole_node
 from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.job import JobSpec
 from scheduler.model.migrations import upgrade
 from scheduler.model.previous_release import encodable
+from scheduler.model.resources import Resources
 from scheduler.model.spec.limits import cpu_limit_milli_min
 from scheduler.model.spec.networking import HOST_GATEWAY
 from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
@@ -174,8 +176,12 @@ def allocation_of(spec: ContainerSpec | None) -> Allocation | None:
 def base_limits(spec: JobSpec, settings: RuntimeSettings, offered: OfferedResources) -> dict[str, Any]:
     """Return the limits that every container has, as keyword arguments for `ContainerSpec`."""
     cpu_limit_milli = spec.limit.cpu_milli or max(offered.cpu_milli, spec.request.cpu_milli)
+    memory_bytes = spec.limit.memory_bytes or spec.request.memory_bytes
+    if spec.queueing.exclusive and whole_node(spec) == "cores":  # The memory per core applies to all cores.
+        charged = exclusive_amount(spec, spec.request, Resources(offered.cpu_milli, offered.memory_bytes))
+        memory_bytes = max(memory_bytes, charged.memory_bytes)
     return {
-        "memory_bytes": spec.limit.memory_bytes or spec.request.memory_bytes,
+        "memory_bytes": memory_bytes,
         "cpu_milli": spec.request.cpu_milli,
         "cpu_limit_milli": max(cpu_limit_milli, cpu_limit_milli_min(spec.limits.cpu_period_us)),
         "pids_max": min(spec.pids_max, _pids_max(spec, settings)),

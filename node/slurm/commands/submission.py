@@ -24,6 +24,7 @@ from node.slurm.submission_messages import (
     rejection_for,
     unschedulable_message,
 )
+from node.slurm.syntax import parse_memory
 
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 
@@ -52,8 +53,12 @@ def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) ->
 
 
 def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
-    """Return the options with the default memory of the job's partition, if they request none."""
-    if not options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu")):
+    """Return the options with the default memory of the job's partition, if they request none.
+
+    As in Slurm, `--mem=0` selects the partition's maximum if it has one.
+    """
+    wants_all = "mem" in options and not parse_memory(options["mem"])
+    if not (wants_all or options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu"))):
         return dict(options)
     try:
         partitions = FunctionApi(send_request).get("/v1/settings/partition")
@@ -64,8 +69,8 @@ def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -
     name = options.get("partition", "").partition(",")[0]
     for partition in (each for each in partitions if (each["name"] == name if name else each.get("default"))):
         for option, field in (("mem-per-cpu", "memory_per_cpu_bytes"), ("mem", "memory_per_node_bytes")):
-            if size := partition.get(field):
-                return {**options, option: f"{max(1, size >> 20)}M"}
+            if size := partition.get(field + "_max" * wants_all):
+                return {key: text for key, text in options.items() if key != "mem"} | {option: f"{max(1, size >> 20)}M"}
     return dict(options)
 
 

@@ -107,3 +107,15 @@ def test_seff_and_sacct_count_every_node_of_a_script(ana: User) -> None:
 
     eventually("the second node has reported", lambda: peak_mb() > 150)
     assert int(ana.shell(f"sacct -nP -j {job}.batch -o maxrss").out.strip("K\n")) > 150 << 10
+
+
+@pytest.mark.usefixtures("site")
+def test_script_gets_the_memory_that_it_is_charged_for(ana: User) -> None:
+    limit = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null"
+    line = f"echo $(( ($({limit}) + 500000 >> 20) / SLURM_CPUS_ON_NODE ))"
+    ana.shell(f"sbatch -W -t1 --exclusive --mem-per-cpu=60M -o whole --wrap '{line}'")
+    assert ana.shell("cat whole").out == "60\n"
+    ana.fofoca.ok("settings", "set", "partition/small", "memory_per_node_max=70M")
+    job = ana.shell("sbatch --parsable -H -t1 -p small --mem=0 --wrap true").out.strip()
+    assert ana.shell(f"squeue -h -j {job} -o %m; scancel {job}").out == "70M\n"
+    ana.fofoca.ok("settings", "remove", "partition/small")
