@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from node.base.errors import InvalidValue
@@ -24,7 +25,7 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
     named = {(each.pop("kind"), each.pop("name")): each for each in site.settings if each["kind"] != "account"}
     path = conf
     try:
-        skipped = list(add_live_rules(site, named))
+        skipped = [*add_live_rules(site, named), *_retained_rules(site.rules, named, tree)]
         settings: Settings = {key: _merged(key[0], tree.fields(*key), fields) for key, fields in named.items()}
         for (kind, name), fields in named.items():
             kept = [
@@ -50,6 +51,16 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
         for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
             settings["partition", name] = tree.fields("partition", name) | {"default": False}
     return settings, skipped
+
+
+def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountTree) -> Iterator[str]:
+    """Keep the cluster-wide rules that the file lacks, and yield a note for each."""
+    if tree.fields("policy", "default").get("require_association") and "accountingstorageenforce" not in rules:
+        imported["policy", "default"]["require_association"] = True
+        yield "the absence of AccountingStorageEnforce (an import removes nothing, so require_association stays)"
+    mode = tree.fields("preemption", "default").get("mode", "off")
+    if mode != "off" and "mode" not in imported.get(("preemption", "default"), {}):
+        yield f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})"
 
 
 def _merged(kind: str, existing: dict[str, Any], imported: dict[str, Any]) -> dict[str, Any]:

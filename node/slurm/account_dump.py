@@ -48,20 +48,26 @@ class _Reader:
                 raise InvalidValue("Parent", name, "Define the account on an earlier line.")
             self._parent = name
         elif kind == "qos":
-            self._entry(kind, name).update(convert_fields(kind, words, self.skipped))
+            self._entry(kind, name).update(self._converted(kind, words))
         elif kind == "user":
             self._user(name, words)
         elif kind == "account" and name != ROOT:
             parent = self._parent if self._has("account", self._parent) else ""
-            self._entry(kind, name).update(self._limits(kind, words), parent=parent, members_only=True)
+            closed = {} if self._has(kind, name) else {"members_only": True}
+            self._entry(kind, name).update(self._limits(kind, words), parent=parent, **closed)
         elif (limits := self._limits("account", words)).keys() - {"shares", "qos"} or limits.get("qos", ["normal"]) != [
             "normal"
         ]:
             self._entry("account", ROOT).update(limits, members_only=True)
 
+    def _converted(self, kind: str, words: Mapping[str, str]) -> Fields:
+        cleared = (word for word, text in words.items() if re.search("(^|=)-1(,|$)", text))
+        self.skipped.update(f"the value -1 of {word}, which only `sacctmgr modify` applies" for word in cleared)
+        return convert_fields(kind, words, self.skipped)
+
     def _limits(self, kind: str, words: Mapping[str, str]) -> Fields:
         """Convert a line's words. A QOS list with + or - changes the list that it inherits."""
-        fields = convert_fields(kind, words, self.skipped)
+        fields = self._converted(kind, words)
         listed = next((text for word, text in words.items() if word.lower() in ("qos", "qoslevel")), "").lower()
         if any(each.startswith(("+", "-")) for each in listed.split(",")):
             removed = {each[1:] for each in listed.split(",") if each.startswith("-")}
@@ -181,11 +187,18 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
     from node.api.schema.setting_fields import setting
 
     loaded, _ = read_dump("\n".join(format_dump("cluster", tree)), AccountTree([]))
+    with_members = {account for account, user in tree.pairs if user}
     for (kind, name), fields in tree.settings.items():
         if kind in ("account", "association", "qos", "user"):
             old, new = (setting(kind, dict(each)) for each in (fields, loaded.get((kind, name), {})))
             names = (each for each in old.__struct_fields__ if each not in _RESTORED_DIFFERENTLY)
-            if lost := [each for each in names if getattr(old, each) != getattr(new, each)]:
+            lost = [each for each in names if getattr(old, each) != getattr(new, each)]
+            if kind == "association" and "shares" in lost and fields.get("shares") is None:
+                lost.remove("shares")  # The dump states the inherited value.
+            has_members = fields.get("users") or name in with_members
+            if kind == "account" and name != ROOT and not (has_members or fields.get("members_only")):
+                lost.append("that it is open to all users")
+            if lost:
                 yield f"{kind}/{name}: {', '.join(lost)}"
 
 

@@ -48,7 +48,8 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     for pairs in site.partitions:
         name = pairs["partitionname"]
         _restrict(settings["partition", name], {key: site.rules[key] for key in _MEMORY if key in site.rules} | pairs)
-        for reason in ["a missing Nodes="] * ("nodes" not in pairs) + ["MaxNodes=0"] * (pairs.get("maxnodes") == "0"):
+        zeros = [f"{key}=0" for key in ("MaxNodes", "MaxTime") if re.fullmatch("[0:-]+", pairs.get(key.lower(), ""))]
+        for reason in ["a missing Nodes="] * ("nodes" not in pairs) + zeros:
             settings["partition", name]["open"] = False
             yield f"partition {name}: {reason} (Slurm runs no job in it, so it is closed)"
         yield from _unused(f"partition {name}: ", "partitionname", pairs)

@@ -122,12 +122,12 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     defined = Counter(name for each in site.nodes for name in each.names)
     if twice := [name for name, count in defined.items() if count > 1]:
         raise InvalidValue("NodeName", twice[0], "Define each node only once.")
+    members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
     site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
     site.counts_memory = _counts_memory(rules)
     _note(site, "", "", rules)
     _note_algorithms(site, rules)
-    members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
     site.settings += _rank_tiers([_partition(site, each, members, defined) for each in partitions])
     allowed = dict.fromkeys(account for each in site.settings for account in each.get("accounts", ()))
     site.settings += [{"kind": "account", "name": name} for name in allowed]

@@ -146,3 +146,25 @@ def test_node_rules_and_rules_that_apply_differently_are_listed(tmp_path: Path):
     listed = "\n".join(site_settings(str(conf), None, None, tree)[1])
     for expected in ("corespeccount=2", "nodes n1", "a@server", "GraceTime of r", "budget of its QOS q"):
         assert expected in listed
+
+
+def test_import_keeps_down_nodes_in_their_set_and_lists_the_rules_that_remain(tmp_path: Path):
+    (conf := tmp_path / "slurm.conf").write_text(
+        "NodeName=n[1-2] Feature=a\nNodeSet=s Feature=a\nDownNodes=n2\nPartitionName=p Nodes=s MaxTime=0\n"
+    )
+    rules = {("preemption", "default"): {"mode": "requeue"}, ("policy", "default"): {"require_association": True}}
+    settings, skipped = site_settings(str(conf), None, None, tree_of(rules))
+    assert (settings["partition", "p"]["constraints"], settings["partition", "p"]["open"]) == (
+        ["node in (n1, n2)"],
+        False,
+    )
+    assert settings["policy", "default"]["require_association"]
+    assert "keeps mode=requeue" in "".join(skipped)
+
+
+def test_load_leaves_an_open_account_open_and_lists_cleared_limits():
+    tree = tree_of({("account", "open"): {"shares": 2}})
+    settings, skipped = read_dump("Account - 'open':GrpJobs=-1", tree)
+    assert not settings["account", "open"].get("members_only")
+    assert "-1 of GrpJobs" in skipped[0]
+    assert list(omitted_from_dump(tree)) == ["account/open: that it is open to all users"]
