@@ -24,6 +24,7 @@ from sim.traces.batch_trace import NOT_STARTED, BatchTrace
 CPU, MEMORY, GPUS = RESOURCES = "cpu", "memory", "gpus"
 BATCH, SERVICES = "batch", "services"
 UNSERVED_MAX = 1_000_000
+RISEN_FACTOR = 1.25
 
 
 class Load(NamedTuple):
@@ -34,6 +35,8 @@ class Load(NamedTuple):
     """The partition, or "" for the whole cluster."""
     resource: str
     share: float
+    has_risen: bool = False
+    """Whether `share` is that of the history's last period, because it clearly exceeds the average."""
 
 
 def covered_s(work: Workload) -> float:
@@ -49,24 +52,35 @@ def covered_s(work: Workload) -> float:
 
 
 class Demand:
-    """The resource time that jobs request, by partition and account. Jobs that `scenario` rejects do not count."""
+    """The resource time that jobs request, by partition and account. Jobs that `scenario` rejects do not count.
 
-    def __init__(self, scenario: Scenario) -> None:
+    `last_period_s` is the time at which the last period of the history begins.
+    """
+
+    def __init__(self, scenario: Scenario, last_period_s: float) -> None:
         work = scenario.source.workload
-        self._span_s = covered_s(work)
-        self._sums: dict[tuple[str, str], list[float]] = {}
+        span_s = covered_s(work)
+        self._rates: dict[tuple[str, str], list[list[float]]] = {}
+        """The mean amounts of each resource in the whole history and in its last period."""
         queue = scenario.queue() if scenario.policy == AGENTS else None
-        for job, run_s in enumerate(work.run_s if self._span_s >= DAY_S else ()):
+        for job, run_s in enumerate(work.run_s if span_s >= DAY_S else ()):
             details, partition = work.details_of(job), ""
             if queue is not None:
                 resolved = queue.resolve(0.0, work.needs[job], work.estimate_s[job], details)
                 if isinstance(resolved, str):
                     continue
                 partition = resolved.spec.queueing.partition
-            sums = self._sums.setdefault((partition, details.account), [0.0, 0.0, 0.0])
-            sums[0] += (details.cpu_milli / 1000 or work.needs[job]) * run_s
-            sums[1] += details.memory_mib * run_s * (queue is not None)
-            sums[2] += details.gpus * run_s * (queue is not None)
+            is_detailed = queue is not None
+            amounts = (
+                details.cpu_milli / 1000 or work.needs[job],
+                details.memory_mib * is_detailed,
+                details.gpus * is_detailed,
+            )
+            whole, last = self._rates.setdefault((partition, details.account), [[0.0] * 3, [0.0] * 3])
+            for index, amount in enumerate(amounts):
+                whole[index] += amount * run_s / span_s
+                if work.submit_s[job] >= last_period_s:
+                    last[index] += amount * run_s / (work.submit_s[0] + span_s - last_period_s)
 
     def loads(self, scenario: Scenario, growth: Mapping[str, float], share: float = 1.0) -> list[Load]:
         """Return the loads on the scenario's nodes after `share` of the growth period.
@@ -78,11 +92,13 @@ class Demand:
         speeds = {spec.name: kind.speed for kind in scenario.cluster.types for spec in kind.specs()}
         hosts = {each.name: each for each in scenario.hosts}
         members = {name: set(nodes) for name, nodes in partition_members(scenario).items()}
-        used = sorted({partition for partition, _ in self._sums if partition in members})
+        used = sorted({partition for partition, _ in self._rates if partition in members})
         loads = []
         for partition in ["", *used] if len(used) != 1 or len(members[used[0]]) < len(hosts) else used:
             nodes = members.get(partition, set(hosts))
-            inside = {name for name, _ in self._sums if set() < members.get(name, set(hosts)) <= nodes or not partition}
+            inside = {
+                name for name, _ in self._rates if set() < members.get(name, set(hosts)) <= nodes or not partition
+            }
             sizes = [(hosts[name], speeds[name]) for name in nodes]
             capacities = (
                 sum(host.processors * speed for host, speed in sizes),
@@ -90,13 +106,19 @@ class Demand:
                 sum(host.gpus * speed for host, speed in sizes),
             )
             for index, (resource, capacity) in enumerate(zip(RESOURCES, capacities, strict=True)):
-                demand = sum(
-                    sums[index] * growth_factor(growth, account, share)
-                    for (name, account), sums in self._sums.items()
-                    if name in inside
+                mean, recent = (
+                    sum(
+                        rates[period][index] * growth_factor(growth, account, share)
+                        for (name, account), rates in self._rates.items()
+                        if name in inside
+                    )
+                    for period in (0, 1)
                 )
-                if demand and capacity:
-                    loads.append(Load(BATCH, partition, resource, demand / capacity / self._span_s))
+                if mean and capacity:
+                    has_risen = recent > RISEN_FACTOR * mean
+                    loads.append(
+                        Load(BATCH, partition, resource, (recent if has_risen else mean) / capacity, has_risen)
+                    )
         return loads
 
 

@@ -67,7 +67,7 @@ class Forecaster:
         self, request: PurchaseRequest, metrics: Sequence[WaitTarget], expansion: Expansion, ample: Scenario,
         periods: Periods, failures: tuple[float, float] | None, progress: Progress,
     ) -> None:  # fmt: skip
-        self.demand = Demand(ample)
+        self.demand = Demand(ample, periods.edges_s[-1])
         self.known: dict[tuple[str, Fleet], Forecast] = {}
         self._request, self._metrics, self._expansion, self._ample = request, metrics, expansion, ample
         self._periods, self._failures, self._progress = periods, failures, progress

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from heapq import nlargest
 from math import ceil, sqrt
 from statistics import NormalDist
 from typing import NamedTuple
@@ -75,15 +74,26 @@ def _released(scenario: Scenario, replicas: Sequence[Replica]) -> Scenario:
 
 
 def displaced_by_failures(scenario: Scenario, down_share: float, confidence: float) -> int:
-    """Return how many replicas find no node if the largest nodes fail. Their number is a quantile, and at least 1."""
-    totals = {name: _size(kind) for name, kind in _kinds(scenario).items()}
+    """Return how many replicas can lack a node while any one node is down.
+
+    If more are likely to be down at once, the others are the largest ones.
+    """
+    free, hosted = (
+        {name: _size(kind) for name, kind in _kinds(scenario).items()},
+        defaultdict[str, list[Resources]](list),
+    )
     for each in scenario.services:
-        totals[each.node] = totals.get(each.node, Resources()) + each.request
-    mean = len(totals) * down_share
+        hosted[each.node].append(each.request)
+    totals = {name: sum(hosted[name], size) for name, size in free.items()}
+    names = sorted(totals, key=lambda name: (totals[name].cpu_milli, totals[name].memory_bytes), reverse=True)
+    mean = len(names) * down_share
     count = max(1, round(mean + NormalDist().inv_cdf(max(0.5, confidence)) * sqrt(mean * (1 - down_share))))
-    down = set(nlargest(count, totals, key=lambda name: (totals[name].cpu_milli, totals[name].memory_bytes)))
-    requests = _largest_first(each.request for each in scenario.services if each.node in down)
-    return len(place_services(_without_nodes(scenario, down), requests)[1])
+    for name in {(free[each], *_largest_first(hosted[each])): each for each in names[count - 1 :]}.values():
+        down = {name, *names[: count - 1]}
+        requests = _largest_first(request for each in down for request in hosted[each])
+        if unplaced := _best_fit({each: size for each, size in free.items() if each not in down}, requests)[2]:
+            return len(unplaced)
+    return 0 if count <= len(names) else len(scenario.services)
 
 
 def retired_nodes(scenario: Scenario, names: Sequence[str]) -> set[str]:
@@ -110,11 +120,18 @@ def place_services(scenario: Scenario, requests: Sequence[Resources]) -> tuple[S
     """Reserve the requests by best fit. Return the scenario with the remaining capacity, and those that do not fit."""
     if not requests:
         return scenario, []
-    kinds = _kinds(scenario)
+    placed, left, unplaced = _best_fit({name: _size(kind) for name, kind in _kinds(scenario).items()}, requests)
+    return _with_sizes(scenario, left)._replace(services=[*scenario.services, *placed]), unplaced
+
+
+def _best_fit(
+    free: Mapping[str, Resources], requests: Sequence[Resources]
+) -> tuple[list[Replica], dict[str, Resources], list[Resources]]:
+    """Return the placed replicas, the remaining size of the nodes that received them, and the unplaced requests."""
     by_size: dict[Resources, list[str]] = {}  # Most nodes are alike, so this avoids a pass over all of them.
-    for name, kind in reversed(kinds.items()):
-        by_size.setdefault(_size(kind), []).append(name)
-    placed, unplaced, left = list(scenario.services), [], {}
+    for name in reversed(list(free)):
+        by_size.setdefault(free[name], []).append(name)
+    placed, unplaced, left = [], [], {}
     for request in requests:
         request = replace(request, extra=tuple(pair for pair in request.extra if pair[0] == GPU))
         candidates = (each for each in by_size if fits(request, each))
@@ -128,7 +145,7 @@ def place_services(scenario: Scenario, requests: Sequence[Resources]) -> tuple[S
         left[name] = size - request
         by_size.setdefault(left[name], []).append(name)
         placed.append(Replica(name, request))
-    return _with_sizes(scenario, left)._replace(services=placed), unplaced
+    return placed, left, unplaced
 
 
 def _kinds(scenario: Scenario) -> dict[str, NodeType]:

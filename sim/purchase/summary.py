@@ -10,7 +10,7 @@ from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
 from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, SERVICES
 from sim.purchase.doubts import MISSING_INPUTS
 from sim.purchase.forecasts import Forecast
-from sim.purchase.result import BURSTS, CANNOT_TELL, LOW_CONFIDENCE, OVERLOAD, Purchase, PurchasePlan
+from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, Purchase, PurchasePlan
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
 
@@ -66,12 +66,12 @@ def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
         return f"no node has room for {_count(unrunnable, 'service replica')}" if unrunnable else "all services fit"
     pairs = zip(plan.metrics, forecast.waits_s, strict=True)
     text = " and ".join(f"the {each.label} is {format_wait(value)}" for each, value in pairs)
-    if unrunnable and not plan.basis.replicas and not any(forecast.waits_s):
-        return f"{_count(unrunnable, 'job')} cannot run"
+    stuck = f"{unrunnable:,} {'of the jobs and service replicas' if plan.basis.replicas else 'of the jobs'} cannot run"
+    if unrunnable and not any(forecast.waits_s):
+        return stuck
     if forecast.unstable:
         text = f"the queue grows without bound. Over the length of the history, {text}"
-    kinds = "jobs or service replicas" if plan.basis.replicas else "jobs"
-    return f"{text}, and {unrunnable} {kinds} cannot run" if unrunnable else text
+    return f"{text}, and {stuck}" if unrunnable else text
 
 
 def describe_load(plan: PurchasePlan) -> str:
@@ -194,6 +194,11 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
         lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
+    if risen := [each.share for each in plan.loads[0] if each.has_risen and each.share >= HIGH_LOAD]:
+        lines.append(
+            f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
+            "the quieter time before. If the rise is permanent, plan with the recent history alone."
+        )
     overloaded = [each.partition for each in plan.loads[-1] if each.kind == BATCH and each.share >= 1]
     if plan.meets_targets and (overloaded or plan.recommendation.forecast.unstable):
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))
@@ -263,6 +268,11 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
             f"against a recorded {format_wait(plan.validation.recorded_mean_wait_s)}. The plan therefore uses a model "
             "that was fitted to the first half of the history."
         )
+    lines += [
+        f"In partition {name}, the accuracy of the plain replay is {each.verdict}."
+        for name, each in plan.validation.partitions
+        if each.verdict != plan.validation.verdict and any(name == metric.partition for metric in plan.metrics)
+    ]
     for metric, each in zip(plan.metrics, plan.backtests, strict=True):
         own, unchanged = summarize(each.predictions), summarize(each.unchanged)
         if own["periods"] and plan.causes_are_recorded:
@@ -314,7 +324,9 @@ def _without_purchase(plan: PurchasePlan) -> list[str]:
     elif plan.has_goal and last:
         lines.append(f"Today's cluster meets the targets until at least {_month(plan, last)}.")
     if plan.unchanged.score.met and plan.recommendation.add and plan.has_goal:
-        lines.append("It meets them on the history as a whole, but not with the requested confidence.")
+        lines.append(
+            "Today's cluster meets the targets on the history as a whole, but not with the requested confidence."
+        )
     lines.append(f"With today's load, {_waits(plan, plan.today)}.")
     return [*lines, f"With {describe_load(plan)}, {_waits(plan, plan.unchanged)}."] if last else lines
 

@@ -147,3 +147,10 @@ def test_partition_with_only_pending_jobs_can_have_a_target(fofoca):
     )
     rows = [ran(1, 0, 0, HOUR), never_started(2).replace("|p|", "|new|")]
     assert plan(fofoca, rows, "--target", "new:max_wait<1m")["recommendation"]["add"] == {"new": 1}
+
+
+def test_overload_at_the_end_of_the_history_is_todays_load(fofoca):
+    rows = [ran(day, day * DAY, 0, HOUR) for day in range(14)]
+    rows += [ran(100 + job, (14 + job // 3) * DAY, job // 3 * 2 * HOUR, 18 * HOUR) for job in range(21)]
+    result = plan(fofoca, rows, "--target", "max_wait<30d", "--confidence", "0", "--model", "plain")
+    assert (result["load"][0]["today"], result["recommendation"]["add"]) == (pytest.approx(1.125), {"new": 1})

@@ -65,6 +65,7 @@ def test_cluster_without_batch_jobs_is_planned_for_its_services() -> None:
     assert services_plan({"a": 3, "b": 3, "pending": 3}) == 1
     assert services_plan({"a": 3, "b": 3}, retire=["n1"]) == 1
     assert services_plan({"a": 3, "b": 3}, failures=(30 * DAY_S, 3600)) == 1
+    assert services_plan({"a": 3, "b": 3, "pending": 2}, failures=(30 * DAY_S, 3600)) == 2
 
 
 def test_services_grow_by_whole_replicas_or_by_size() -> None:
