@@ -104,7 +104,8 @@ async def admit(
         waits = await warnings_of(context, owner, specs[0] if isinstance(work, JobSpec) else specs)
     elif kind is Work.UPDATE and context.job.state is State.PENDING:
         reasons = services.jobs.warnings(context.job.owner, specs[0])
-        waits = [each for each in reasons if warning_code(each) == WarningCode.BEYOND_LIMIT]
+        known = services.jobs.warnings(context.job.owner, context.job.spec)
+        waits = [each for each in reasons if warning_code(each) == WarningCode.BEYOND_LIMIT or each not in known]
     elif kind is Work.SERVICE:
         waits = await dependency_warnings(context, specs)
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE, Work.SERVICE, Work.EXTRA_RUN):
