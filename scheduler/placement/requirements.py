@@ -190,7 +190,12 @@ def _maxima(limits: Limits) -> Iterator[Constraint]:
             yield Constraint(f"{MAXIMUM}{name}", Operator.WITHIN, (str(max(parse_cpu_list(listed), default=0)),))
     for each in limits.rlimits:
         ceiling = _UNLIMITED_VALUE if each.ceiling == UNLIMITED else str(each.ceiling)
-        yield Constraint(f"{MAXIMUM}{each.name}", Operator.WITHIN, (ceiling,))
+        yield Constraint(f"{MAXIMUM}{rlimit_maximum(each.name)}", Operator.WITHIN, (ceiling,))
+
+
+def rlimit_maximum(name: str) -> str:
+    """Return the name of the maximum for a resource limit. `core` is taken by the highest core number."""
+    return "core-file" if name == CORE else name
 
 
 def _has(label: str, value: str) -> Constraint:

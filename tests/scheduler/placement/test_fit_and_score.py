@@ -5,9 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scheduler.model.job import Constraint, Operator
+from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.resources import Resources
+from scheduler.model.spec.limits import Limits, Rlimit
 from scheduler.placement.fit import first_unmet, fits, shortages
+from scheduler.placement.requirements import requirements
 from scheduler.placement.score import POLICIES, balance, cosine, dot_product, mix_bits, norm
 
 AMOUNTS = st.integers(0, 50)
@@ -76,3 +78,10 @@ def test_constraints_match_labels():
 def test_tie_break_hash_distributes_evenly():
     assert len({mix_bits(number) % 1000 for number in range(2000)}) > 700
     assert all(0 <= mix_bits(number) < 1 << 32 for number in range(100))
+
+
+def test_limit_on_core_files_is_not_compared_with_the_highest_core_number():
+    spec = JobSpec("x", ("x",), Resources(), limits=Limits(rlimits=(Rlimit(name="core", soft=1 << 20),)))
+    labels = {"limits": "rlimits", "max.core": "1"}
+    assert first_unmet(requirements(spec), labels) is None
+    assert first_unmet(requirements(spec), labels | {"max.core-file": "0"}) is not None

@@ -39,6 +39,7 @@ from scheduler.placement.requirements import (
     MEMORY_NODE,
     TIME,
     ULIMITS,
+    rlimit_maximum,
 )
 
 log = logs.get("limits")
@@ -140,7 +141,7 @@ def read_policy(settings: Settings, data_directory: Path) -> LimitPolicy:
     maxima = {"swap": settings.swap_bytes_max, CORE: max(map(max, cores.values())), MEMORY_NODE: max(cores)}
     space = os.statvfs(data_directory)
     maxima[DISK] = space.f_blocks * space.f_frsize
-    maxima |= {name: maximum for name in RLIMITS if (maximum := _maximum(settings, name)) != UNLIMITED}
+    maxima |= {rlimit_maximum(name): value for name in RLIMITS if (value := _maximum(settings, name)) != UNLIMITED}
     return LimitPolicy(
         disks=dict(_disks(settings, data_directory)),
         devices=dict(_devices(settings)),
