@@ -215,12 +215,14 @@ def step_variables(
         "CPUS_PER_TASK": parsed.get("cpus-per-task") or None,
         "CPUS_ON_NODE": request.cpus_per_task * max(request.tasks_per_node) if exact else None,
         "DISTRIBUTION": "cyclic" if request.cyclic else "block",
-        "JOB_NAME": job_name,
+        "JOB_NAME": parsed.get("job-name") or job_name,
+        "LABELIO": 1 if "label" in parsed else None,
+        "OVERCOMMIT": 1 if "overcommit" in parsed else None,
         "UMASK": f"{current_umask():04o}",
         **dict.fromkeys(("LAUNCH_NODE_IPADDR", "SRUN_COMM_HOST"), _own_address(names)),
         **dict.fromkeys(("SRUN_COMM_PORT", "STEP_LAUNCHER_PORT"), 0),  # srun does not listen
     }
-    return {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
+    return {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None} | {"SRUN_DEBUG": "3"}
 
 
 def _own_address(nodes: Sequence[str]) -> str:

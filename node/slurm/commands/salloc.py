@@ -34,9 +34,8 @@ def main(arguments: Sequence[str]) -> int:
     parsed = SALLOC.parse(arguments)
     quiet = "quiet" in parsed
     no_shell = "no-shell" in parsed
-    name = os.path.basename(parsed.words[0]) if parsed.words else "interactive"
     nodes, agents = (
-        allocation_request("salloc", parsed, SALLOC, name, SLEEP_SCRIPT if no_shell else HOLD),
+        allocation_request("salloc", parsed, SALLOC, "interactive", SLEEP_SCRIPT if no_shell else HOLD),
         connect.agents(),
     )
     placeholder = NewAllocation(

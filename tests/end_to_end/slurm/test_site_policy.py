@@ -72,6 +72,7 @@ def test_changes_of_existing_work_follow_the_policy_and_report_warnings(ana: Use
         ana.fofoca.ok("settings", "set", "policy/default", "services=operators")
         updated = ana.shell(f"fofoca update {job} --limit-memory 1G --time 5h")
         assert (updated.code, "lowered to the request" in updated.err, "10m per job" in updated.err) == (0, True, True)
+        assert "will stay pending" in ana.shell(f"fofoca update {job} --cpu 999").err
         assert "Only operators can run services" in ana.shell("fofoca service scale web 1 -d").err
     finally:
         ana.shell("fofoca service rm web")

@@ -607,10 +607,3 @@ async def test_one_cause_has_one_code_and_names_the_workflow_step(cluster) -> No
         steps = {"a": {"job": JOB}, "b": {"job": JOB | {"queueing": {"partition": "nothing"}}}}
         refused = (await client.post("/v1/workflows", json={"jobs": steps})).json()
     assert refused["field"] == "jobs.b.queueing.partition"
-
-
-async def test_update_warns_if_a_pending_job_no_longer_fits(cluster) -> None:
-    async with cluster["n1"].client() as client:
-        job = (await client.post("/v1/jobs", json=JOB | {"queueing": {"hold": True}})).json()["id"]
-        updated = (await client.patch(f"/v1/jobs/{job}", json={"cpu_milli": 999_000})).json()
-    assert "cpu" in updated["warnings"][0]

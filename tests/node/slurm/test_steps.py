@@ -404,3 +404,8 @@ def test_bound_task_gets_its_masks_and_a_nested_step_does_not_reuse_them(job: Jo
     mask = hex(1 << min(os.sched_getaffinity(0)))
     output = job("-n2", f"--cpu-bind=mask_cpu:{mask}", "printenv", "SLURM_CPU_BIND")[1]
     assert output == [f"quiet,mask_cpu:{mask},{mask}"] * 2
+
+
+def test_options_of_a_step_are_exported(job: Job) -> None:
+    output = job("-J", "fit", "-l", "-O", "sh", "-c", "echo $SLURM_JOB_NAME $SLURM_LABELIO $SLURM_OVERCOMMIT")[1]
+    assert output == ["0: fit 1 1"]

@@ -87,7 +87,7 @@ static const struct option options[] = {{"ntasks", 1, 0, 'n'},
 
 #define ELF_NAMES_WITHIN (4 << 20)
 
-static int cpus, cpus_given, exact, nodes_requested, mpi_given;
+static int cpus, cpus_given, exact, nodes_requested, mpi_given, overcommit;
 
 static const char *step_name, *distribution;
 
@@ -219,9 +219,11 @@ static int is_simple(int count, char **arguments) {
                     note_ignored(found, index);
                 }
                 break;
+            case 'O':
+                overcommit = passed = 1;
+                break;
             case 'u':
             case 'X':
-            case 'O':
                 passed = 1;
                 break; /* a step always behaves this way */
             default:
@@ -309,6 +311,16 @@ static void set_step_environment(void) {
     umask(mask);
     snprintf(text, sizeof text, "%04o", mask & 0777);
     setenv("SLURM_UMASK", text, 1);
+    setenv("SRUN_DEBUG", "3", 1);
+    if (step_name) {
+        setenv("SLURM_JOB_NAME", step_name, 1);
+    }
+    if (self.label) {
+        set_number("SLURM_LABELIO", 1);
+    }
+    if (overcommit) {
+        set_number("SLURM_OVERCOMMIT", 1);
+    }
     setenv("SLURM_DISTRIBUTION", distribution ? distribution : "block", distribution != NULL);
 }
 
