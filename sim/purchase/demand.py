@@ -36,7 +36,7 @@ class Load(NamedTuple):
     resource: str
     share: float
     has_risen: bool = False
-    """Whether `share` is that of the history's last period, because it clearly exceeds the average."""
+    """Whether the history's last period clearly exceeds its average, or is overloaded although the average is not."""
 
 
 def covered_s(work: Workload) -> float:
@@ -85,6 +85,7 @@ class Demand:
     def loads(self, scenario: Scenario, growth: Mapping[str, float], share: float = 1.0) -> list[Load]:
         """Return the loads on the scenario's nodes after `share` of the growth period.
 
+        A load is that of the whole history or of its last period, whichever is higher, because a rise may be permanent.
         A partition's load includes the jobs of the partitions that have no other nodes. A history of less than a day
         may be a single burst, so it has no loads.
         """
@@ -115,10 +116,8 @@ class Demand:
                     for period in (0, 1)
                 )
                 if mean and capacity:
-                    has_risen = recent > RISEN_FACTOR * mean
-                    loads.append(
-                        Load(BATCH, partition, resource, (recent if has_risen else mean) / capacity, has_risen)
-                    )
+                    has_risen = recent > RISEN_FACTOR * mean or recent >= capacity > mean
+                    loads.append(Load(BATCH, partition, resource, max(mean, recent) / capacity, has_risen))
         return loads
 
 

@@ -112,7 +112,13 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines += _other_budget(plan)
     elif not plan.is_feasible:
         closest = min(plan.tried, key=lambda each: (each.forecast.score, not each.add, each.cost))
-        lines.append(f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}.")
+        lines += [f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}."] * bool(closest.add)
+        offered = {"", *(name for each in request.offers for name in each.partitions)}
+        lines += dict.fromkeys(
+            f"Partition {each.partition} is overloaded, and no offered node type joins it."
+            for each in plan.loads[1]
+            if each.share >= 1 and each.partition not in offered
+        )
         if plan.limits_prevent_targets:
             lines.append(
                 f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, a purchase would "
@@ -194,6 +200,8 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
         lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
+    if basis.jobs_unserved and not any(each.kind == BATCH for each in plan.loads[0]):
+        lines.append("Caution: jobs were left waiting, and a history of less than a day cannot show the load.")
     if risen := [each.share for each in plan.loads[0] if each.has_risen and each.share >= HIGH_LOAD]:
         lines.append(
             f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "

@@ -50,7 +50,7 @@ def test_overloaded_cluster_misses_even_a_generous_target(fofoca):
     [
         (never_started(9), 1),
         (never_started("9_[1-9:2,20%4]"), 6),
-        (never_started(9, end=BEGIN + 2 * HOUR), 1),
+        (never_started(9, end=BEGIN + 600), 1),
         (never_started(9, end=BEGIN + 60), 0),
         (never_started(9, eligible="Unknown"), 0),
     ],
