@@ -18,7 +18,7 @@ from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, State
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 from scheduler.model.report import Report
 from scheduler.model.schedule import parse_run_key
-from scheduler.model.task import NO_ENDPOINT, Endpoint, Failure, PreviousAttempt, Result, TaskRecord
+from scheduler.model.task import NO_ENDPOINT, Endpoint, Failure, PreviousAttempt, Resize, Result, TaskRecord
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.queue.leader import QueueLeader
@@ -43,6 +43,7 @@ class TaskView(msgspec.Struct, frozen=True):
     """The task's time limit, if it differs from the job's."""
     preempted_unix_s: float = 0.0
     former_terms: tuple[FormerTerms, ...] = ()
+    resize: Resize | None = None
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -347,6 +348,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
         record.preempted_unix_s,
         job.record.former_terms,
+        job.resizes.get(index),
     )
 
 

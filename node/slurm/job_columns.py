@@ -56,7 +56,7 @@ def memory(size: int) -> str:
 def expected_end(line: JobRow) -> float:
     """Return when a job finished or will reach its time limit, or 0 if that is unknown."""
     limit_s, start_unix_s = line.asked.get("time_limit_s"), line.shown_start_unix_s
-    return line.end_unix_s or (start_unix_s + limit_s if start_unix_s and limit_s else 0.0)
+    return line.end_unix_s or (start_unix_s + limit_s + line.suspended_s() if start_unix_s and limit_s else 0.0)
 
 
 def file_name(line: JobRow, field: str) -> str:

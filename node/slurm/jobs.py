@@ -118,7 +118,8 @@ class JobRow:
     def asked(self) -> Mapping[str, Any]:
         """The job's specification, including the changes that applied to this row's attempt."""
         spec: Mapping[str, Any] = self.job["asked"]
-        spec = {**spec, **self.result["asked"]} if "asked" in self.result else spec
+        if own := self.result.get("asked") or self.task.get("resize"):
+            spec = {**spec, **own}
         return {**spec, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else spec
 
     @property
@@ -138,9 +139,20 @@ class JobRow:
     @property
     def requested_cpus(self) -> int:
         """The number of cores requested across all nodes. Fractions of a core are rounded up."""
+        if sizes := self._resized_members():
+            return sum(max(1, -(-int(each.get("cpu_milli", 0)) // 1000)) for each in sizes)
         per_node = self.asked.get("tasks_per_node") or 1
         cores: int = sum(max(1, -(-each.get("cpu_milli", 0) // 1000)) * count for each, count in self._requests())
         return cores * int(per_node)
+
+    def _resized_members(self) -> list[Mapping[str, Any]]:
+        """Return the size of each member if the row is a whole gang of which one was resized or updated."""
+        listed = self.job.get("listed") or ()
+        is_gang = self.index is None and len(listed) > 1 and not self.asked.get("components")
+        if not is_gang or len(self.nodes) < len({each["node"] for each in listed}):
+            return []
+        own = [(self._result_of(each) or {}).get("asked") or each.get("resize") for each in listed]
+        return [each or self.job["asked"] for each in own] if any(own) else []
 
     def _requests(self) -> list[tuple[Mapping[str, Any], int]]:
         """Return each different request among the row's nodes, with the number of nodes that have it."""
@@ -153,6 +165,8 @@ class JobRow:
 
     def total_memory_bytes(self, *, requested: bool = False) -> int:
         """Return the allocated or requested memory across all nodes."""
+        if not self.asked.get("whole_node") and (sizes := self._resized_members()):
+            return sum(int(each.get("memory_bytes", 0)) for each in sizes)
         if self.asked.get("components") and not self.asked.get("whole_node"):
             return sum(int(each["memory_bytes"]) * count for each, count in self._requests())
         return (
@@ -324,15 +338,18 @@ class JobRow:
 
         The time in which a member of a gang had already finished does not count.
         """
-        mean = None if self.is_exclusive else self.result.get("mean_request")
-        members = self.members if self.end_unix_s else []
-        if mean is None:
-            run_s = int(self.run_s())
-            weights = [self.member_cpu_milli(index) or 1 for index, _ in members]
-            unused = (int(max(0.0, run_s - held_s(each))) for _, each in members)
-            unused_s = sum(map(mul, weights, unused)) / sum(weights) if len(members) > 1 else 0
-            return round((run_s - unused_s) * self.cpus)
-        return round(self.core_s)
+        if not self.end_unix_s:
+            tasks = [self.task] if self.index is not None else self.job.get("listed") or ()
+            resizes = () if self.is_exclusive else (each["resize"] for each in tasks if "resize" in each)
+            offset_s = sum(float(each["offset_core_s"]) for each in resizes)
+            return max(0, round(int(self.run_s()) * self.cpus + offset_s))
+        members, run_s = self.members, int(self.run_s())
+        if not self.is_exclusive and any("mean_request" in each for _, each in members):
+            return round(self.core_s)
+        weights = [each or 1 for each in self._member_cpus_milli()]
+        unused = (int(max(0.0, run_s - held_s(each))) for _, each in members)
+        unused_s = sum(map(mul, weights, unused)) / sum(weights) if len(members) > 1 else 0
+        return round((run_s - unused_s) * self.cpus)
 
     @property
     def members(self) -> list[tuple[int, Mapping[str, Any]]]:
@@ -346,18 +363,17 @@ class JobRow:
         attempts = (*task.get("previous", ()), task)
         return next((each.get("result") for each in attempts if each.get("attempt") == self.attempt), None)
 
-    def member_cpu_milli(self, index: int) -> int:
-        """Return the millicores that one task requested. The components of a heterogeneous job differ."""
+    def _member_cpus_milli(self) -> list[int]:
+        """Return the millicores that each of `members` requested. The components of a heterogeneous job differ."""
         nodes = [each for each in self.asked.get("components") or () for _ in range(each.get("nodes", 1))]
-        return int((nodes[index] if nodes else self.asked).get("cpu_milli", 0))
+        sizes = self._resized_members() or [nodes[index] if nodes else self.asked for index, _ in self.members]
+        return [int(each.get("cpu_milli", 0)) for each in sizes]
 
     @property
     def core_s(self) -> float:
         """The requested cores of each finished task, times the time for which it held them."""
-        amounts = (
-            each.get("mean_request", [self.member_cpu_milli(index)])[0] * held_s(each) for index, each in self.members
-        )
-        return float(sum(amounts) / 1000)
+        pairs = zip(self.members, self._member_cpus_milli(), strict=True)
+        return float(sum(each.get("mean_request", [milli])[0] * held_s(each) for (_, each), milli in pairs) / 1000)
 
 
 def held_s(result: Mapping[str, Any]) -> float:

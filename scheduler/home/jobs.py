@@ -33,7 +33,7 @@ from scheduler.model.ranges import (
     subtract_ranges,
     union_ranges,
 )
-from scheduler.model.task import AllocationId, Endpoint, Failure, Result, TaskRecord
+from scheduler.model.task import AllocationId, Endpoint, Failure, Resize, Result, TaskRecord
 from scheduler.model.task_range import RangeId
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
 
@@ -111,6 +111,7 @@ class Job:
     endpoints: dict[int, Endpoint] = field(default_factory=dict)
     conditions: dict[int, Condition] = field(default_factory=dict)
     started_unix_s: dict[int, float] = field(default_factory=dict)
+    resizes: dict[int, Resize] = field(default_factory=dict)
     first_start_unix_s: float = 0.0
     last_end_unix_s: float = 0.0
     queue_status: QueueStatus = field(default_factory=QueueStatus)
@@ -217,6 +218,7 @@ class Job:
             self.live.pop(index, None)
             self.endpoints.pop(index, None)
             self.conditions.pop(index, None)
+            self.resizes.pop(index, None)
             self.started_unix_s.pop(index, None)
             self.resumed.discard(index)
         if record.result is not None:

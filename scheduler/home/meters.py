@@ -25,7 +25,7 @@ from scheduler.model.cluster_version import CURRENT
 from scheduler.model.condition import NO_CONDITION, FreezeTotals
 from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.model.task import AllocationId, Result
+from scheduler.model.task import AllocationId, Resize, Result
 from scheduler.model.usage import UsageTotals
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.shared import Component, Shared
@@ -76,8 +76,7 @@ class Meters(Component):
                 id_ = AllocationId.parse(key.removeprefix(METER))
                 job = self._jobs.get(id_.job)
                 if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
-                    self._live[id_] = _decode(row)
-                    self._stored.add(id_)
+                    self._set_stored(job, id_, _decode(row))
                 else:
                     fx.delete(META, key)
 
@@ -114,19 +113,26 @@ class Meters(Component):
         job, meter = self._jobs[id_.job], self._live[id_]
         if self._cluster_version.allows(CURRENT):  # After a rollback, the previous release would count this time again.
             meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), None, attempts=0)
-            self._live[id_] = replace(meter, request=request or meter.request)
-            self._stored.add(id_)
+            self._set_stored(job, id_, replace(meter, request=request or meter.request))
             fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
         return job
+
+    def _set_stored(self, job: Job, id_: AllocationId, meter: Meter) -> None:
+        self._live[id_] = meter
+        self._stored.add(id_)
+        if (request := meter.request) is not None:
+            offset_core_s = (meter.cpu_milli_s - meter.counted_s * request.cpu_milli) / 1000
+            job.resizes[id_.index] = Resize(request.cpu_milli, request.memory_bytes, offset_core_s)
 
     def with_mean_request(self, job: Job, id_: AllocationId, result: Result) -> Result:
         """Return a result with the attempt's mean request, if the attempt was resized."""
         meter = self._live.get(id_) or self._awaited.get(job.id, {}).get(id_, _UNSTARTED)
         if meter.request is None or not result.held_s:
             return result
+        last = meter.request.cpu_milli, meter.request.memory_bytes
         meter = meter.until(result.held_s, meter.request)
         mean = (max(0, round(each / result.held_s)) for each in (meter.cpu_milli_s, meter.memory_bytes_s))
-        return replace(result, mean_request=(next(mean), next(mean)))
+        return replace(result, mean_request=(next(mean), next(mean)), last_request=last)
 
     def estimate(self, now: float, job: Job, id_: AllocationId, reason: str) -> Result | None:
         """Return the result of a live attempt that its home gives up, or None if it is not known to have started."""

@@ -109,6 +109,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """The mean millicores and memory of an attempt that was resized. Its home sets this field."""
     estimated: bool = False
     """Whether the home gave the attempt up and recorded the time that it charged. The attempt may still be running."""
+    last_request: tuple[int, int] | None = None
+    """The final millicores and memory of an attempt that was resized."""
 
     @property
     def success(self) -> bool:
@@ -148,6 +150,15 @@ class Result(msgspec.Struct, frozen=True, gc=False):
         if self.signal is not None:
             return f"signal {self.signal}"
         return f"exit code {self.exit_code}"
+
+
+class Resize(msgspec.Struct, frozen=True, gc=False):
+    """The current size of a running attempt that was resized."""
+
+    cpu_milli: int
+    memory_bytes: int
+    offset_core_s: float
+    """The core seconds that the attempt has held beyond its current size. It is negative if the attempt grew."""
 
 
 ATTEMPT_HISTORY_MAX = 5

@@ -12,6 +12,7 @@ import msgspec
 
 from node.base.security.tokens import Role
 from scheduler.model.spec.gang import GangComponent
+from scheduler.model.task import Resize
 
 
 class Amounts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -129,8 +130,8 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     output lines of a failed attempt. `artifacts` is the digest of the attempt's artifacts, if it has any.
     `frozen_s` is the time that was not charged because of suspension or preemption. `mean_request` has the mean
     millicores and bytes of memory of an attempt that was resized. If the job was updated after the attempt had started,
-    `asked` has the attempt's own `account`, `partition` and `qos` and, unless it was resized, its `cpu_milli`,
-    `memory_bytes` and `extra`.
+    `asked` has the attempt's own `account`, `partition` and `qos` and its `cpu_milli`, `memory_bytes` and `extra`.
+    For an attempt that was resized, these amounts are its last ones.
     """
 
     exit_code: int | None
@@ -186,6 +187,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `preempted_unix_s`: present if preemption is stopping the latest attempt, or has ended the task.
     - `previous`: the most recent earlier attempts, oldest first.
     - `time_limit_s`: present if the task's time limit differs from the job's.
+    - `resize`: the current size of a running task that was resized.
     """
 
     index: int
@@ -207,6 +209,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     started_unix_s: float = 0.0
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    resize: Resize | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
 

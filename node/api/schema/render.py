@@ -170,6 +170,7 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
+        resize=task.resize or msgspec.UNSET,
         result=_result(task.result, task.former_terms),
         previous=tuple(
             to_document(PreviousAttemptDocument, each, result=_result(each.result, task.former_terms))
@@ -185,7 +186,8 @@ def _result(result: Result | None, former: Sequence[FormerTerms]) -> ResultDocum
     asked: dict[str, Any] = {}
     if terms := terms_at(former, result.started_unix_s):
         asked = {"account": terms.account, "partition": terms.partition, "qos": terms.qos}
-        asked |= {} if result.mean_request else _request_fields(terms.request)
+        asked |= _request_fields(terms.request)
+    asked |= dict(zip(("cpu_milli", "memory_bytes"), result.last_request or (), strict=False))
     mean_request = result.mean_request or msgspec.UNSET
     return to_document(
         ResultDocument, result, frozen_s=frozen_s, mean_request=mean_request, asked=asked or msgspec.UNSET

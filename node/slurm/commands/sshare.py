@@ -97,7 +97,7 @@ def _rows(tree: AccountTree, view: Mapping[str, Any]) -> Iterator[Share]:
     hidden = _hidden(parents, used)
     spent: dict[str, dict[str, float]] = {}
     for each in view["quotas"]:
-        if each["dimension"].endswith("-minutes"):
+        if each["dimension"].endswith("-minutes") and not each["dimension"].endswith("-run-minutes"):
             spent.setdefault(each["quota"], {})[each["dimension"].removesuffix("-minutes")] = round(each["used"])
     has_root = tree.has("account", ROOT)  # It then represents the cluster.
     for pair in pairs[has_root:]:

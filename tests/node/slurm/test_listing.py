@@ -422,5 +422,10 @@ def test_core_time_follows_each_member_and_the_terms_of_each_attempt() -> None:
     assert row([ran(0, 10), ran(1, 2)], nodes=2).cpu_time_s == 12
     mixed = row([ran(0, 10), ran(1, 10)], nodes=2, components=[{"cpu_milli": 1000}, {"cpu_milli": 3000}])
     assert (mixed.core_s, mixed.cpu_time_s) == (40, 40)
+    grown = row([ran(0, 10), ran(1, 10, mean_request=[2000, 0], asked={"cpu_milli": 3000})], nodes=2)
+    assert (grown.cpus, grown.cpu_time_s) == (4, 30)
+    resize = {"cpu_milli": 4000, "memory_bytes": 1, "offset_core_s": -45.0}
+    (running,) = lines(job(listed=[task(0, "running") | {"resize": resize}]))
+    assert (running.cpus, int(running.run_s()) * 4 - running.cpu_time_s) == (4, pytest.approx(45, abs=4))
     earlier = row([ran(0, 10, asked={"cpu_milli": 3000, "account": "old"})], account="new")
     assert (earlier.cpu_time_s, earlier.asked["account"]) == (30, "old")

@@ -123,6 +123,7 @@ def test_running_job_is_reported_and_its_result_has_its_mean_size(monkeypatch: p
     assert row.used.core_ms == pytest.approx(20_000, abs=2500)
     request(cluster, "n1", UpdateJob(job, sized(10)))
     cluster.run(18)
+    assert cluster.agent("n1").job(job).tasks[0].resize.offset_core_s == pytest.approx(19.8, abs=0.5)
     request(cluster, "n1", CancelJob(job, 0.0))
     (task,) = cluster.agent("n1").job(job).tasks
     assert task.result.mean_request[0] == pytest.approx(505, abs=15)
