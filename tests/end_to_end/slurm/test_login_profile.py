@@ -56,7 +56,7 @@ def test_setup_prints_nothing_in_the_jobs_output(ana: User) -> None:
 def test_job_can_read_the_copied_modules(ana: User) -> None:
     """The commands import a copy in the data directory if only root can read the installation."""
     copy = Path(f"/var/lib/fofoca-lab-{ana.fofoca.lab}/n1/programs/copy")
-    on_node(ana, f"umask 022; mkdir -p {copy}; echo module >{copy}/file")
+    on_node(ana, f"umask 022; mkdir -p {copy}; chmod 755 {copy.parent}; echo module >{copy}/file")
     assert ana.run(f"cat {copy}/file", "--constraint", "node=n1").out == "module\n"
 
 

@@ -425,3 +425,13 @@ def test_second_node_outlasts_its_sleep_and_reports_an_oom_kill(ana: User) -> No
     assert ana.shell("tail -1 oom").out == "survived\n"
     states = ["COMPLETED", "COMPLETED", "COMPLETED", "OUT_OF_MEMORY"]
     eventually("the step's state", lambda: ana.shell(f"sacct -nP -j {job} -o state").out.split() == states)
+
+
+@pytest.mark.parametrize("array", ["", "-a 1-4%1"])
+def test_script_writes_to_its_output_file_itself_and_the_log_follows(ana: User, array: str) -> None:
+    line = "echo first; grep -c first /proc/$$/fd/2 >seen; sleep 0.1; cat seen; seq 200000"
+    job = ana.shell(
+        f"sbatch --parsable -W {array} --mem=50M -o own%a --wrap 'test -f /dev/stdout && {{ {line}; }}'"
+    ).out
+    task = job.strip() + ".4" * bool(array)
+    assert ana.fofoca.ok("logs", task).out.split() == ["first", "1", *map(str, range(1, 200_001))]

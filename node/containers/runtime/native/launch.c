@@ -19,7 +19,8 @@
  *
  * `write` runs on the host. `run` runs inside the container and starts as the container's root. It opens the files
  * as the user and passes them to the writer over SOCKET_FD. The writer permanently switches to the same user, so
- * quotas and file servers see only that user, and an unresponsive file server blocks only the writer. `keep` runs
+ * quotas and file servers see only that user, and an unresponsive file server blocks only the writer. With the
+ * login profile, the command writes to regular files itself, and the writer copies from them to the log. `keep` runs
  * inside the container, so its commands inherit its confinement. `listen` runs on the host, like the supervisors
  * that send the commands (supervise_guest.c).
  *

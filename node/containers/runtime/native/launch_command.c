@@ -132,17 +132,31 @@ static int open_output(const char *path) {
     return fd;
 }
 
+/* With the login profile, the command writes to a regular file itself, as in a shell, so it sees write errors and its
+ * own output. Return a descriptor with which the writer can follow that file, or else `fd`. */
+static int for_writer(int fd, const char *path) {
+    struct stat status;
+    int is_direct = self.login && fstat(fd, &status) == 0 && S_ISREG(status.st_mode);
+    int both = is_direct ? open(path, O_RDWR | O_APPEND | O_NOCTTY | O_CLOEXEC) : -1;
+    return both >= 0 && lseek(both, 0, SEEK_END) >= 0 ? both : fd;
+}
+
 static void open_files(void) {
-    int separate = *self.errors && strcmp(self.errors, self.output), files[2];
+    int separate = *self.errors && strcmp(self.errors, self.output), files[2], passed[2];
     if (*self.output) {
-        files[0] = open_output(self.output);
-        if (separate) {
-            files[1] = open_output(self.errors);
+        for (int i = 0; i <= separate; i++) {
+            const char *path = i ? self.errors : self.output;
+            passed[i] = for_writer(files[i] = open_output(path), path);
         }
-        if (!send_fds(SOCKET_FD, 1 + separate, files)) {
+        if (!send_fds(SOCKET_FD, 1 + separate, passed)) {
             die(NOT_EXECUTED, "cannot pass the output files to the writer process");
         }
-        /* A single pipe preserves the order of stdout and stderr. */
+        for (int i = 0; i <= separate; i++) {
+            if (passed[i] != files[i]) {
+                dup2(files[i], 1 + i);
+            }
+        }
+        /* A single descriptor preserves the order of stdout and stderr. */
         if (!separate) {
             dup2(1, 2);
         }

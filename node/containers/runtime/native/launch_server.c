@@ -219,7 +219,7 @@ static int serve_request(int link, int children, char **directories) {
         execute_request(files);
     }
     for (int i = 0; i < FILES_MAX; i++) {
-        if (files[i] >= 0) {
+        if (files[i] >= 0 && i != OUTPUT) {
             close(files[i]);
         }
     }
@@ -240,6 +240,7 @@ static int serve_request(int link, int children, char **directories) {
     code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
     /* Clean up first, because the next command follows the reply immediately. */
     next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !mounts_have_changed();
+    close(files[OUTPUT]); /* Only now may a writer that follows the command's file finish. */
     if (!next) {
         code |= NOT_REUSABLE;
     }

@@ -137,7 +137,8 @@ void drain(struct stream *stream, int turns) {
 
 void drain_rest(struct stream *stream) {
     struct pollfd more = {stream->pipe, POLLIN, 0};
-    if (reader_at(stream) >= 0) {
+    /* A stream that is still empty has no segment to extend. */
+    if (stream->segment_end && reader_at(stream) >= 0) {
         stream->segment_end += PIPE_BYTES_MAX;
     }
     do {
