@@ -12,6 +12,7 @@ exited or never started.
 from __future__ import annotations
 
 import math
+import os
 import signal
 import time
 from abc import ABC, abstractmethod
@@ -115,6 +116,8 @@ class Runtime(ABC):
         self._children: dict[str, supervisor.SpawnedSupervisor] = {}
         self._directories: dict[str, ContainerDirectory] = {}
         self._root.mkdir(mode=0o711, parents=True, exist_ok=True)
+        self._last_seen_unix_s = self._root.stat().st_mtime
+        """The last time at which the previous agent saw containers running. See `usage`."""
         self._spares = DirectoryPool(self._root)
 
     @property
@@ -424,14 +427,14 @@ class Runtime(ABC):
         if exit_ is None and not directory.had_supervisor():
             raise UnknownContainerError(f"Container {name} was prepared but not started.")
         if exit_ is None:
-            exit_ = await trio.to_thread.run_sync(self._record_lost, directory)
+            exit_ = await trio.to_thread.run_sync(self._record_lost, directory, time.time())
         self._forget(name)
         return self._explain(directory, exit_)
 
-    def _record_lost(self, directory: ContainerDirectory) -> Exit:
+    def _record_lost(self, directory: ContainerDirectory, seen_unix_s: float) -> Exit:
         """Clean up a container that has neither a supervisor nor an exit file, and record its exit.
 
-        Runs in a thread.
+        It ends at `seen_unix_s`, so that an outage of the host does not count as its run time. Runs in a thread.
         """
         if not directory.is_from_this_boot():
             error = "the host was restarted while it was running"
@@ -440,7 +443,9 @@ class Runtime(ABC):
         else:
             error = "the agent exited before the container was started"
         self._clean(directory.name)
-        directory.write_exit(Exit(started_unix_s=directory.started_unix_s(), ended_unix_s=time.time(), error=error))
+        started_unix_s = directory.started_unix_s()
+        ended_unix_s = max(started_unix_s, seen_unix_s) if started_unix_s else time.time()
+        directory.write_exit(Exit(started_unix_s=started_unix_s, ended_unix_s=ended_unix_s, error=error))
         exit_ = directory.exit()
         assert exit_ is not None, "just written"
         return exit_
@@ -480,7 +485,11 @@ class Runtime(ABC):
                 directory.name, running=True, spec=spec, started_unix_s=directory.started_unix_s()
             )
         exit_ = directory.exit()
-        exit_ = self._explain(directory, exit_) if exit_ is not None else self._record_lost(directory)
+        exit_ = (
+            self._explain(directory, exit_)
+            if exit_ is not None
+            else self._record_lost(directory, self._last_seen_unix_s)
+        )
         return RecoveredContainer(directory.name, running=False, exit=exit_, spec=spec)
 
     async def remove(self, name: str) -> None:
@@ -518,8 +527,11 @@ class Runtime(ABC):
         )
 
     def usage(self) -> Mapping[str, Usage]:
-        """Return the current usage of all running containers, by name."""
+        """Return the current usage of all running containers, by name, and record the time for `_record_lost`."""
         samples = {}
+        with suppress(OSError):  # A read-only disk is reported elsewhere.
+            if self._running:
+                os.utime(self._root)
         for name in self._running:
             with suppress(OSError, ValueError):
                 samples[name] = self._sample(name)

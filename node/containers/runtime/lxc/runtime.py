@@ -202,9 +202,9 @@ class LxcRuntime(Runtime):
         self._warm.leave(name, exit_.ran_s)
         return exit_
 
-    def _record_lost(self, directory: ContainerDirectory) -> Exit:
+    def _record_lost(self, directory: ContainerDirectory, seen_unix_s: float) -> Exit:
         self._warm.retire(directory.name)  # it was not cleaned up, and may be frozen
-        return super()._record_lost(directory)
+        return super()._record_lost(directory, seen_unix_s)
 
     async def remove(self, name: str) -> None:
         if name in self._lightweight and not self._needs_little_cleanup(name):
