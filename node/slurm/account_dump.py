@@ -72,6 +72,8 @@ class _Reader:
         if any(each.startswith(("+", "-")) for each in listed.split(",")):
             removed = {each[1:] for each in listed.split(",") if each.startswith("-")}
             fields["qos"] = sorted({*self._inherited_qos(), *fields["qos"]} - removed)
+            if not fields["qos"]:
+                self.skipped["the removal of the last QOS (set MaxSubmitJobs=0 to prevent submissions)"] += 1
         for qos in sorted({*fields.get("qos", ()), fields.get("default_qos", "")} - {"", "normal"}):
             if not self._has("qos", qos):
                 self._entry("qos", qos)

@@ -106,6 +106,9 @@ UNSUPPORTED = {
 """Slurm's words that Fofoca refuses, with advice."""
 
 
+NO_QOS_LEFT = "An empty list would allow the inherited QOS. To prevent submissions, set MaxSubmitJobs=0."
+
+
 def find_word(kind: str, name: str) -> Word:
     """Look up a word for a kind of setting. It may be abbreviated. Raises InvalidValue if it cannot be set."""
     known: dict[str, Word | str] = {each.lower(): advice for each, advice in UNSUPPORTED.items()}
@@ -132,7 +135,9 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
         raise InvalidValue(name, operator + text, "Only lists can be changed with += and -=.")
     match word.syntax:
         case "qos":
-            fields[field] = _changed_list(fields.get(field, ()), operator, text)
+            old, fields[field] = fields.get(field, ()), _changed_list(fields.get(field, ()), operator, text)
+            if field == "qos" and old and not fields[field] and (operator == "-=" or text[:1] == "-") and text != "-1":
+                raise InvalidValue(name, text, NO_QOS_LEFT)
         case "flags":
             _set_flags(fields, operator, text)
         case "reset":

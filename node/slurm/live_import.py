@@ -78,7 +78,8 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
 def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
     for key, field in _LISTS.items():
         if pairs.get(key, "").lower() not in ("", "all"):
-            partition[field] = (pairs[key] if field == "groups" else pairs[key].lower()).split(",")
+            names = pairs[key] if field == "groups" else pairs[key].lower()
+            partition[field] = [each.strip() for each in names.split(",")]
     # As in Slurm, an Allow list replaces the Deny list.
     for allowed, denied in (("accounts", "denied_accounts"), ("allowed_qos", "denied_qos")):
         if allowed in partition:

@@ -123,6 +123,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     if twice := [name for name, count in defined.items() if count > 1]:
         raise InvalidValue("NodeName", twice[0], "Define each node only once.")
     members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
+    partitions[:] = _merge_repeated(site)
     site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
     site.counts_memory = _counts_memory(rules)
@@ -137,8 +138,18 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     return site
 
 
+def _merge_repeated(site: SlurmSite) -> list[dict[str, str]]:
+    """Combine the lines that define the same partition, so that none loses its restrictions."""
+    merged: dict[str, dict[str, str]] = {}
+    for pairs in site.partitions:
+        if (name := pairs["partitionname"]) in merged:
+            site.skip(f"partition {name}: a second definition (the lines are combined, and later values apply)")
+        merged[name] = merged.get(name, {}) | pairs
+    return list(merged.values())
+
+
 def _accounts(partition: str, text: str) -> list[str]:
-    if not all(names := text.split(",")):
+    if not all(names := [each.strip() for each in text.split(",")]):
         raise InvalidValue(f"AllowAccounts of partition {partition}", text, "List accounts, or use ALL.")
     return names
 

@@ -168,3 +168,11 @@ def test_load_leaves_an_open_account_open_and_lists_cleared_limits():
     assert not settings["account", "open"].get("members_only")
     assert "-1 of GrpJobs" in skipped[0]
     assert list(omitted_from_dump(tree)) == ["account/open: that it is open to all users"]
+
+
+def test_repeated_partition_and_the_removal_of_the_last_qos_are_reported(tmp_path: Path):
+    lines = 'PartitionName=p Nodes=n1 AllowAccounts=a AllowGroups="x, y"', "PartitionName=p Nodes=n1 MaxTime=10"
+    settings, skipped = imported(tmp_path, *lines)
+    assert (settings["partition", "p"]["accounts"], settings["partition", "p"]["groups"]) == (["a"], ["x", "y"])
+    assert "second definition" in "".join(skipped)
+    assert "last QOS" in read_dump("Account - 'a':QOS='-normal'", NOTHING)[1][0]
