@@ -11,6 +11,7 @@ from sim.purchase.causes import UNEXPLAINED, Causes
 from sim.purchase.demand import unknown_jobs
 from sim.purchase.offers import partition_members
 from sim.purchase.request import WaitTarget
+from sim.replay.jobs import AGENTS
 from sim.replay.workload import Workload
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR
@@ -30,6 +31,7 @@ MISSING_INPUTS = {
     "reservations, and add the limits with --assoc and --qos if you have not.",
     "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
     "waiting for resources, remove their rows.",
+    "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
     "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
 }
 """How to supply each input whose lack can prevent an answer."""
@@ -101,6 +103,15 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
             )
             yield Doubt(reason, ["limits", "holds"])
             return
+
+
+def unrunnable_doubts(ample: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
+    """Yield a doubt for each partition with a target in which no job can run, even with all offered node types."""
+    work = ample.source.workload
+    for metric in {each.partition: each for each in metrics if each.partition and ample.policy == AGENTS}.values():
+        jobs = work.select([job for job in range(len(work)) if metric.applies(work, job)])
+        if ample.with_workload(jobs).queue().refusals(jobs).total() == len(jobs):
+            yield Doubt(f"No job of partition {metric.partition} can run on an existing or offered node.", ["offers"])
 
 
 def _paired_waits(

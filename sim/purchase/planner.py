@@ -17,7 +17,7 @@ from sim.purchase.calibration import CALIBRATED, PLAIN, WaitModel
 from sim.purchase.causes import CAUSES, Attribution, Causes, free_changes, without_limits
 from sim.purchase.confidence import ConfidentSearch, trials_needed
 from sim.purchase.demand import Load, service_loads, unknown_jobs, with_unserved
-from sim.purchase.doubts import Doubt, unserved_doubts
+from sim.purchase.doubts import Doubt, unrunnable_doubts, unserved_doubts
 from sim.purchase.evidence import weigh_evidence
 from sim.purchase.forecasts import Forecast, Forecaster, Progress, Trial, can_replay
 from sim.purchase.future import Future, future_of, place_services, retired_nodes
@@ -83,6 +83,7 @@ class _Planner:
             self._today, [self._ample_count(each.node.cpu_milli) for each in self._expansion.offers]
         )
         self._check_offers()
+        self._ample = ample
         self._request = request._replace(offers=self._expansion.offers)
         self._metrics = list(request.targets) or [parse_wait_target("p95_wait<=0s")]
         self._has_goal = bool(request.targets) or not jobs
@@ -103,6 +104,7 @@ class _Planner:
             evidence.credible,
             [*evidence.doubts, *unserved_doubts(self._recorded, self._today, self._metrics)],
         )
+        doubts += unrunnable_doubts(self._ample, self._metrics)
         drawn = self._draw(models, max(trials_needed(request.confidence), DRAWN_MIN * self._is_thorough), 0)
         fleet, exhaustive, needed = self._search(models[0], drawn)
         if fleet is None and models[0].name != PLAIN and request.model == AUTO:

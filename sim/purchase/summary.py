@@ -15,7 +15,8 @@ from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
 
 MONTH_S = 365.25 * 86_400 / 12
-SHORT_HISTORY_S = 14 * 86_400.0
+SHORT_HISTORY_S = 13 * 86_400.0
+"""Two weeks of submissions span a little less than 14 days."""
 NOTABLE_SHARE = 0.05
 CAUSE_LABELS = {
     CPU: "too few free cores",
@@ -63,7 +64,8 @@ def describe_nodes(purchase: Purchase) -> str:
 def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
     unrunnable = forecast.score.unrunnable
     if not plan.basis.jobs:
-        return f"no node has room for {_count(unrunnable, 'service replica')}" if unrunnable else "all services fit"
+        text = f"no node has room for {_count(unrunnable, 'service replica')}" if unrunnable else "all services fit"
+        return text + " while nodes are down" * (plan.basis.failures is not None)
     pairs = zip(plan.metrics, forecast.waits_s, strict=True)
     text = " and ".join(f"the {each.label} is {format_wait(value)}" for each, value in pairs)
     stuck = f"{unrunnable:,} {'of the jobs and service replicas' if plan.basis.replicas else 'of the jobs'} cannot run"

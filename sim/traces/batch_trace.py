@@ -15,7 +15,7 @@ from sim.values import DIGITS_MAX
 _NUMBER = re.compile(rf"\d{{1,{DIGITS_MAX}}}")
 SECONDS_SINCE_1970 = 1e8
 """Smaller timestamps are relative to the start of the trace."""
-SPARSE_LEAD = 0.2
+SPARSE_LEAD = 0.8
 """The highest submission rate, relative to the rest of a trace, of a lead-in that precedes the exported period."""
 WINDOW_JOBS_MIN = 20
 DUPLICATE = "duplicate rows"
@@ -150,9 +150,11 @@ def _from_window_start(findings: Findings, rows: Sequence[TraceRow]) -> Sequence
     later = [row for row in rows if row.job.submit_s >= start_s]
     if not early or len(later) < WINDOW_JOBS_MIN or any(row.start_s is None for row in early):
         return rows
-    lead_s = start_s - min(row.job.submit_s for row in early)
+    first = min(early, key=lambda row: row.job.submit_s)
+    lead_s = start_s - first.job.submit_s
+    was_busy = (first.start_s or 0) - first.job.submit_s >= GAVE_UP_S  # It waited for jobs that the trace lacks.
     span_s = max(row.job.submit_s for row in later) - start_s
-    if lead_s < DAY_S or len(early) * span_s > SPARSE_LEAD * len(later) * lead_s:
+    if lead_s < DAY_S or not (was_busy or len(early) * span_s <= SPARSE_LEAD * len(later) * lead_s):
         return rows
     findings.assume(
         f"the first {lead_s / DAY_S:.1f} days precede the exported period, so the replay starts after them, with "

@@ -154,3 +154,15 @@ def test_overload_at_the_end_of_the_history_is_todays_load(fofoca):
     rows += [ran(100 + job, (14 + job // 3) * DAY, job // 3 * 2 * HOUR, 18 * HOUR) for job in range(21)]
     result = plan(fofoca, rows, "--target", "max_wait<30d", "--confidence", "0", "--model", "plain")
     assert (result["load"][0]["today"], result["recommendation"]["add"]) == (pytest.approx(1.125), {"new": 1})
+
+
+def test_target_is_not_met_by_a_partition_in_which_nothing_can_run(fofoca):
+    Path("slurm.conf").write_text("NodeName=c[1-2] CPUs=16\nPartitionName=p Nodes=c1\nPartitionName=big Nodes=c2\n")
+    rows = [ran(1, 0, 0, HOUR), never_started(2).replace("|p|", "|big|").replace("cpu=16", "cpu=1,gres/gpu=1")]
+    assert plan(fofoca, rows, "--target", "big:max_wait<1h")["doubts"][0]["missing"] == ["offers"]
+
+
+def test_days_before_the_exported_period_do_not_dilute_the_load(fofoca):
+    rows = [ran(job, job * 36 * HOUR, HOUR, 3 * DAY) for job in range(40)]
+    result = plan(fofoca, rows, "--target", "max_wait<30d", "--confidence", "0", "--model", "plain")
+    assert "precede the exported period" in str(result["assumed"])
