@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from node.base.errors import InvalidValue
-from node.slurm.association_import import convert_fields
+from node.slurm.association_import import close_qos, convert_fields, requires_reservation
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.limit_words import WORDS, Fields, format_word
 
@@ -49,6 +49,8 @@ class _Reader:
             self._parent = name
         elif kind == "qos":
             self._entry(kind, name).update(self._converted(kind, words))
+            if requires_reservation(words):
+                self.skipped[close_qos(name, self._entry(kind, name))] = 1
         elif kind == "user":
             self._user(name, words)
         elif kind == "account" and name != ROOT:

@@ -24,7 +24,10 @@ _IDENTITY = ("Account", "User", "Cluster", "Partition", "Name")
 def add_qos(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
     """Add the QOS from the rows of `sacctmgr show qos`. Their priorities are converted with the site's weights."""
     skipped: Counter[str] = Counter()
-    added = [{"kind": "qos", "name": row["Name"], **convert_fields("qos", row, skipped)} for row in rows]
+    added = []
+    for row in rows:
+        added.append({"kind": "qos", "name": row["Name"], **convert_fields("qos", row, skipped)})
+        site.reservation_qos += [row["Name"]] * requires_reservation(row)
     highest = max((each.get("priority", 0) for each in added), default=0)
     for each in added:
         if points := round(site.qos_points * each.pop("priority", 0) / (highest or 1)):
@@ -33,6 +36,16 @@ def add_qos(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
     site.not_taken = [each for each in site.not_taken if not each.startswith("priorityweightqos=")]
     for reason, count in skipped.items():
         site.skip(f"{count} QOS: {reason}")
+
+
+def requires_reservation(words: Mapping[str, str]) -> bool:
+    return any(word.lower() == "flags" and "requiresreservation" in text.lower() for word, text in words.items())
+
+
+def close_qos(name: str, fields: Fields) -> str:
+    """Make a QOS that requires a reservation accept no jobs, because Fofoca lacks that rule. Return a note."""
+    fields["submitted_jobs_max"] = 0
+    return f"the reservations that QOS {name} requires (it gets GrpSubmitJobs=0 instead)"
 
 
 def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from node.slurm.account_dump import Settings
+from node.slurm.association_import import close_qos
 from node.slurm.conf_keys import IMPORTED
 from node.slurm.slurm_conf import SlurmSite, has_effect, is_true, parse_number
 from node.slurm.syntax import parse_time
@@ -55,6 +56,7 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         yield from _unused(f"partition {name}: ", "partitionname", pairs)
     yield from _unused("", "", site.rules)
     yield from site.not_taken_live
+    yield from (close_qos(name, settings["qos", name]) for name in site.reservation_qos)
     if grace_s := max((parse_number(each, "gracetime", 0) for each in site.partitions), default=0):
         settings.setdefault(("preemption", "default"), {})["grace_s"] = grace_s
         shorter = [each["partitionname"] for each in site.partitions if parse_number(each, "gracetime", 0) < grace_s]

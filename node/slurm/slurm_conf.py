@@ -71,6 +71,8 @@ class SlurmSite:
     """Whether Slurm allocates memory to jobs."""
     qos_points: float = 0.0
     """The priority points that the highest QOS is worth."""
+    reservation_qos: list[str] = field(default_factory=list)
+    """The QOS that only jobs in a reservation may use."""
     partitions: list[dict[str, str]] = field(default_factory=list)
     rules: dict[str, str] = field(default_factory=dict)
     """The global parameters, by their names in lower case."""
@@ -300,8 +302,8 @@ def _partition(
     partition: dict[str, Any] = {"kind": "partition", "name": pairs["partitionname"]}
     nodes = pairs.get("nodes", "")
     if nodes and nodes.upper() != "ALL":
-        names = dict.fromkeys(name for each in expand_hosts(nodes, "Nodes") for name in sets.get(each) or (each,))
-        partition["constraints"] = [f"node in ({', '.join(names)})"]
+        names = dict.fromkeys(name for each in expand_hosts(nodes, "Nodes") for name in sets.get(each, (each,)))
+        partition["constraints"] = [f"node in ({', '.join(names) or 'no-nodes'})"]
         if unknown := [name for name in names if name not in defined]:
             site.not_taken.append(f"partition {partition['name']}: {len(unknown)} undefined nodes such as {unknown[0]}")
     elif "nodes" in pairs and not nodes:

@@ -176,3 +176,15 @@ def test_repeated_partition_and_the_removal_of_the_last_qos_are_reported(tmp_pat
     assert (settings["partition", "p"]["accounts"], settings["partition", "p"]["groups"]) == (["a"], ["x", "y"])
     assert "second definition" in "".join(skipped)
     assert "last QOS" in read_dump("Account - 'a':QOS='-normal'", NOTHING)[1][0]
+
+
+def test_qos_that_requires_a_reservation_accepts_no_jobs():
+    settings, skipped = read_dump("QOS - 'r':Flags='RequiresReservation'", NOTHING)
+    assert settings["qos", "r"] == {"submitted_jobs_max": 0}
+    assert "QOS r requires" in "".join(skipped)
+
+
+def test_qos_table_closes_such_a_qos_too(tmp_path: Path):
+    (conf := tmp_path / "slurm.conf").write_text("NodeName=n1\n")
+    (qos := tmp_path / "qos").write_text("Name|Flags\nr|RequiresReservation\n")
+    assert site_settings(str(conf), None, str(qos), NOTHING)[0]["qos", "r"]["submitted_jobs_max"] == 0
