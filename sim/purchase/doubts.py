@@ -18,6 +18,7 @@ from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR
 
 UNEXPLAINED_MAX = 0.5
 UNKNOWN_JOBS_MAX = 1 / 3
+IMPOSSIBLE_MAX = 0.05
 RELEVANT_SHARE = 0.1
 """Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
 CEILING_SHARE = 0.25
@@ -44,12 +45,17 @@ class Doubt(NamedTuple):
     missing: Sequence[str]
 
 
-def input_doubts(scenario: Scenario) -> Iterator[Doubt]:
-    """Yield the doubts that need no replay."""
+def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterator[Doubt]:
+    """Yield the doubts that do not depend on a target, given the start times of the plain replay."""
     work, unknown = scenario.source.workload, unknown_jobs(scenario.source)
     if unknown > UNKNOWN_JOBS_MAX * (unknown + len(work)):
         reason = f"{unknown:,} of {unknown + len(work):,} jobs never started, and the history lacks their requests."
         yield Doubt(reason, ["job_requests"])
+    pairs = zip(work.recorded_waits_s, starts_s, strict=False)
+    if (impossible := sum(wait_s is not None and at_s is None for wait_s, at_s in pairs)) > IMPOSSIBLE_MAX * len(work):
+        yield Doubt(
+            f"{impossible:,} of the {len(work):,} jobs that ran cannot run on the described cluster.", ["cluster"]
+        )
     if _lacks_gpu_requests(scenario):
         with_gpus = {each.name for each in scenario.hosts if each.gpus}
         members = partition_members(scenario) or {"": [each.name for each in scenario.hosts]}

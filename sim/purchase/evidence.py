@@ -59,7 +59,7 @@ def weigh_evidence(today: Scenario, metrics: Sequence[WaitTarget], model: str, p
         raise BadValue("model", model, "Calibration needs 100 jobs with recorded waits in each half of the trace.")
     progress("attributing the waiting time")
     causes = {name: attribution.recorded(name) for name in dict.fromkeys(["", *(each.partition for each in metrics)])}
-    doubts = list(input_doubts(today))
+    doubts = list(input_doubts(today, starts_s))
     for metric in metrics:
         doubts += wait_doubts(today, metric, causes[metric.partition], by_model[credible[0].name])
     doubts = list({each.reason: each for each in doubts}.values())

@@ -84,7 +84,7 @@ def describe_load(plan: PurchasePlan) -> str:
         if growth
     ]
     parts += [f"{request.service_growth:.0%} more resources for services"] * bool(request.service_growth)
-    text = f"{' and '.join(parts)} in {request.months} months" if parts else "today's load"
+    text = f"{' and '.join(parts)} in {_count(request.months, 'month')}" if parts else "today's load"
     return f"{text}, and without the {_count(plan.basis.nodes_retired, 'retired node')}" if request.retire else text
 
 
@@ -123,8 +123,8 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         )
         if plan.limits_prevent_targets:
             lines.append(
-                f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, a purchase would "
-                "meet the targets. Raise the limits, and plan again."
+                f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, the targets "
+                "could be met. Raise the limits, and plan again."
             )
     return [*lines, *(f"Caution: {each.reason}" for each in plan.doubts), *_cautions(plan)]
 
@@ -236,7 +236,7 @@ def _demand(plan: PurchasePlan) -> list[str]:
     lines = []
     for name, today, future, *bought in load_rows(plan):
         line = f"{name[0].upper()}{name[1:]}: {today} today"
-        line += f", {future} in {plan.request.months} months" * (len(plan.by_month) > 1)
+        line += f", {future} in {_count(plan.request.months, 'month')}" * (len(plan.by_month) > 1)
         lines.append("".join([line, *(f", {each} with the purchase" for each in bought), "."]))
     about = "The load is the demand divided by the capacity. From 100%, the cluster cannot keep up."
     return [about, *lines] if lines else []

@@ -18,7 +18,7 @@ MEANINGS = {
     GOOD: "The replay reproduces the recorded waits.",
     ROUGH: "Use the results to compare alternatives, but not as a forecast of waits.",
     UNRELIABLE: "Do not base a purchase on these waits alone.",
-    UNKNOWN: "The trace records no start times, so the replay could not be checked.",
+    UNKNOWN: "The trace records no start times for jobs that can run, so the replay could not be checked.",
 }
 
 

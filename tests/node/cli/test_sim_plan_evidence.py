@@ -166,3 +166,8 @@ def test_days_before_the_exported_period_do_not_dilute_the_load(fofoca):
     rows = [ran(job, job * 36 * HOUR, HOUR, 3 * DAY) for job in range(40)]
     result = plan(fofoca, rows, "--target", "max_wait<30d", "--confidence", "0", "--model", "plain")
     assert "precede the exported period" in str(result["assumed"])
+
+
+def test_jobs_that_ran_but_do_not_fit_the_described_nodes_prevent_an_answer(fofoca):
+    result = plan(fofoca, [ran(1, 0, 0, HOUR), ran(2, 0, 0, HOUR, cores=32)], "--target", "max_wait<1h")
+    assert (result["verdict"], result["doubts"][0]["missing"]) == ("cannot_tell", ["cluster"])
