@@ -360,7 +360,7 @@ class JobRow:
 
     def _result_of(self, task: Mapping[str, Any]) -> Mapping[str, Any] | None:
         """Return a member's result in this row's attempt."""
-        attempts = (*task.get("previous", ()), task)
+        attempts = (*task.get("previous", ()), task) if self.result else (task,)
         return next((each.get("result") for each in attempts if each.get("attempt") == self.attempt), None)
 
     def _member_cpus_milli(self) -> list[int]:

@@ -156,10 +156,12 @@ class Meters(Component):
             return result
         return replace(result, ended_unix_s=result.ended_unix_s - (result.held_s - meter.counted_s))
 
-    def ended(self, fx: Effects, job: Job, id_: AllocationId, estimate_s: float, result: Result | None) -> None:
-        """Close the last interval of an attempt. One that never ran adds only to the number of attempts."""
+    def ended(
+        self, fx: Effects, job: Job, id_: AllocationId, node: str, estimate_s: float, result: Result | None
+    ) -> None:
+        """Close the last interval of an attempt on `node`. One that never ran adds only to the number of attempts."""
         held_s = result.held_s if result is not None and result.run_s else estimate_s
-        meter = self._count(fx, job, id_, self._live.get(id_, _UNSTARTED), held_s, result, attempts=1)
+        meter = self._count(fx, job, id_, self._live.get(id_, _UNSTARTED), held_s, result, attempts=1, node=node)
         self.forget(fx, id_)
         if result is None:
             self._awaited.setdefault(job.id, {})[id_] = meter
@@ -205,8 +207,9 @@ class Meters(Component):
         held_s: float,
         result: Result | None,
         attempts: int,
+        node: str = "",
     ) -> Meter:
-        amount, length_s = self._amount(job, id_.index, meter), held_s - meter.counted_s
+        amount, length_s = self._amount(job, id_.index, meter, node), held_s - meter.counted_s
         self._counters.add(fx, job, interval_usage(self._settings, job.spec, amount, length_s, result, attempts))
         return meter.until(held_s, amount) if result is None else meter
 
@@ -214,7 +217,8 @@ class Meters(Component):
     def _request(job: Job, index: int, meter: Meter) -> Resources:
         return meter.request or task_request(job.spec, index)
 
-    def _amount(self, job: Job, index: int, meter: Meter) -> Resources:
+    def _amount(self, job: Job, index: int, meter: Meter, node: str = "") -> Resources:
+        """Return what an attempt holds. `node` is needed once its task was requeued, and thus has no node."""
         if job.spec.queueing.exclusive:
-            return self._exclusive.amount_on(job.spec, [(index, job.task(index).node)])
+            return self._exclusive.amount_on(job.spec, [(index, node or job.task(index).node)])
         return self._request(job, index, meter)

@@ -123,7 +123,7 @@ class TaskActions(Component):
         put_job(fx, job.record)
         job.put(index, TaskRecord(State.CANCELLED, FIRST_ATTEMPT, node, False, job.record.why_cancelled, result))
         put_task(fx, job.id, index, job.tasks[index])
-        self._meters.ended(fx, job, AllocationId(job.id, index, FIRST_ATTEMPT), 0.0, result)
+        self._meters.ended(fx, job, AllocationId(job.id, index, FIRST_ATTEMPT), node, 0.0, result)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
@@ -206,7 +206,7 @@ class TaskActions(Component):
             if step is Transition.REFUSE:
                 self._meters.forget(fx, id_)
             else:
-                self._meters.ended(fx, job, id_, held_s, result)
+                self._meters.ended(fx, job, id_, old.node, held_s, result)
             self.attempts.ended(old.node, id_)
             self._leases.attempt_ended(id_)
         self.mark_changed(fx, job)

@@ -60,7 +60,10 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
 
 def _config(_: str) -> str:
     values = {**CONFIG, "ClusterName": cluster_name(), "SlurmctldHost[0]": socket.gethostname()}
-    mode = partitions([], AgentClient().get("/v1/settings"))[0].preempt_mode
+    settings = AgentClient().get("/v1/settings")
+    mode = partitions([], settings)[0].preempt_mode
+    grace_s = next((each.get("stop_grace_max_s") for each in settings if each["kind"] == "policy"), None)
+    values |= {} if grace_s is None else {"KillWait": f"{min(grace_s, KILL_WAIT_S):g} sec"}
     values |= {"PreemptMode": mode, "PreemptType": "preempt/none" if mode == "OFF" else "preempt/partition_prio"}
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
 

@@ -55,6 +55,8 @@ def test_imported_site_admits_only_its_members(ana: User, ben: User) -> None:
     assert ana.shell(f"scontrol update JobId={job} Partition=staff").code == 1
     assert ana.shell(f"scontrol update JobId={job} Account=two; squeue -h -j {job} -o '%a %m'").out == "two 300M\n"
     assert "policy/default" in operator(ana, "sacctmgr -nP show transactions").out
+    ana.fofoca.ok("settings", "set", "policy/default", "stop_grace_max=10s")
+    assert "= 10 sec" in ana.shell("scontrol show config | grep KillWait").out
 
 
 @pytest.mark.usefixtures("site")

@@ -213,3 +213,19 @@ def test_exclusive_script_is_charged_for_what_limits_count(variable: str, amount
     result = Result(whole_node=(4000, 4096 * MIB))
     used = interval_usage(ClusterSettings(), spec, spec.request, 1.0, result, 1)
     assert (used.core_ms, used.memory_mib_s * MIB) == amount
+
+
+def test_requeued_exclusive_gang_is_charged_for_all_its_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    Truth(cluster, monkeypatch)
+    monkeypatch.setattr(meters, "INTERVAL_S", 300.0)
+    spec = sized(10, gang=Gang(2), queueing=Queueing(exclusive=True))
+    job = cluster.submit("n1", spec)
+    cluster.run(20)
+    request(cluster, "n1", HoldJob(job))
+    request(cluster, "n1", RequeueJob(job))
+    request(cluster, "n1", CancelJob(job, 0.0))
+    rows, _ = ended_tasks(cluster.agent("n1").parts.home.jobs, None, (0, 0), 9)
+    (charged,) = cluster.agent("n1").usage()
+    assert min(each.cpu_milli for each in rows) >= 1000
+    assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
