@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from sim.planning.scenario import Scenario
@@ -19,6 +20,8 @@ from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR
 UNEXPLAINED_MAX = 0.5
 UNKNOWN_JOBS_MAX = 1 / 3
 IMPOSSIBLE_MAX = 0.05
+EXCESS_MAX, RUNS_MIN = 0.02, 50
+"""Suspended jobs and rounded times cause a small excess."""
 RELEVANT_SHARE = 0.1
 """Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
 CEILING_SHARE = 0.25
@@ -32,6 +35,7 @@ MISSING_INPUTS = {
     "reservations, and add the limits with --assoc and --qos if you have not.",
     "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
     "waiting for resources, remove their rows.",
+    "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --retire.",
     "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
     "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
 }
@@ -56,12 +60,32 @@ def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterat
         yield Doubt(
             f"{impossible:,} of the {len(work):,} jobs that ran cannot run on the described cluster.", ["cluster"]
         )
+    if len(work) >= RUNS_MIN and (excess := _share_beyond_capacity(scenario)) > EXCESS_MAX:
+        reason = (
+            f"{excess:.0%} of the recorded core time exceeded the {scenario.processors:,} cores that were described."
+        )
+        yield Doubt(reason, ["former_nodes"])
     if _lacks_gpu_requests(scenario):
         with_gpus = {each.name for each in scenario.hosts if each.gpus}
         members = partition_members(scenario) or {"": [each.name for each in scenario.hosts]}
         used = {"", *(each.partition for each in work.details)}
         if any(name in used and nodes and with_gpus.issuperset(nodes) for name, nodes in members.items()):
             yield Doubt("Jobs ran on nodes with GPUs, but no job in the history requests a GPU.", ["gpu_requests"])
+
+
+def _share_beyond_capacity(scenario: Scenario) -> float:
+    """Return the share of the recorded core time for which the cluster has no cores. A fitted model would add them."""
+    work, changes = scenario.source.workload, []
+    for job, wait_s in enumerate(work.recorded_waits_s):
+        if wait_s is not None:
+            start_s, cores = work.submit_s[job] + wait_s, work.details_of(job).cpu_milli / 1000 or work.needs[job]
+            changes += [(start_s, cores), (start_s + work.run_s[job], -cores)]
+    used = total = beyond = 0.0
+    for (time_s, change), (next_s, _) in pairwise(sorted(changes)):
+        used += change
+        total += used * (next_s - time_s)
+        beyond += max(0.0, used - scenario.processors) * (next_s - time_s)
+    return beyond / total if total > 0 else 0.0
 
 
 def wait_doubts(

@@ -238,7 +238,9 @@ def _demand(plan: PurchasePlan) -> list[str]:
         line = f"{name[0].upper()}{name[1:]}: {today} today"
         line += f", {future} in {_count(plan.request.months, 'month')}" * (len(plan.by_month) > 1)
         lines.append("".join([line, *(f", {each} with the purchase" for each in bought), "."]))
-    about = "The load is the demand divided by the capacity. From 100%, the cluster cannot keep up."
+    about = "The load is the demand divided by the capacity." + " From 100%, the cluster cannot keep up." * bool(
+        plan.basis.jobs
+    )
     return [about, *lines] if lines else []
 
 

@@ -171,3 +171,10 @@ def test_days_before_the_exported_period_do_not_dilute_the_load(fofoca):
 def test_jobs_that_ran_but_do_not_fit_the_described_nodes_prevent_an_answer(fofoca):
     result = plan(fofoca, [ran(1, 0, 0, HOUR), ran(2, 0, 0, HOUR, cores=32)], "--target", "max_wait<1h")
     assert (result["verdict"], result["doubts"][0]["missing"]) == ("cannot_tell", ["cluster"])
+
+
+def test_history_of_a_larger_cluster_prevents_an_answer(fofoca):
+    rows = [ran(job, job // 3 * 2 * HOUR, 0, HOUR) for job in range(60)]
+    assert plan(fofoca, rows, "--target", "max_wait<2h", "--confidence", "0")["doubts"][0]["missing"] == [
+        "former_nodes"
+    ]
