@@ -50,16 +50,21 @@ class Requeues(HomeComponent):
         for index in indices:
             self.requeue(fx, job, index, reason, again=True)
 
-    def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool, stops: bool = True) -> None:
+    def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool) -> None:
         """Stop a task's live attempt so that the task is rescheduled.
 
         If `again` is true, the task is always retried. Otherwise the job's `on_lost` policy decides.
+
+        In a gang with a script, only the script is stopped, and its exit stops the other members. It can then start
+        steps during its grace period, and its next attempt cannot overlap with it.
         """
-        record = job.tasks[index]
+        record, follows_script = job.tasks[index], job.spec.has_leader and index > 0 and 0 in job.live
+        if follows_script:
+            self.requeue(fx, job, 0, reason, again=again)
         if not record.leaving:
             job.put(index, msgspec.structs.replace(record, leaving=reason, again=again, reason=reason))
             put_task(fx, job.id, index, job.tasks[index])
-            if stops:
+            if not follows_script:
                 self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
             fx.job_changed(job.id)
 
@@ -107,7 +112,7 @@ class Requeues(HomeComponent):
                 if at_limit or self._is_partial_gang(job, members):
                     declined.setdefault(at_limit, []).append(id_)
                     continue
-                for index in members:
+                for index in sorted(members):
                     self._preempt(fx, job, index, f"{PREEMPTED_ON} {node} for job {item.job} (tier {item.tier})")
         for permanently, ids in declined.items():
             fx.send(node, PreemptDeclined(tuple(ids), permanently))
@@ -127,6 +132,4 @@ class Requeues(HomeComponent):
         if not record.leaving:
             unix_s = self._wall.unix_s(fx.now)
             job.put(index, msgspec.structs.replace(record, preempted=record.preempted + 1, preempted_unix_s=unix_s))
-            # A batch script may start steps during its grace period. Its exit stops the members on its other nodes.
-            stops = not (job.spec.has_leader and index)
-            self.requeue(fx, job, index, reason, again=job.spec.on_lost is not OnLost.FAIL, stops=stops)
+            self.requeue(fx, job, index, reason, again=job.spec.on_lost is not OnLost.FAIL)

@@ -435,3 +435,9 @@ def test_script_writes_to_its_output_file_itself_and_the_log_follows(ana: User, 
     ).out
     task = job.strip() + ".4" * bool(array)
     assert ana.fofoca.ok("logs", task).out.split() == ["first", "1", *map(str, range(1, 200_001))]
+
+
+def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: User) -> None:
+    first = "trap 'sleep 2; echo saved >>order; exit 1' TERM; scontrol requeue $SLURM_JOB_ID; sleep 60 & wait"
+    ana.write("twice.sh", f'#!/bin/bash\n[ -z "$SLURM_RESTART_COUNT" ] || exec echo again >>order\n{first}\n')
+    assert ana.shell("sbatch -W -N2 --mem=50M -o /dev/null twice.sh >/dev/null; cat order").out == "saved\nagain\n"
