@@ -58,6 +58,8 @@ def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountT
     if tree.fields("policy", "default").get("require_association") and "accountingstorageenforce" not in rules:
         imported["policy", "default"]["require_association"] = True
         yield "the absence of AccountingStorageEnforce (an import removes nothing, so require_association stays)"
+    if "killwait" not in rules and tree.fields("policy", "default").get("stop_grace_max_s") is not None:
+        del imported["policy", "default"]["stop_grace_max_s"]
     mode = tree.fields("preemption", "default").get("mode", "off")
     if mode != "off" and "mode" not in imported.get(("preemption", "default"), {}):
         yield f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})"

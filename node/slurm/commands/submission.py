@@ -10,6 +10,7 @@ from typing import Any
 
 from fofoca.api import FunctionApi
 from node.base.errors import ApiProblem
+from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.option_warnings import NEED_NODE_SUPPORT, node_warnings
 from node.slurm.sizes import describe_node_need, larger_node_counts, nodes_for
 from node.slurm.submission_messages import (
@@ -67,6 +68,7 @@ def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -
             raise
         return dict(options)
     name = options.get("partition", "").partition(",")[0]
+    name = "" if name == DEFAULT_PARTITION else name  # It stands for no choice.
     for partition in (each for each in partitions if (each["name"] == name if name else each.get("default"))):
         for option, field in (("mem-per-cpu", "memory_per_cpu_bytes"), ("mem", "memory_per_node_bytes")):
             if size := partition.get(field + "_max" * wants_all):

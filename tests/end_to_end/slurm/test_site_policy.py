@@ -118,6 +118,8 @@ def test_script_gets_the_memory_that_it_is_charged_for(ana: User) -> None:
     line = f"echo $(( ($({limit}) + 500000 >> 20) / SLURM_CPUS_ON_NODE ))"
     ana.shell(f"sbatch -W -t1 --exclusive --mem-per-cpu=60M -o whole --wrap '{line}'")
     assert ana.shell("cat whole").out == "60\n"
+    job = ana.shell("sbatch --parsable -H -t1 -p all --wrap true").out.strip()
+    assert ana.shell(f"squeue -h -j {job} -o %m; scancel {job}").out == "150M\n"
     ana.fofoca.ok("settings", "set", "partition/small", "memory_per_node_max=70M")
     job = ana.shell("sbatch --parsable -H -t1 -p small --mem=0 --wrap true").out.strip()
     assert ana.shell(f"squeue -h -j {job} -o %m; scancel {job}").out == "70M\n"

@@ -278,7 +278,7 @@ exit $((SLURM_ARRAY_TASK_ID == 3 ? 7 : 0))
 
 def test_array_elements_reuse_containers_without_seeing_leftovers(ana: User) -> None:
     ana.write("job.sh", ELEMENT)
-    job = ana.shell("sbatch --parsable --wait job.sh").out.strip()
+    job = ana.shell("sbatch --parsable --wait -w n1 job.sh").out.strip()  # Each further node needs its own containers.
     outputs = [(ana.home / f"e{index}").read_text().splitlines() for index in range(12)]
     assert [lines[1:] for lines in outputs] == [[str(ana.uid), str(ana.home), "0", "0"]] * 12
     assert len({lines[0] for lines in outputs}) < 6
