@@ -160,8 +160,7 @@ class Forecaster:
     def _keeps_rising(self, model: WaitModel, scenario: Scenario, waits: Mapping[int, float]) -> bool:
         """Return whether waits rise without bound although the load is below 1, because of limits or poor packing.
 
-        If the waits rise during the history, it is repeated. A stable queue has the same waits in the second and third
-        repetition.
+        If the waits rise during the history, it is repeated, and so is its last period.
         """
         work, span_s = scenario.source.workload, covered_s(scenario.source.workload)
         if span_s < DAY_S:
@@ -172,12 +171,17 @@ class Forecaster:
         first, *_, last = (self._mean_wait_s(work, waits, jobs) for jobs in quarters)
         if last <= RISING * first + NEGLIGIBLE_S:
             return False
-        repeated = work.select([*range(len(work))] * 3)
-        repeated.submit_s = [at_s + copy * span_s for copy in range(3) for at_s in work.submit_s]
+        last_s = self._periods.edges_s[-1]
+        stretches = {len(work): span_s, len(split(work, [last_s])[0]): work.submit_s[0] + span_s - last_s}
+        return any(self._rises_if_repeated(model, scenario, *each) for each in stretches.items() if min(each) > 0)
+
+    def _rises_if_repeated(self, model: WaitModel, scenario: Scenario, count: int, span_s: float) -> bool:
+        """Repeat the last `count` jobs. A stable queue has the same waits in the second and third repetition."""
+        work = scenario.source.workload
+        repeated = work.select([*range(len(work) - count, len(work))] * 3)
+        repeated.submit_s = [at_s + copy * span_s for copy in range(3) for at_s in work.submit_s[-count:]]
         waits = self._waits(model, scenario.with_workload(repeated))[0]
-        second, third = (
-            self._mean_wait_s(repeated, waits, range(at, at + len(work))) for at in (len(work), 2 * len(work))
-        )
+        second, third = (self._mean_wait_s(repeated, waits, range(at, at + count)) for at in (count, 2 * count))
         return third > STILL_RISING * second + NEGLIGIBLE_S
 
     def _mean_wait_s(self, work: Workload, waits: Mapping[int, float], jobs: range) -> float:

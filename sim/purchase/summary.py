@@ -166,7 +166,8 @@ def _verdicts(plan: PurchasePlan) -> list[str]:
         return []
     if lines and plan.meets_targets and plan.confidence.drawn[1]:
         lines.append(
-            f"The purchase is sized to do so in any one {_period(plan)} with {plan.request.confidence:.0%} confidence."
+            f"The purchase is sized to do so in any one {_period(plan)} with {plan.request.confidence:.0%} confidence"
+            + (", if this short history is typical." if plan.basis.span_s < SHORT_HISTORY_S else ".")
         )
     return lines
 
@@ -356,7 +357,7 @@ def _causes(plan: PurchasePlan) -> list[str]:
 
 def describe_causes(plan: PurchasePlan) -> str:
     if plan.causes_are_recorded:
-        return f"These are shares of the recorded waiting, which averages {format_wait(plan.mean_wait_s)} per job."
+        return f"These are shares of all recorded waiting, which averages {format_wait(plan.mean_wait_s)} per job."
     return f"These are shares of the simulated waiting without a purchase, with {describe_load(plan)}."
 
 

@@ -178,3 +178,10 @@ def test_history_of_a_larger_cluster_prevents_an_answer(fofoca):
     assert plan(fofoca, rows, "--target", "max_wait<2h", "--confidence", "0")["doubts"][0]["missing"] == [
         "former_nodes"
     ]
+
+
+def test_poor_packing_in_the_last_period_makes_a_queue_unstable(fofoca):
+    rows = [ran(day, day * DAY, 0, HOUR) for day in range(14)]
+    rows += [ran(100 + job, (14 + job // 3) * DAY, job * 3 * HOUR, 20 * HOUR, cores=9) for job in range(21)]
+    result = plan(fofoca, rows, "--target", "max_wait<30d", "--confidence", "0", "--model", "plain")
+    assert result["recommendation"]["add"] == {"new": 1}
