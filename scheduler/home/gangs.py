@@ -243,11 +243,13 @@ class Gangs(HomeComponent):
         if state is not None and state.options.epoch and state.leader:
             fx.send(state.leader, DirectiveDeclined(state.options.epoch, state.options.directive_id, 1))
         self.forget(job)
+        # After a restart of the home, a member that has not reported yet is only known to be requested.
+        has_run = any(each is not None and each.started_unix_s for each in results.values())
         for index in list(job.live):
             self._stop(job, index)
             requested = phase_of(job.tasks[index]) is Phase.REQUESTED
             step = Transition.REFUSE if requested else Transition.RETRY
-            self._task_actions.advance(fx, job, index, step, reason=reason, result=results.get(index))
+            self._task_actions.advance(fx, job, index, step, reason=reason, result=results.get(index), is_lost=has_run)
             self._task_actions.retry_later(fx, job, index, pause_s)
 
     def _release_others(self, fx: Effects, job: Job, ended: int) -> None:
