@@ -245,6 +245,7 @@ class Gangs(HomeComponent):
         self.forget(job)
         # After a restart of the home, a member that has not reported yet is only known to be requested.
         has_run = any(each is not None and each.started_unix_s for each in results.values())
+        has_run = has_run or any(phase_of(job.tasks[each]) is Phase.RUNNING for each in job.live)
         for index in list(job.live):
             self._stop(job, index)
             requested = phase_of(job.tasks[index]) is Phase.REQUESTED

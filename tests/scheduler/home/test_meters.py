@@ -231,7 +231,8 @@ def test_requeued_exclusive_gang_is_charged_for_all_its_nodes(monkeypatch: pytes
     assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
 
 
-def test_earlier_attempt_of_a_gang_keeps_a_member_that_was_silent_after_a_restart(monkeypatch) -> None:
+@pytest.mark.parametrize("is_requeued", [True, False])
+def test_earlier_attempt_of_a_gang_keeps_a_member_that_was_silent_after_a_restart(monkeypatch, is_requeued) -> None:
     cluster = Cluster(run_mean_s=1e6)
     Truth(cluster, monkeypatch)
     job = cluster.submit("n1", sized(10, gang=Gang(2), constraints=(Constraint("node", Operator.IN, ("n1", "n2")),)))
@@ -240,6 +241,7 @@ def test_earlier_attempt_of_a_gang_keeps_a_member_that_was_silent_after_a_restar
         cluster.world.hosts[name].crash()
     cluster.world.hosts["n1"].start()
     cluster.run(1)
-    request(cluster, "n1", RequeueJob(job))
-    cluster.run(60)
+    if is_requeued:
+        request(cluster, "n1", RequeueJob(job))
+    cluster.run(200)
     assert [[each.node for each in task.previous] for task in cluster.agent("n1").job(job).tasks] == [["n1"], ["n2"]]
