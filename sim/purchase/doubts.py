@@ -27,7 +27,8 @@ RELEVANT_SHARE = 0.1
 CEILING_SHARE = 0.25
 
 MISSING_INPUTS = {
-    "limits": "Add the limits of users and accounts with --assoc and --qos, or with --settings.",
+    "limits": "Add the limits of users and accounts with --assoc and --qos, or with --settings. Nodes that were "
+    "down for long look like a limit too.",
     "gpu_requests": "Add gres/gpu to AccountingStorageTRES in slurm.conf, and export AllocTRES and ReqTRES.",
     "memory_requests": "If the cluster allocates memory, export AllocTRES, and check that SelectTypeParameters in "
     "slurm.conf includes memory.",

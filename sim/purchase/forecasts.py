@@ -26,6 +26,8 @@ PARALLEL_JOBS_MIN = 5000
 EXCLUDED = 1e9
 """The excess of a fleet that was not replayed because it is overloaded, per unit of load."""
 RISING, STILL_RISING = 2.0, 1.2
+REPEATED_JOBS_MAX = 10_000
+"""A longer history takes long to repeat, and shows by itself whether its waits rise."""
 
 Progress = Callable[[str], None]
 
@@ -160,17 +162,17 @@ class Forecaster:
     def _keeps_rising(self, model: WaitModel, scenario: Scenario, waits: Mapping[int, float]) -> bool:
         """Return whether waits rise without bound although the load is below 1, because of limits or poor packing.
 
-        If the waits rise during the history, it is repeated, and so is its last period.
+        The history is repeated, and so is its last period. Failures are left out, because they would make the
+        repetitions differ.
         """
         work, span_s = scenario.source.workload, covered_s(scenario.source.workload)
-        if span_s < DAY_S:
+        if span_s < DAY_S or not any(waits.values()):
             return False
-        if self._failures is not None:  # Random failures would make the repetitions differ.
-            waits = self._waits(model, scenario)[0]
-        quarters = split(work, [work.submit_s[0] + span_s * each / 4 for each in range(4)])
-        first, *_, last = (self._mean_wait_s(work, waits, jobs) for jobs in quarters)
-        if last <= RISING * first + NEGLIGIBLE_S:
-            return False
+        if len(work) > REPEATED_JOBS_MAX:
+            quarters = split(work, [work.submit_s[0] + span_s * each / 4 for each in range(4)])
+            first, *_, last = (self._mean_wait_s(work, waits, jobs) for jobs in quarters)
+            if last <= RISING * first + NEGLIGIBLE_S:
+                return False
         last_s = self._periods.edges_s[-1]
         stretches = {len(work): span_s, len(split(work, [last_s])[0]): work.submit_s[0] + span_s - last_s}
         return any(self._rises_if_repeated(model, scenario, *each) for each in stretches.items() if min(each) > 0)

@@ -164,6 +164,8 @@ def _verdicts(plan: PurchasePlan) -> list[str]:
     lines = [f"This {verb} the target of a {' and a '.join(texts)}." for verb, texts in goals.items() if texts]
     if plan.verdict == LOW_CONFIDENCE:
         return []
+    if lines and forecast.score.unrunnable:
+        return ["No target counts as met while jobs of any partition cannot run."]
     if lines and plan.meets_targets and plan.confidence.drawn[1]:
         lines.append(
             f"The purchase is sized to do so in any one {_period(plan)} with {plan.request.confidence:.0%} confidence"
