@@ -7,6 +7,7 @@ that converts these inputs to a planner, so the commands cannot disagree about t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
 from scheduler.settings.job_policy import NODE
 from sim.planning.cluster import Cluster, NodeType
+from sim.records import Record
 from sim.replay.agents_queue import AgentsQueue
 from sim.replay.failing import replay_failing
 from sim.replay.fast_queue import FastQueue, JobCache, supports
@@ -38,7 +40,8 @@ class Replica(NamedTuple):
     service: str = ""
 
 
-class Scenario(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Scenario(Record):
     """All inputs of one replay of batch jobs."""
 
     source: BatchTrace
@@ -53,6 +56,7 @@ class Scenario(NamedTuple):
     clairvoyant: bool = False
     fast: JobCache | None = None
     """With a cache, `FastQueue` replaces the agents' queue if it supports the scenario."""
+    _: KW_ONLY
     services: Sequence[Replica] = ()
     """The running services. `cluster` has only the capacity that they leave."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from math import inf
 from typing import NamedTuple
 
@@ -10,6 +11,7 @@ from sim.errors import BadValue
 from sim.planning.targets import Target, parse_target
 from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
 from sim.purchase.offers import EXAMPLE, Offer
+from sim.records import Record
 from sim.replay.workload import Workload
 from sim.results.measures import format_wait, mean, percentile
 
@@ -68,13 +70,14 @@ def parse_wait_target(text: str) -> WaitTarget:
     return WaitTarget(partition.strip(), target)
 
 
-class PurchaseRequest(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class PurchaseRequest(Record):
     """The options of a purchase plan. For batch jobs, it needs targets, a budget or both."""
 
     offers: Sequence[Offer]
     targets: Sequence[WaitTarget] = ()
     budget: float | None = None
-    growth: Mapping[str, float] = {}
+    growth: Mapping[str, float] = field(default_factory=dict)
     """The growth in the number of jobs, such as 0.3, by account. The key "" applies to all other accounts."""
     months: int = 12
     """The time in which the load grows by `growth`."""
@@ -87,6 +90,7 @@ class PurchaseRequest(NamedTuple):
     """The number of replays after which the search stops refining. With 0, it depends on the number of jobs."""
     exact: bool = False
     """Whether to replay even a long trace with the agents' queue, and not with its faster approximation."""
+    _: KW_ONLY
     confidence: float = 0.9
     """The share of future periods in which the targets must be met. With 0, only the history as a whole counts."""
     retire: Sequence[str] = ()

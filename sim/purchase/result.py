@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple
 
 from sim.purchase.backtest import Backtest
@@ -12,6 +13,7 @@ from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, Load
 from sim.purchase.doubts import Doubt
 from sim.purchase.forecasts import Forecast
 from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
+from sim.records import Record
 from sim.results.validation import NEGLIGIBLE_S, Validation
 
 BUY, BUY_NOTHING, LOW_CONFIDENCE, TARGETS_MISSED, CANNOT_TELL = (
@@ -55,6 +57,10 @@ class Confidence(NamedTuple):
     """The 90% interval of each metric in a future period, including the model's error. It needs drawn periods."""
 
 
+NOT_SAMPLED = Confidence(True, 0, (0, 0), (0, 0), ())
+"""The confidence of a plan that was judged only on the history as a whole."""
+
+
 class Basis(NamedTuple):
     """The history and the existing cluster on which a plan is based."""
 
@@ -76,7 +82,8 @@ class Basis(NamedTuple):
     nodes_retired: int = 0
 
 
-class PurchasePlan(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class PurchasePlan(Record):
     """A recommended purchase and the evidence for it."""
 
     request: PurchaseRequest
@@ -108,21 +115,22 @@ class PurchasePlan(NamedTuple):
     warnings: list[str]
     assumptions: list[str]
     basis: Basis
-    confidence: Confidence
-    by_period: Sequence[Purchase | None]
-    """The cheapest purchase that was found for each period of the history on its own."""
-    needed: Purchase | None
-    """The purchase that meets the targets, if it exceeds the budget."""
-    backtests: Sequence[Backtest]
-    doubts: Sequence[Doubt]
-    loads: Sequence[Sequence[Load]]
-    """The loads today, in the future without a purchase, and in the future with it."""
-    mean_wait_s: float
-    """The mean of the waits that `causes` describes."""
-    causes_are_recorded: bool
-    """Whether `causes` describes recorded waits. Otherwise, it describes the forecast without a purchase."""
     limits_prevent_targets: bool = False
     """Whether no purchase meets the targets, but one would without the limits of users, accounts and licences."""
+    _: KW_ONLY
+    confidence: Confidence = NOT_SAMPLED
+    by_period: Sequence[Purchase | None] = ()
+    """The cheapest purchase that was found for each period of the history on its own."""
+    needed: Purchase | None = None
+    """The purchase that meets the targets, if it exceeds the budget."""
+    backtests: Sequence[Backtest] = ()
+    doubts: Sequence[Doubt] = ()
+    loads: Sequence[Sequence[Load]] = ((), (), ())
+    """The loads today, in the future without a purchase, and in the future with it."""
+    mean_wait_s: float = 0.0
+    """The mean of the waits that `causes` describes."""
+    causes_are_recorded: bool = False
+    """Whether `causes` describes recorded waits. Otherwise, it describes the forecast without a purchase."""
 
     @property
     def has_goal(self) -> bool:
@@ -253,7 +261,7 @@ class PurchasePlan(NamedTuple):
                 for key, shares in self.load_table.items()
             ],
             "periods": [each and {"add": each.add, "cost": each.cost} for each in self.by_period],
-            "backtest": {key: each.document() for key, each in zip(keys, self.backtests, strict=True)},
+            "backtest": {key: each.document() for key, each in zip(keys, self.backtests, strict=False)},
             "causes": self.causes,
             "causes_of": "recorded" if self.causes_are_recorded else "forecast",
             "main_cause": self.main_cause,

@@ -108,7 +108,7 @@ def plan(
     retire = [name for text in retire_texts for name in expand_hosts(text, "--retire")]
     request = PurchaseRequest(
         offers, targets, budget, _growth(growth_texts), months, years, spare, model, replays or 0, exact,
-        _confidence(confidence), retire, seed=seed,
+        confidence=_confidence(confidence), retire=retire, seed=seed,
     )  # fmt: skip
     rate = None if failures is None else parse_rate(failures)
     needs_history = bool(target_texts) or budget is not None or service_growth in (None, RECORDED)
