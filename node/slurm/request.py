@@ -69,7 +69,7 @@ def job_body(
     `options` are keyed by long name, as `OptionTable.parse` returns them. `others` holds the options of the job's
     further components.
     """
-    _check_in_order(options)
+    check_in_order(options)
     if "mem-per-cpu" in options and not parse_memory(options["mem-per-cpu"]):  # as in Slurm, 0 means all memory
         options = {"mem": "0", **options}
     body: dict[str, Any] = {
@@ -110,7 +110,7 @@ def job_body(
     return {name: value for name, value in body.items() if value not in (None, {}, [])}
 
 
-def _check_in_order(options: Mapping[str, str]) -> None:
+def check_in_order(options: Mapping[str, str]) -> None:
     """Validate the options in the order given, because Slurm reports the first invalid value."""
     readers: dict[str, Callable[[str], object]] = {
         "nodes": node_range,

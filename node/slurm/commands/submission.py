@@ -12,6 +12,7 @@ from fofoca.api import FunctionApi
 from node.base.errors import ApiProblem
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.option_warnings import NEED_NODE_SUPPORT, node_warnings
+from node.slurm.request import check_in_order
 from node.slurm.sizes import describe_node_need, larger_node_counts, nodes_for
 from node.slurm.submission_messages import (
     IMPOSSIBLE,
@@ -58,6 +59,7 @@ def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -
 
     As in Slurm, `--mem=0` selects the partition's maximum if it has one.
     """
+    check_in_order(options)
     wants_all = "mem" in options and not parse_memory(options["mem"])
     if not (wants_all or options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu"))):
         return dict(options)

@@ -17,6 +17,7 @@ from tests.references import read_reference, rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 DOCS = Path(__file__).parents[3] / "docs/guides/slurm.md"
+OWN_WARNING = re.compile(r"(sbatch|srun|salloc): (--\S+ is ignored|the working directory is \S+, but each job has)")
 KNOWN_DIFFERENCES = {
     "Node whose memory is fully allocated": ["sinfo -h -n n3 -o '%t %C'"],
     "Memory requested per core": [
@@ -53,10 +54,10 @@ def comparable_lines(question: str, answer: str) -> list[str]:
     """Return the lines of a command's output.
 
     Sorted output is sorted again, because its order depends on the length of this lab's job IDs. Warnings about
-    ignored options, which Slurm does not print, are left out.
+    ignored options and private directories, which Slurm does not print, are left out.
     """
     answer = answer.replace("|lab|", "|fofoca|").replace("= lab\n", "= fofoca\n")  # the cluster's name
-    lines = [line for line in answer.splitlines() if not re.match(r"(sbatch|srun|salloc): --\S+ is ignored", line)]
+    lines = [line for line in answer.splitlines() if not OWN_WARNING.match(line)]
     return sorted(lines) if "| sort" in question else lines
 
 
