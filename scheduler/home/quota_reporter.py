@@ -23,6 +23,7 @@ from scheduler.settings.quotas import (
     as_resources,
     describe_limit,
     has_budgets,
+    is_of_account,
     job_limit_violations,
     limit_tag,
     limits_submissions,
@@ -181,7 +182,7 @@ class QuotaReporter(Component):
         reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, key.account))
         for name, limits in quotas_of(settings, key.user, key.account, key.qos).items():
             value = quota_setting(settings, name)
-            if value is None or not value.minutes_max:
+            if value is None or not value.minutes_max or (is_of_account(name) and key.has_lost_account(settings)):
                 continue
             if key.start_unix_s >= (value.usage_reset_unix_s if name.startswith("qos/") else reset_s):
                 weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)

@@ -21,9 +21,11 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import USAGE, Rows, read_table
 from scheduler.home.jobs import Job
 from scheduler.model.allocated import occupied
+from scheduler.model.cluster_version import CURRENT, ActiveVersion
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.settings import Account
 from scheduler.model.task import Result
 from scheduler.model.usage import UsageTotals as UsageTotals
 from scheduler.settings.associations import charged_account, qos_setting, usage_reset_unix_s
@@ -33,7 +35,7 @@ from scheduler.settings.store import ClusterSettings
 
 DAY_S = 86_400
 RETENTION_DAYS = 400
-_JOB = "job"
+_JOB, _DEFINED = "job", "defined"
 
 
 class UsageKey(NamedTuple):
@@ -45,6 +47,12 @@ class UsageKey(NamedTuple):
     qos: str = ""
     since_unix_s: int = 0
     """The time of a usage reset on that day, which starts a new row. It is 0 for the day's first row."""
+    was_defined: bool = False
+    """Whether an operator had defined the account. Any other name is a label for the user's default account."""
+
+    def has_lost_account(self, settings: ClusterSettings) -> bool:
+        """Return whether the account was deleted. Its usage must not pass to another account."""
+        return self.was_defined and settings.get(Account, self.account) is None
 
     @property
     def start_unix_s(self) -> int:
@@ -55,15 +63,16 @@ class UsageKey(NamedTuple):
         return float(0.5 ** (max(0.0, unix_s - (self.day + 0.5) * DAY_S) / half_life_s))
 
     def encode(self) -> str:
-        suffix = f"\t{self.qos}\t{self.since_unix_s}" if self.qos or self.since_unix_s else ""
-        return f"{self.day}/{self.account}/{self.user}{suffix}"
+        more = (self.qos, self.since_unix_s, *(_DEFINED,) * self.was_defined)
+        return f"{self.day}/{self.account}/{self.user}" + "".join(f"\t{each}" for each in more if any(more))
 
     @classmethod
     def decode(cls, text: str) -> UsageKey:
         day, _, rest = text.partition("/")
         account, _, rest = rest.partition("/")
+        was_defined, rest = rest.endswith(f"\t{_DEFINED}"), rest.removesuffix(f"\t{_DEFINED}")
         user, qos, since = rest.rsplit("\t", 2) if rest.count("\t") >= 2 else (rest, "", "0")
-        return cls(int(day), account, user, qos, int(since))
+        return cls(int(day), account, user, qos, int(since), was_defined)
 
 
 class UsageRow(msgspec.Struct, frozen=True):
@@ -89,8 +98,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class UsageCounters:
-    def __init__(self, clock: WallClock, settings: ClusterSettings) -> None:
+    def __init__(self, clock: WallClock, settings: ClusterSettings, version: ActiveVersion) -> None:
         self._clock = clock
+        self._version = version
         self._settings = settings
         self.on_counted: Callable[[UsageKey, UsageTotals], None] = lambda _key, _used: None
         """Called with each increment of the daily totals."""
@@ -149,7 +159,9 @@ class UsageCounters:
             qos = qos_setting(settings, queueing.qos)
             reset_s = usage_reset_unix_s(settings, owner, charged_account(settings, owner, queueing.account))
             reset_s = max(reset_s, qos.usage_reset_unix_s if qos is not None else 0)
-        return UsageKey(day, queueing.account, owner, queueing.qos, reset_s if reset_s // DAY_S == day else 0)
+        is_defined = self._version.allows(CURRENT) and settings.get(Account, queueing.account) is not None
+        since_s = reset_s if reset_s // DAY_S == day else 0
+        return UsageKey(day, queueing.account, owner, queueing.qos, since_s, is_defined)
 
     def add(self, fx: Effects, job: Job, used: UsageTotals) -> None:
         key = self._key(fx.now, job)
@@ -183,6 +195,8 @@ def charges_s(
     """Return the decayed fair-share usage in billing seconds, by the charged account and the user."""
     charges: dict[tuple[str, str], float] = {}
     for key, used in totals:
+        if key.has_lost_account(settings):
+            continue
         owner = charged_account(settings, key.user, key.account), key.user
         counts = key.start_unix_s >= usage_reset_unix_s(settings, key.user, owner[0])
         charge_s = used.charged_ms / 1000 * key.decay(unix_s, settings.ranking.half_life_s) if counts else 0.0

@@ -19,6 +19,7 @@ The argument `total` is the amount of an exclusive job, which `exclusive_jobs.py
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 from typing import NamedTuple
@@ -185,6 +186,11 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
 
 def _qos_quotas(qos: str, owner: str, account: str) -> tuple[str, ...]:
     return f"qos/{qos}", f"qos/{qos}:{owner}", f"qos/{qos}@{account}"
+
+
+def is_of_account(quota: str) -> bool:
+    """Return whether a quota from `quotas_of` depends on the job's account."""
+    return quota.startswith(("account/", "association/")) or re.match("qos/[^:]*@", quota) is not None
 
 
 def _is_budget(dimension: str) -> bool:

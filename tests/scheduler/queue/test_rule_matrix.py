@@ -76,7 +76,7 @@ class RuleCluster(Cluster):
         for name, value in settings.items():
             host.request(SetSetting(name, value, host.unix()), lambda _: None)
             self.run(0.01)
-            assert dict(self.agent("n1").settings())[name] == value
+            assert dict(self.agent("n1").settings()).get(name) == value
         self.run(4.0)
 
     def cancel(self, job: int) -> None:

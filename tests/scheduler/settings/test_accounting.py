@@ -184,3 +184,18 @@ def test_only_a_qos_in_a_preempt_list_gets_a_lower_tier(lists: dict, tiers: dict
     for name, victims in lists.items():
         store.merge([store.new_entry(f"qos/{name}", Qos(preempts=victims), 1, 1.0)], 1.0)
     assert {name: qos_tier(store, name) for name in tiers} == tiers
+
+
+def test_usage_of_a_deleted_account_does_not_spend_the_default_account() -> None:
+    budget = Account(minutes_max={"cpu": 100}, budget_decays=False)
+    settings = {"account/lab": budget, "user/user": User(account="lab"), "account/grant": Account(users=("user",))}
+    cluster = RuleCluster(settings)
+    for account, time_s in (("grant", 120.0), ("", 12.0)):
+        cluster.submit("n1", queued(replace(TASK, time_limit_s=time_s), account=account))
+    cluster.run(140)
+    cluster.set({"account/grant": None})
+    cluster.run(70)
+    (quota,) = cluster.agent("n1").shares(None).quotas
+    assert quota.used == pytest.approx(0.1, abs=0.03)
+    key = UsageKey(7, "grant", "ana", was_defined=True)
+    assert UsageKey.decode(key.encode()) == key
