@@ -8,7 +8,7 @@ from typing import Any
 from node.base.errors import InvalidValue
 from node.cli.sim.site import read_site
 from node.command_support.exit_codes import CommandError
-from node.slurm.account_dump import Settings, read_dump
+from node.slurm.account_dump import Settings, attach_to_root, read_dump
 from node.slurm.associations import AccountTree
 from node.slurm.live_import import add_live_rules, close_references
 from node.slurm.slurm_conf import DEFAULT_MEMORY
@@ -47,6 +47,7 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
     if settings["policy", "default"]["require_association"] and not has_members:
         skipped.append("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)")
     skipped += close_references(settings, tree.settings)
+    attach_to_root(settings, tree)
     if any(kind == "partition" and fields["default"] for (kind, _), fields in settings.items()):
         for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
             settings["partition", name] = tree.fields("partition", name) | {"default": False}

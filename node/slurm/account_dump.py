@@ -120,9 +120,15 @@ class _Reader:
                 entry["coordinators"] = sorted({*entry.get("coordinators", ()), user})
             else:
                 self.skipped[f"the coordinators of {account}, which the file does not define"] = 1
-        for (kind, name), fields in self.settings.items():
-            if kind == "account" and name != ROOT and not fields.get("parent") and self._has(kind, ROOT):
-                fields["parent"] = ROOT
+        attach_to_root(self.settings, self._tree)
+
+
+def attach_to_root(settings: Settings, tree: AccountTree) -> None:
+    """If the account root exists, make it the parent of all top-level accounts, as it is in Slurm."""
+    if ("account", ROOT) in settings or tree.has("account", ROOT):
+        for name in sorted({*tree.names("account"), *(name for kind, name in settings if kind == "account")} - {ROOT}):
+            if not (fields := settings.get(("account", name), tree.fields("account", name))).get("parent"):
+                settings["account", name] = fields | {"parent": ROOT}
 
 
 def read_dump(text: str, tree: AccountTree) -> tuple[Settings, list[str]]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from node.slurm.account_dump import Settings
 from node.slurm.association_import import close_qos
+from node.slurm.associations import ROOT
 from node.slurm.conf_keys import IMPORTED
 from node.slurm.slurm_conf import SlurmSite, has_effect, is_true, parse_number
 from node.slurm.syntax import parse_time
@@ -50,9 +51,10 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         name = pairs["partitionname"]
         _restrict(settings["partition", name], {key: site.rules[key] for key in _MEMORY if key in site.rules} | pairs)
         zeros = [f"{key}=0" for key in ("MaxNodes", "MaxTime") if re.fullmatch("[0:-]+", pairs.get(key.lower(), ""))]
+        zeros += ["an empty AllowGroups="] * (pairs.get("allowgroups") == "")
         for reason in ["a missing Nodes="] * ("nodes" not in pairs) + zeros:
             settings["partition", name]["open"] = False
-            yield f"partition {name}: {reason} (Slurm runs no job in it, so it is closed)"
+            yield f"partition {name}: {reason} (it admits no job, so it is closed)"
         yield from _unused(f"partition {name}: ", "partitionname", pairs)
     yield from _unused("", "", site.rules)
     yield from site.not_taken_live
@@ -130,7 +132,7 @@ def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]
     for (kind, name), fields in list(settings.items()):
         if kind != "partition":
             continue
-        for account in fields.get("accounts", ()):
+        for account in (*fields.get("accounts", ()), *{ROOT}.intersection(fields.get("denied_accounts", ()))):
             settings.setdefault(("account", account), dict(existing.get(("account", account), {})))
             settings["account", account]["members_only"] = True
         if (qos := fields.get("qos")) and ("qos", qos) not in settings and ("qos", qos) not in existing:

@@ -30,7 +30,9 @@ def tree_of(settings) -> AccountTree:
     return AccountTree({"kind": kind, "name": name, **fields} for (kind, name), fields in settings.items())
 
 
-@pytest.mark.parametrize("rule", ["RootOnly=TRUE", "RootOnly=1", "AllowAcounts=chem", "ReqResv=yes", "MaxNodes=0"])
+@pytest.mark.parametrize(
+    "rule", ["RootOnly=TRUE", "RootOnly=1", "AllowAcounts=chem", "ReqResv=yes", "MaxNodes=0", 'AllowGroups=""']
+)
 def test_restricted_partition_is_not_open_to_all(rule, tmp_path: Path):
     (path := tmp_path / "slurm.conf").write_text(f"NodeName=n1\nPartitionName=p Nodes=n1 {rule}")
     partition = site_settings(str(path), None, None, NOTHING)[0]["partition", "p"]
@@ -188,3 +190,10 @@ def test_qos_table_closes_such_a_qos_too(tmp_path: Path):
     (conf := tmp_path / "slurm.conf").write_text("NodeName=n1\n")
     (qos := tmp_path / "qos").write_text("Name|Flags\nr|RequiresReservation\n")
     assert site_settings(str(conf), None, str(qos), NOTHING)[0]["qos", "r"]["submitted_jobs_max"] == 0
+
+
+@pytest.mark.parametrize("rule", ["AllowAccounts=root", "DenyAccounts=root"])
+def test_rule_for_root_covers_all_accounts(rule, tmp_path: Path):
+    (path := tmp_path / "slurm.conf").write_text(f"NodeName=n1\nPartitionName=p Nodes=n1 {rule}")
+    settings, _ = site_settings(str(path), None, None, tree_of({("account", "lab"): {"shares": 3}}))
+    assert settings["account", "lab"] == {"shares": 3, "parent": "root"}
