@@ -145,6 +145,43 @@ class Api(Generic[Response]):
     def remove_volume(self, name: str, **query: Any) -> Response:
         return self.delete(_volume(name), **query)
 
+    # --- Projects, system containers and operations
+
+    def list_projects(self, **query: Any) -> Response:
+        return self.get("/v1/projects", **query)
+
+    def deploy_project(self, name: str, body: Any, **query: Any) -> Response:
+        return self.put(f"/v1/projects/{quoted(name)}", body, **query)
+
+    def control_project(self, name: str, action: str, body: Any, **query: Any) -> Response:
+        """Apply one of the actions start, stop, rollback and remove."""
+        return self.post(f"/v1/projects/{quoted(name)}/{action}", body, **query)
+
+    def list_containers(self, **query: Any) -> Response:
+        return self.get("/v1/containers", **query)
+
+    def create_container(self, name: str, body: Any, **query: Any) -> Response:
+        return self.put(f"/v1/containers/{quoted(name)}", body, **query)
+
+    def control_container(self, name: str, action: str, body: Any, **query: Any) -> Response:
+        """Apply one of the actions start, stop, snapshot, restore, move and copy."""
+        return self.post(f"/v1/containers/{quoted(name)}/{action}", body, **query)
+
+    def remove_container(self, name: str, **query: Any) -> Response:
+        return self.delete(f"/v1/containers/{quoted(name)}", **query)
+
+    def drain_nodes(self, body: Any) -> Response:
+        return self.post("/v1/drains", body)
+
+    def list_operations(self, **query: Any) -> Response:
+        return self.get("/v1/operations", **query)
+
+    def get_operation(self, id_: str, **query: Any) -> Response:
+        return self.get(f"/v1/operations/{quoted(id_)}", **query)
+
+    def cancel_operation(self, id_: str) -> Response:
+        return self.delete(f"/v1/operations/{quoted(id_)}")
+
 
 class FunctionApi(Api[Response]):
     """An `Api` that passes the method, the target and the body of each request to a function."""

@@ -521,7 +521,10 @@ class Agent:
             services = replace(services, is_failover_agent=True)
         listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
-            await serving.start(serve, api_setup.application(services), partial(serve_calls, services), listening)
+            load = api_setup.application(services)
+            await serving.start(serve, load, partial(serve_calls, services), listening)
+            send = partial(api_setup.send_delegated, load)
+            serving.start_soon(base.operations.run, send, lambda: parts.driver.machine.leader, base.members.alive)
             await serving.start(parts.sites.serve, services.authenticator.verify)
             serving.start_soon(services.authenticator.watch)
             if listening.users_socket is not None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from itertools import chain
 from ssl import SSLContext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -32,6 +32,8 @@ from node.driver.timings import Measures
 from node.ledger.factory import read_home
 from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.ha_status import HaStatusTable
+from node.operations.program import Request
+from node.operations.runner import Caller
 from node.peers.events.cluster import ClusterEvents
 from node.peers.gossip import GossipService
 from node.peers.joining.invitations import ClusterFacts, Invitations
@@ -70,6 +72,7 @@ def services(
         secrets=base.secrets,
         volumes=base.volumes,
         volume_transfers=base.volume_transfers,
+        operations=base.operations,
         peers=base.peers,
         address=address,
         host_network=config.host.allows_network,
@@ -135,6 +138,14 @@ def application(services: Services) -> Load:
 
     services.peers.register_later(load)
     return load
+
+
+async def send_delegated(load: Load, caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
+    """Send an operation's request to this node's API."""
+    app = await load()
+    from node.api.framework import forwarded_requests  # `load` has imported it in a thread
+
+    return await forwarded_requests.send_delegated(app, caller, request)
 
 
 def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext | None) -> ListenConfig:

@@ -83,6 +83,7 @@ from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import Ledger
 from node.ledger.sqlite.space_reserve import SpaceReserve
+from node.operations.runner import OPERATIONS, Operations
 from node.peers.events.cluster import ClusterEvents
 from node.peers.events.log import EventLog, EventSink
 from node.peers.events.member_events import MemberEvents
@@ -220,6 +221,7 @@ class Assembly:
             images=await self._images(ImageNames(store), peers, members, hosts, client, runtime),
             registries=SharedRegistries(allowed, client),
             secrets=StoredSecrets(store, box),
+            operations=Operations(store, SecretBox(gossip.key_ring, OPERATIONS.name), peers.name),
             volumes=volumes,
             instance_volumes=instance_volumes,
             volume_transfers=VolumeTransfers(volumes, peers),

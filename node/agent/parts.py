@@ -38,6 +38,7 @@ from node.driver.usage import UsageMeter
 from node.driver.usage_copies import UsageCopies
 from node.ledger.backups import LedgerBackups
 from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.operations.runner import Operations
 from node.peers.events.cluster import ClusterEvents
 from node.peers.gossip import GossipService
 from node.peers.key_rotation import KeyRotation
@@ -77,6 +78,7 @@ class BaseParts:
     volumes: UserVolumes
     instance_volumes: InstanceVolumes
     volume_transfers: VolumeTransfers
+    operations: Operations
     key_rotation: KeyRotation | None
     grants: Grants
     new_work: NewWorkCheck

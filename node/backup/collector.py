@@ -35,7 +35,7 @@ PROBE_TIMEOUT_S = 15.0
 CALL_TIMEOUT_S = 120.0
 ETCD_TIMEOUT_S = 300.0
 PARALLEL_MAX = 8
-OMITTED_KINDS = ("hosts", "images")
+OMITTED_KINDS = ("hosts", "images", "operations")
 """The kinds of objects that would be wrong on new hosts."""
 
 log = logs.get("backup")

@@ -9,16 +9,19 @@ from functools import cached_property
 from typing import Any
 
 import click
+import msgspec
 
 from node.cli.commands.service import DeployCommand, deploy
 from node.cli.commands.volume import caller
 from node.cli.compose.outline import DEFAULT_FILES, Outline, find_files
 from node.cli.compose.service import normalize_name
 from node.cli.deployment import Deployment
+from node.cli.operating import operate
 from node.cli.options.project import VARIABLE, checked_project
-from node.cli.service_progress import wait_and_report
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.operations import projects
+from node.operations.program import API
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
 
 FILES, PROJECT = "compose_files", "compose_project"
@@ -118,32 +121,17 @@ class Project:
         arguments = [name, *files, f"--project={self.file.project}", *words]
         return replace(deploy.read(arguments, click.get_current_context()), job_name=qualified_name(self.name, name))
 
-    def stages(self, names: Iterable[str]) -> list[list[str]]:
-        """Group the deployed services among `names`, so that each group depends only on earlier groups."""
-        chosen = [each for each in names if each in self.deployed]
-        stages = [
-            [each for each in stage if each in chosen] for stage in (self.outline.stages() if self.outline else ())
-        ]
-        staged = {each for stage in stages for each in stage}
-        return [stage for stage in (*stages, [each for each in chosen if each not in staged]) if stage]
+    def full_name(self, name: str) -> str:
+        return str(self.deployed[name]["name"]) if name in self.deployed else qualified_name(self.name, name)
 
-    def scale(self, replicas: dict[str, int], *, shared: bool = False) -> None:
-        """Scale deployed services concurrently, and wait until their instances are healthy or have exited."""
-        agents, query = connect.agents(), {"shared": 1 if shared else None}
-        statuses = [
-            agents.scale_service(self.deployed[name]["name"], count, **query).json() for name, count in replicas.items()
-        ]
-        for status in statuses:
-            wait_and_report(agents, status["name"], None, status)
-
-    def stop(self, names: Iterable[str]) -> None:
-        """Stop services, each before the services that it depends on."""
-        for stage in reversed(self.stages(names)):
-            self.scale(dict.fromkeys(stage, 0))
-
-    def remove(self, names: Sequence[str]) -> None:
-        """Stop and remove services. Their instances have exited when this method returns."""
-        self.stop(names)
-        for status in (self.deployed[each] for each in names if each in self.deployed):
-            connect.agents().remove_service(status["name"])
-            print(f"{status['name']}: removed")
+    def control(self, action: str, names: Iterable[str], **fields: Any) -> None:
+        """Start, stop or remove the deployed services among `names`. `fields` are further fields of `Selection`."""
+        depends_on = {
+            self.full_name(each): list(map(self.full_name, self.file.dependencies(each)))
+            for each in (self.outline.services if self.outline else ())
+        }
+        body = projects.Selection(
+            [self.full_name(each) for each in names if each in self.deployed], depends_on, **fields
+        )
+        plan = {"start": projects.plan_start, "stop": projects.plan_stop, "remove": projects.plan_removal}[action]
+        operate(API.control_project(self.name, action, msgspec.to_builtins(body)), plan(self.name, None, body))

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
+from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
+from node.operations.program import Request
 from scheduler.model.job import JobParts, JobSpec, format_constraint
 from scheduler.model.previous_release import downgrade_spec, inexpressible_feature
 from scheduler.model.resources import Resources
@@ -16,6 +19,17 @@ Body = dict[str, Any]
 _TYPED_FIELD = re.compile(
     r"(services\[\d+\]\.)?(project|deploy|files\.external_volumes|files\.secrets\[\d+\]\.(group_id|world_readable))"
 )
+
+
+def send_adapted(agents: Agents, request: Request) -> Any:
+    """Send a request, in the form of the previous release if necessary. Return the JSON response."""
+    method, path, body = request
+    route, send = f"{method} {path.partition('?')[0]}", partial(agents.request, method, path)
+    if route == "POST /v1/volume-plans":
+        return send_in_accepted_form(lambda *each: send({"services": each}), *body["services"], is_service=True).json()
+    if route == "POST /v1/jobs" or route.startswith(("PUT /v1/services/", "PATCH /v1/services/")):
+        return send_in_accepted_form(send, body, is_service=method != "POST").json()
+    return send(body).json()
 
 
 def send_in_accepted_form(send: Callable[..., T], *bodies: Body, is_service: bool) -> T:

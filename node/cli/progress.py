@@ -27,7 +27,7 @@ def progress_line(slow_s: float = 0.0) -> Iterator[Callable[[str], None]]:
             yield report
         return
     try:
-        yield lambda text: replace_line(f"{_truncate(printable(text))}{ELLIPSIS}")
+        yield lambda text: replace_line(text and f"{_truncate(printable(text))}{ELLIPSIS}")
     finally:
         replace_line("")
 
@@ -44,7 +44,7 @@ def _slow_steps(every_s: float) -> Iterator[Callable[[str], None]]:
     def report() -> None:
         last_reported = ""
         while not stopped.wait(every_s):
-            if latest[0] != last_reported:
+            if latest[0] not in ("", last_reported):
                 last_reported = latest[0]
                 print(f"{printable(last_reported)}{ELLIPSIS}", file=sys.stderr, flush=True)
 

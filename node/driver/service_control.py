@@ -20,6 +20,8 @@ from scheduler.model.errors import UnknownService
 from scheduler.model.events import DeployService
 from scheduler.model.job import JobSpec
 from scheduler.model.service import ServiceView, service_key
+from scheduler.model.spec.files import ROOT_TARGET
+from scheduler.model.system_container import root_volume_name
 
 
 class ServiceControl:
@@ -58,15 +60,16 @@ class ServiceControl:
         operator: bool = False,
         by: str = "",
         shared_volumes: bool = False,
+        like: str = "",
     ) -> ServiceView:
         """Deploy a service, and return once that is durable. With `plan`, only report what would happen.
 
-        `by` is the user named in events. Raises InvalidSpec, InvalidValue, UnknownImage or OperationNotAllowed
-        without changing anything.
+        `by` is the user named in events. A clone retains the image and secrets of the container `like`. Raises
+        InvalidSpec, InvalidValue, UnknownImage or OperationNotAllowed without changing anything.
         """
         publish = tuple(replace(each, host_port=each.host_port or each.port) for each in spec.networking.publish)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
-        spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, name)))
+        spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, like or name)))
         key = service_key(owner, name)
         count = replicas if replicas is not None else self.show(key).service.replicas if self.spec_of(key) else 1
         spec, warnings = await self._home.with_image_volumes(owner, spec, self.spec_of(key), count)
@@ -84,6 +87,18 @@ class ServiceControl:
         )
         view = await self._home.deploy(event)
         return replace(view, warnings=(*view.warnings, *warnings))
+
+    def as_clone(self, key: str, name: str) -> JobSpec:
+        """Return a container's spec with another root volume, and without its host name, MAC address and ports."""
+        service, spec = self.show(key).service, self.spec_of(key)
+        if spec is None or not spec.files.root_volume:
+            raise InvalidValue("like", service.name, "Use the name of a system container.")
+        root = root_volume_name(name)
+        mounts = tuple(
+            replace(each, folder=root) if each.target == ROOT_TARGET else each for each in spec.files.volumes
+        )
+        networking = replace(spec.networking, hostname=name, mac="", publish=())
+        return replace(spec, files=replace(spec.files, volumes=mounts), networking=networking)
 
     def restart_event(self, key: str, by: str) -> DeployService:
         """Return the event that replaces all instances of a service with the same specification.

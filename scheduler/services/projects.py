@@ -57,7 +57,7 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
 
 def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:
     """Return whether deploying a project's `spec` would replace a service that is not part of that project."""
-    service_project, project = _project(service), spec.project
+    service_project, project = project_of(service), spec.project
     return (
         bool(project)
         and service_project != project
@@ -67,7 +67,7 @@ def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:
 
 def adoption_risks(service: Service, spec: JobSpec) -> list[Risk]:
     """Return the risk if a project's `spec` would replace a service that is only guessed to belong to the project."""
-    if not spec.project or _project(service) or belongs_to_other_project(service, spec):
+    if not spec.project or project_of(service) or belongs_to_other_project(service, spec):
         return []
     danger = f"The service {service.name} has no project, and project {spec.project} takes it over."
     return [Risk(RiskCode.ADOPTED_SERVICE, danger, "Remove that service, or use another name in the project.")]
@@ -82,7 +82,7 @@ def resolve_in_project(get: ServiceLookup, services: ServiceLister, name: str, p
     for each in (qualified_name(project, name), name):
         service = get(each)
         if service is not None and (
-            (service_project := _project(service)) in (project, "")
+            (service_project := project_of(service)) in (project, "")
             or each.startswith(qualified_name(service_project, ""))
         ):
             return each
@@ -93,7 +93,7 @@ def resolve_in_project(get: ServiceLookup, services: ServiceLister, name: str, p
 
 def _has_alias(service: Service, name: str, project: str) -> bool:
     spec = service.spec_of(service.version) or service.versions[-1].spec  # After a rollback, these differ.
-    return _project(service) == project and name in spec.deploy.aliases
+    return project_of(service) == project and name in spec.deploy.aliases
 
 
 def alias_conflicts(service: Service, others: Iterable[Service]) -> list[str]:
@@ -121,7 +121,7 @@ def matching_names(services: ServiceLister, name: str, image: str = "") -> list[
 def _is_short_for(name: str, service: Service) -> bool:
     return (
         service.name.endswith(name)
-        and (service_project := _project(service)) != ""
+        and (service_project := project_of(service)) != ""
         and service.name == qualified_name(service_project, name)
     )
 
@@ -132,14 +132,14 @@ def _has_legacy_name(service: Service, name: str) -> bool:
     """
     return (
         name.endswith(service.name)
-        and (service_project := _project(service)) != ""
+        and (service_project := project_of(service)) != ""
         and name == qualified_name(service_project, service.name)
     )
 
 
 def inherit_project(service: Service, spec: JobSpec) -> JobSpec:
     """Return `spec` with the service's current project, unless it already names a project."""
-    return replace(spec, project=spec.project or _project(service))
+    return replace(spec, project=spec.project or project_of(service))
 
 
 def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
@@ -155,7 +155,7 @@ def _unmarked(spec: JobSpec) -> JobSpec:
     return replace(spec, project="", deploy=deploy, files=files)
 
 
-def _project(service: Service) -> str:
+def project_of(service: Service) -> str:
     return next((each.spec.project for each in reversed(service.versions) if each.spec.project), "")
 
 

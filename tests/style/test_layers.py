@@ -26,14 +26,15 @@ ORDER = {
         < schedules < .""",
     "cluster": ". < replication | store",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning < purchase",
-    "node": """base < peers < store < ledger | containers | version < driver < backup | gateway < api < agent < lab
+    "node": """base < peers < store < ledger | containers | version < driver < backup | gateway | operations
+        < api < agent < lab
         < command_support < slurm < cli""",
     "node/base": ". < terminal < notation < http < client < host < security < config",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "files | network < images < volumes < runtime < allocations",
     "node/gateway": "sites < proxy",
-    "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster",
+    "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster | operations",
 }
 # Thin compatibility modules for the import paths that the released manual used.
 OLD_PATHS = {"node/cli/slurm/program.py", "scheduler/backfill.py", "scheduler/model/__init__.py"}

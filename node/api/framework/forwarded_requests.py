@@ -5,15 +5,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+from urllib.parse import unquote
 
 import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope
 
-from fofoca.transport.agents import CONSENT_HEADER, RISKS_HEADER
-from node.api.framework.request import FORWARDED, FORWARDED_HOST_USER
+from fofoca.transport.agents import CONSENT_HEADER, RISKS_HEADER, ApiResponse, problem_of
+from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER
 from node.base.errors import InvalidValue, NotFound
 from node.base.security.tokens import Principal, Role
+from node.operations.program import Request
+from node.operations.runner import Caller
 
 PREFIX = "/v1/"
 FORWARDED_HEADERS = (
@@ -70,6 +74,24 @@ async def run_forwarded(app: ASGIApp, request: ForwardedRequest) -> ForwardedRes
     collector = _ResponseCollector()
     await app(_scope(request), _body_of(request), collector.send)
     return collector.response()
+
+
+async def send_delegated(app: ASGIApp, caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
+    """Run an operation's request as if its caller had sent it to this node. See `runner.Send`."""
+    path, _, query = request.path.partition("?")
+    body, principal = b"" if request.body is None else msgspec.json.encode(request.body), caller.principal
+    local = ForwardedRequest(
+        request.method, unquote(path), query.encode(), principal.name, principal.role, body, caller.consent,
+        caller.is_host_user,
+    )  # fmt: skip
+    scope, collector = {**_scope(local), FORWARDED: None, DELEGATED: principal}, _ResponseCollector()
+    await app(scope, _body_of(local), collector.send)
+    collected = collector.response()
+    if collected.status >= 400:
+        raise problem_of(collected.status, collected.body)
+    headers = {name.decode(): value.decode() for name, value in collected.headers}
+    response = ApiResponse(collected.status, headers, collected.body)
+    return response.json(), response.risk_warnings()
 
 
 class _ResponseCollector:

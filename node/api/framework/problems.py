@@ -18,6 +18,7 @@ from starlette.responses import Response
 from node.api.schema.documents import ProblemDocument
 from node.base import logs
 from node.base.errors import (
+    ApiProblem,
     BadToken,
     Busy,
     CallerError,
@@ -132,6 +133,8 @@ def from_error(error: Exception) -> Response:
 
     An unexpected exception is logged in full, and the client gets a reference to the log entry.
     """
+    if isinstance(error, ApiProblem):  # An operation's plan passes on the error of one of its requests.
+        return Response(msgspec.json.encode(error.document), status_code=error.status, media_type=MEDIA_TYPE)
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
         error = DiskFull("This node's disk is full. Free some space, or use another node.")
     for kind, status, name, title in _PROBLEM_TYPES:

@@ -26,6 +26,8 @@ from scheduler.text_encoding import BadText, check_json_depth, decode_text
 from scheduler.views import JobView
 
 FORWARDED = "fofoca.forwarded"
+DELEGATED = "fofoca.delegated"
+"""The scope's key for the principal of a request that an operation sends. Such a request can be forwarded."""
 FORWARDED_HOST_USER = "fofoca.forwarded_host_user"
 WAIT_S_MAX = 60.0
 

@@ -22,7 +22,7 @@ from starlette.types import Receive, Scope, Send
 from fofoca.transport.agents import RISKS_HEADER
 from node.api.framework import http_caching, parameters, problems
 from node.api.framework.parameters import Parameter
-from node.api.framework.request import FORWARDED, RequestContext
+from node.api.framework.request import DELEGATED, FORWARDED, RequestContext
 from node.api.framework.services import Services
 from node.api.schema.job_schema import decode
 from node.base.errors import BadToken, NotPermitted
@@ -219,7 +219,7 @@ class Resource:
         request.scope["query_string"] = parameters.with_unix_times(query, known, time.time())
         principal = request.scope.get(FORWARDED)
         forwarded = principal is not None
-        if principal is None:
+        if (principal := principal or request.scope.get(DELEGATED)) is None:
             principal = self._services.authenticator.principal(request.headers, request.scope.get("state") or {})
         self._services.authenticator.check_not_suspended(principal)
         if principal.role is Role.DOOR and not route.door:

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from node.gateway.sites.directory import SiteDirectory
     from node.ledger.backups import LedgerBackups
     from node.ledger.managed_etcd.high_availability import HighAvailability
+    from node.operations.runner import Operations
     from node.peers.key_rotation import KeyRotation
     from node.peers.rpc import Peers
     from node.store.stored_secrets import StoredSecrets
@@ -131,6 +132,7 @@ class Services:
     removed_hosts: Mapping[str, Host] = field(default_factory=dict)
     is_failover_agent: bool = False
     volume_transfers: VolumeTransfers | None = None
+    operations: Operations | None = None
     version_monitor: VersionMonitor | None = None
     keys: KeyRotation | None = None
     invitations: Invitations | None = None

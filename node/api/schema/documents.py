@@ -380,7 +380,8 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     `field`, `value` and `expected` are present if a value was invalid. `node` is present if another node caused the
     error. `warnings` is present if a job was rejected because it would stay pending, or if a request needs
-    confirmation. `warning_codes` then has a code for each warning ("" for none).
+    confirmation. `warning_codes` then has a code for each warning ("" for none). `service` names the service of a
+    project that caused the error.
     """
 
     type: str
@@ -392,6 +393,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     value: Any = msgspec.UNSET
     expected: str | msgspec.UnsetType = msgspec.UNSET
     node: str | msgspec.UnsetType = msgspec.UNSET
+    service: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
     warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
 

@@ -74,6 +74,7 @@ class VolumePlanDocument(msgspec.Struct, frozen=True):
 
 _TO_PREVIOUS_VERSION = RollBackBody()
 _PLAN = Parameter("plan", YES, "report what would happen, without changing anything")
+_LIKE = Parameter("like", "string", "a system container whose definition a new one inherits")
 _SHARED = Parameter("shared", YES, "accept that several instances or services write to the same user volume")
 
 
@@ -109,7 +110,7 @@ async def show(context: RequestContext) -> Any:
 
 
 @route("PUT /v1/services/{name}", OF_USER, _PLAN, _SHARED, responses=(ResponseType(ServiceDocument),))
-@route("PATCH /v1/services/{name}", OF_USER, _PLAN, _SHARED, responses=(ResponseType(ServiceDocument),))
+@route("PATCH /v1/services/{name}", OF_USER, _PLAN, _SHARED, _LIKE, responses=(ResponseType(ServiceDocument),))
 async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     """Create or update a service. With `?plan=1`, only report what would happen.
 
@@ -117,7 +118,8 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     """
     content, plan, is_patch = await context.body(), context.flag("plan"), context.request.method == "PATCH"
     spec, services = job_spec(body, "", b"\\u" in content), context.services.services
-    key = _key(context, spec.image) if is_patch and not spec.project else _key_to_deploy(context, spec)
+    like = context.text("like") if is_patch else ""
+    key = _key(context, spec.image) if is_patch and not (spec.project or like) else _key_to_deploy(context, spec)
     owner, _, name = key.rpartition("/")
 
     async def commit(specs: list[JobSpec]) -> ServiceView:
@@ -125,7 +127,15 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
         if services.spec_of(key) is not None:
             context.check_risks(*adoption_risks(services.show(key).service, specs[0]))
         deploy_spec = partial(
-            services.deploy, owner, name, specs[0], body.replicas, body.at_once, plan=plan, operator=caller.operator
+            services.deploy,
+            owner,
+            name,
+            specs[0],
+            body.replicas,
+            body.at_once,
+            plan=plan,
+            operator=caller.operator,
+            like=like,
         )
         return await _with_consent(
             context, key, specs[0], lambda shared: deploy_spec(by=caller.name, shared_volumes=shared)
@@ -134,6 +144,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     async def handle_locally() -> ServiceDocument:
         async with context.services.merge_locks.setdefault(f"service {key}", trio.Lock()):
             old = services.spec_of(key) if is_patch else None
+            old = old or (services.as_clone(service_key(owner, like), name) if like else None)
             requested = changed_spec(old, spec, fields_of(content)) if old is not None else spec
             view, warnings = await admit(context, Work.SERVICE, requested, commit, owner=owner, previous=old)
         fields = {"warnings": msgspec.UNSET} | warning_fields([*view.warnings, *warnings])

@@ -20,18 +20,17 @@ from node.cli.commands.run import follow_job
 from node.cli.commands.service import shared_option
 from node.cli.commands.volume import (
     caller,
-    confirm_deletion,
-    delete_volume,
     volumes_by_name,
-    wait_for_stopping_tasks,
 )
 from node.cli.compose_project import Project, project_options
-from node.cli.deployment import Deployment, apply_project, plan_project
+from node.cli.deployment import Deployment, deploy_project
+from node.cli.operating import operate
 from node.cli.options.environment import variables
 from node.cli.previous_release import send_in_accepted_form
-from node.cli.service_progress import display_state
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.operations.program import API
+from node.operations.services import display_state
 from scheduler.services.projects import qualified_name
 
 services_argument = click.argument("services", nargs=-1, metavar="[SERVICE]...")
@@ -65,6 +64,7 @@ def compose() -> None:
 @click.option("--wait", is_flag=True, help="Wait until the services are healthy, even with --detach.")
 @click.option("--plan", "--dry-run", "plan", is_flag=True, help="Show what would happen, without changing anything.")
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N instances instead of the number in the file.")
+@click.option("--force-recreate", is_flag=True, help="Also replace the instances of unchanged services.")
 @no_deps_option
 @orphans_option
 @copy_option
@@ -86,16 +86,12 @@ def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orp
     if not remove_orphans and not flags["shared_volumes"]:
         _refuse_volumes_of_orphans(project, deployments)
     removed = project.orphans() if remove_orphans else []
-    full_names = [project.deployed[each]["name"] for each in removed]
-    planned = plan_project(deployments, show=plan, require_nodes=True, removed=full_names)
     if not remove_orphans:
         _warn_about_orphans(project)
-    if plan:
-        for name in removed:
-            print(f"{name}:\n  remove")
-        return
-    project.remove(removed)
-    apply_project(deployments, planned)
+    remove = list(map(project.full_name, removed))
+    deploy_project(deployments, plan=plan, remove=remove, force_recreate=flags["force_recreate"])
+    for name in removed if plan else ():
+        print(f"{name}:\n  remove")
 
 
 def _scale(project: Project, names: Sequence[str], text: str) -> tuple[str, int]:
@@ -142,18 +138,9 @@ def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:
     disposable = _disposable_volumes(project, names, listed) if volumes else []
     if not project.deployed:
         _note(f"Project {project.name} has no services.")
-    missing = {name for name in disposable if listed[name].get("missing")}
-    given_up = {name for name in disposable if lost and any(map(listed[name].get, ("missing", "lost", "unreachable")))}
-    services = [project.deployed[each]["name"] for each in names if each in project.deployed]
-    for name in (each for each in disposable if each not in given_up):
-        confirm_deletion(name, services, force=force)
-    project.remove(names)
+    project.control("remove", names, volumes=disposable, force=force, lost=lost)
     if not remove_orphans:
         _warn_about_orphans(project)
-    for name in disposable:
-        wait_for_stopping_tasks(name, None)
-        delete_volume(name, None, lost=name in missing | given_up, force=True)
-        print(f"volume {name}: deleted")
 
 
 def _disposable_volumes(project: Project, names: Sequence[str], existing: Iterable[str]) -> list[str]:
@@ -175,7 +162,7 @@ def _disposable_volumes(project: Project, names: Sequence[str], existing: Iterab
 def stop(services: tuple[str, ...]) -> None:
     """Stop services, each before those that it depends on. Their definitions, addresses and volumes stay."""
     project = Project.selected()
-    project.stop(_deployed(project, services))
+    project.control("stop", _deployed(project, services))
 
 
 @compose.command("start", short_help="Start stopped services.")
@@ -186,8 +173,33 @@ def start(services: tuple[str, ...], shared_volumes: bool) -> None:
     """Start stopped services and their dependencies, with the number of instances that the file requests."""
     project = Project.selected(needs_file=True)
     names = project.file.with_dependencies(map(project.file.require, _deployed(project, services)))
-    for stage in project.stages(each for each in names if not project.deployed.get(each, {}).get("replicas")):
-        project.scale({each: project.file.replicas(each) for each in stage}, shared=shared_volumes)
+    replicas = {project.full_name(each): project.file.replicas(each) for each in names}
+    project.control("start", names, replicas=replicas, shared_volumes=shared_volumes)
+
+
+@compose.command("rollback", short_help="Return all services to the project's previous version.")
+@project_options()
+@click.option("--version", type=click.IntRange(1), metavar="N", help="Return to this version, which `ls` must list.")
+def rollback(version: int | None) -> None:
+    """Return all services to the last successful deployment that differs from their current state.
+
+    Services that were added since are removed. The data in volumes is not rolled back.
+    """
+    operate(API.control_project(Project.selected().name, "rollback", {"version": version or 0}))
+
+
+@compose.command("ls", short_help="List projects.")
+@click.option("--owner", metavar="USER", help="List only this user's projects.")
+@connect.connection_options
+@output.json_option(output.table(
+    PROJECT="name", OWNER="owner", VERSION=lambda each: each["version"] or "-",
+    STORED=lambda each: " ".join(str(version["number"]) for version in each["versions"]),
+    READY=lambda each: "/".join(str(sum(one[key] for one in each["services"])) for key in ("ready", "replicas")),
+    SERVICES=lambda each: " ".join(one["name"] for one in each["services"]),
+))  # fmt: skip
+def list_projects(owner: str | None) -> Any:
+    """List your projects and their stored versions. Operators see the projects of all users."""
+    return connect.agents().list_projects(owner=owner).json()
 
 
 def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
@@ -326,7 +338,7 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
 
 def _job_body(project: Project, deployment: Deployment, command: tuple[str, ...]) -> dict[str, Any]:
     """Return the job for `run`. As in Compose, `command` replaces the service's command but not its entrypoint."""
-    body = deployment.as_job() | {"name": qualified_name(project.name, f"{deployment.name}-run")}
+    body = deployment.service.as_job() | {"name": qualified_name(project.name, f"{deployment.name}-run")}
     life = {key: value for key, value in body.get("life", {}).items() if key not in ("health", "image_health")}
     body["life"] = life
     if command:
@@ -343,7 +355,7 @@ def _start_dependencies(project: Project, name: str, words: Sequence[str]) -> No
     deployments = [project.deployment(each, [*words, f"--replicas={project.file.replicas(each)}"]) for each in stopped]
     if deployments:
         with redirect_stdout(sys.stderr):
-            apply_project(deployments, plan_project(deployments, show=False, require_nodes=True))
+            deploy_project(deployments)
 
 
 def _is_terminal() -> bool:

@@ -2,35 +2,27 @@
 
 from __future__ import annotations
 
-import os
-import re
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from http import HTTPStatus
 from typing import Any
 
 import click
 
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.plain_text import printable
-from node.cli import job_body, output, volume_transfer
+from node.cli import job_body, output
 from node.cli.bulk import for_each
 from node.cli.commands import exec as exec_command
-from node.cli.commands import volume
 from node.cli.names import NODE, SERVICE
+from node.cli.operating import evaluate, operate, query
 from node.cli.options import job
 from node.command_support import connect
-from node.command_support.exit_codes import TASK_FAILED, CommandError
-from scheduler.model.formatting import did_you_mean
-from scheduler.model.system_container import describe_volume, root_volume_name, snapshot_volume_name
+from node.command_support.exit_codes import CommandError
+from node.operations import containers
+from node.operations.program import API, Plan, Program
 
-INIT = "/sbin/init"
-STOP_GRACE_S = 60
-POLL_S = 1.0
-SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 NAME = "container_name"
-UNAVAILABLE = "its node is unreachable or has lost its files"
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
@@ -68,35 +60,18 @@ def create(command: tuple[str, ...], **given: Any) -> None:
 
     Without a command, the container runs the image's /sbin/init.
     """
-    context, agents = click.get_current_context(), connect.agents()
+    context = click.get_current_context()
     if not (name := context.meta[NAME]):
         raise click.UsageError("The name is missing. Specify it first, as in `fofoca container create box`.", context)
-    if any(each["name"] == name for each in agents.list_services(owner=volume.caller()).json()):
-        raise CommandError(f"Cannot create {name}: you already have a container or service of that name.")
-    body = {"stop_grace_s": STOP_GRACE_S, **job_body.body_of(command or (INIT,), given), "name": name, "replicas": 0}
+    body = job_body.body_of(command, given) | {"name": name}
     job_body.reject_empty_values(context, given)
-    root = root_volume_name(name)
-    body.setdefault("files", {}).setdefault("volumes", []).append({"name": "own", "folder": root, "target": "/"})
-    body.setdefault("networking", {}).setdefault("hostname", name)
-    if command and os.path.basename(command[0]) not in ("init", "systemd") and not given["systemd"]:
-        body.setdefault("life", {}).setdefault("init", True)  # As PID 1, most programs would ignore the stop signal.
-    has_files = root in volume.volume_nodes()
     with job_body.errors_with_option_names():
         try:
-            output.print_warnings(agents.deploy_service(name, body).json())
+            operate(API.create_container(name, body), containers.plan_creation(name, None, body))
         except ApiProblem as problem:
             if problem.document.get("field") != "name":
                 raise
             raise InvalidValue("NAME", name, problem.document["expected"]) from None
-    if has_files:
-        print(f"fofoca: {name} uses the files in the existing volume {root}.", file=sys.stderr)
-    if not (node := volume.volume_nodes().get(root)):
-        agents.remove_service(name)
-        raise CommandError(
-            f"Cannot create {name}: no node can run it. Check its resources and constraints, and that the nodes are "
-            "upgraded and have a volume quota (`fofoca settings set volumes/all size_max=100G`)."
-        )
-    print(f"{name}: created on {node}")
 
 
 @container.command("start", short_help="Start containers.")
@@ -104,7 +79,7 @@ def create(command: tuple[str, ...], **given: Any) -> None:
 @connect.connection_options
 def start(names: tuple[str, ...]) -> None:
     """Start containers, and wait until they are running."""
-    for_each(names, lambda name: _set_running(_find(name), True))
+    for_each(names, lambda name: _control(name, "start", {}, containers.plan_running(name, None, True)))
 
 
 @container.command("stop", short_help="Stop containers and keep their files.")
@@ -112,7 +87,7 @@ def start(names: tuple[str, ...]) -> None:
 @connect.connection_options
 def stop(names: tuple[str, ...]) -> None:
     """Stop containers, and wait until they have exited. A stopped container uses only disk space."""
-    for_each(names, lambda name: _set_running(_find(name), False))
+    for_each(names, lambda name: _control(name, "stop", {}, containers.plan_running(name, None, False)))
 
 
 @container.command("attach", context_settings={"allow_interspersed_args": False}, short_help="Enter a container.")
@@ -121,7 +96,7 @@ def stop(names: tuple[str, ...]) -> None:
 @connect.connection_options
 def attach(name: str, command: tuple[str, ...]) -> None:
     """Run a command in a running container, by default a shell. Standard input is forwarded to it."""
-    if not _find(name)["started"]:
+    if not evaluate(containers.find(name, None)).started:
         raise CommandError(f"The container {name} is stopped. Run `fofoca container start {name}`.")
     shell = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
     tty = sys.stdin.isatty() and sys.stdout.isatty()
@@ -140,7 +115,7 @@ def attach(name: str, command: tuple[str, ...]) -> None:
 ))  # fmt: skip
 def list_containers(owner: str | None) -> Any:
     """List your containers and their snapshots. Operators see the containers of all users."""
-    return _containers(owner)
+    return query(API.list_containers(owner=owner), containers.list_containers(owner))
 
 
 @container.command("move", short_help="Move a container to another node.")
@@ -149,24 +124,7 @@ def list_containers(owner: str | None) -> Any:
 @connect.connection_options
 def move(name: str, node: str) -> None:
     """Move a container with its snapshots and volumes. A running container is stopped, and then started again."""
-    listed = _find(name)
-    volume.require_node(node)
-    nodes = volume.volume_nodes()
-    snapshots = [each for each in listed["snapshots"] if each not in listed["unavailable_snapshots"]]
-    names = [*listed["volumes"], *(snapshot_volume_name(name, each) for each in snapshots)]
-    if unavailable := ", ".join(listed["unavailable_snapshots"]):
-        output.print_warnings({"warnings": [f"These snapshots are unavailable and will not move: {unavailable}."]})
-    if not (elsewhere := [each for each in names if nodes.get(each, node) != node]):
-        print(f"{name}: already on {node}")
-        return
-    if listed["started"] and not _accepts_tasks(node):
-        raise CommandError(
-            f"Cannot move the running container {name}: {node} does not accept tasks, so the container could not start "
-            "there. Run `fofoca nodes` to see why. To move it anyway, stop it first."
-        )
-    with _stopped(listed):
-        for each in elsewhere:
-            volume.move_volume(each, node, None)
+    _control(name, "move", {"node": node}, containers.plan_move(name, None, node))
 
 
 @container.command("snapshot", short_help="Save a copy of a container's files.")
@@ -178,18 +136,7 @@ def snapshot(name: str, snapshot_name: str | None) -> None:
 
     A running container is stopped, and then started again.
     """
-    listed = _find(name)
-    taken = listed["snapshots"]
-    if snapshot_name is None:
-        numbers = [int(each[4:]) for each in taken if re.fullmatch(r"snap[0-9]+", each)]
-        snapshot_name = f"snap{max(numbers, default=-1) + 1}"
-    if SNAPSHOT_NAME.fullmatch(snapshot_name) is None:
-        raise InvalidValue("SNAPSHOT", snapshot_name, "Use 1 to 63 letters, digits, underscores or hyphens.")
-    if snapshot_name in taken:
-        raise CommandError(f"The container {name} already has a snapshot {snapshot_name}. Choose another name.")
-    with _stopped(listed):
-        _copy(root_volume_name(name), snapshot_volume_name(name, snapshot_name), replace=False)
-        print(f"{name}: saved as {snapshot_name}", flush=True)
+    _control(name, "snapshot", {"snapshot": snapshot_name}, containers.plan_snapshot(name, None, snapshot_name))
 
 
 @container.command("restore", short_help="Return a container to a snapshot.")
@@ -201,19 +148,22 @@ def restore(name: str, snapshot_name: str) -> None:
 
     A running container is stopped, and then started again.
     """
-    listed = _find(name)
-    source = _snapshot_volume(listed, snapshot_name)
-    if snapshot_name in listed["unavailable_snapshots"]:
-        raise CommandError(f"Cannot restore the snapshot {snapshot_name}: {UNAVAILABLE}. Run `fofoca volume ls`.")
-    nodes = volume.volume_nodes()
-    if listed["node"] not in ("", node := nodes.get(source, listed["node"])):
-        raise CommandError(
-            f"Cannot restore the snapshot {snapshot_name}: it is on {node}, and the container is on {listed['node']}. "
-            f"Run `fofoca container move {name} {listed['node']}` first."
-        )
-    with _stopped(listed):
-        _copy(source, root_volume_name(name), replace=True)
-        print(f"{name}: restored from {snapshot_name}", flush=True)
+    _control(name, "restore", {"snapshot": snapshot_name}, containers.plan_restore(name, None, snapshot_name))
+
+
+@container.command("copy", short_help="Clone a container.")
+@name_argument
+@click.argument("new_name", metavar="NEW_NAME")
+@click.option(
+    "--snapshot", "snapshot_name", metavar="SNAPSHOT", help="Copy this snapshot instead of the current files."
+)
+@connect.connection_options
+def copy(name: str, new_name: str, snapshot_name: str | None) -> None:
+    """Create a stopped clone of a container, with its own host name, address and machine ID.
+
+    The clone publishes no ports. Unless you copy a snapshot, a running container is stopped, and then started again.
+    """
+    _control(name, "copy", {"to": new_name, "snapshot": snapshot_name}, None)
 
 
 @container.command("rm", short_help="Delete containers and their files.")
@@ -224,156 +174,27 @@ def restore(name: str, snapshot_name: str) -> None:
 @connect.connection_options
 def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None, lost: bool) -> None:
     """Delete containers with their root file systems and snapshots. Volumes from `--volume` are not deleted."""
-    agents = connect.agents()
-
-    def delete_volume(name: str, unavailable: set[str]) -> None:
-        try:
-            volume.delete_volume(name, None, lost=lost and name in unavailable, force=snapshot_name is None)
-        except (ApiProblem, CommandError) as error:
-            if lost or name not in unavailable:
-                raise
-            raise CommandError(
-                f"Cannot delete the {describe_volume(name)}: {UNAVAILABLE}. If that is permanent, add --lost.",
-                error.code if isinstance(error, CommandError) else TASK_FAILED,
-            ) from None
+    flags = {"force": "yes" if force else None, "lost": "yes" if lost else None}
 
     def delete(name: str) -> None:
-        listed = _find(name)
-        unavailable = {snapshot_volume_name(name, each) for each in listed["unavailable_snapshots"]}
-        unavailable |= {root_volume_name(name)} if listed["unavailable"] else set()
-        if snapshot_name is not None:
-            delete_volume(_snapshot_volume(listed, snapshot_name), unavailable)
-            return
-        if listed["started"] and not force:
-            raise CommandError(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
-        volumes = [root_volume_name(name)] if listed["node"] else []
-        volumes += [snapshot_volume_name(name, each) for each in listed["snapshots"]]
-        for each in () if force else (each for each in volumes if each not in unavailable):
-            volume.confirm_deletion(each, [name])
-        _scale(name, 0)
-        volume.wait_for_stopping_tasks(root_volume_name(name), None)
-        for each in volumes:
-            delete_volume(each, unavailable)
-        agents.remove_service(name)
+        plan = containers.plan_removal(name, None, snapshot_name, force=force, lost=lost)
+        with _refusals():
+            operate(API.remove_container(name, snapshot=snapshot_name, **flags), plan)
 
     for_each(names, delete)
 
 
-def _containers(owner: str | None) -> list[dict[str, Any]]:
-    agents = connect.agents()
-    volumes = {(each["owner"], each["name"]): each for each in agents.list_volumes(owner=owner).json()}
-    containers = []
-    for each in agents.list_services(owner=owner).json():
-        if (name := root_volume_name(each["name"])) not in each.get("volumes", ()):
-            continue
-        root, prefix = volumes.get((each["owner"], name), {}), snapshot_volume_name(each["name"], "")
-        snapshots = [
-            key.removeprefix(prefix) for user, key in volumes if user == each["owner"] and key.startswith(prefix)
-        ]
-        unavailable = [name for name in snapshots if _is_unavailable(volumes[each["owner"], prefix + name])]
-        state = _state(each)
-        if state == "starting" and _is_unavailable(root):
-            state = "down"
-        containers.append(
-            {key: each[key] for key in ("name", "owner", "address", "image", "volumes")}
-            | {"state": state, "started": bool(each["replicas"]), "snapshots": snapshots}
-            | {"unavailable": _is_unavailable(root), "unavailable_snapshots": unavailable}
-            | {"node": root.get("node", ""), "size_bytes": root.get("size_bytes")}
-        )
-    return containers
-
-
-def _is_unavailable(listed_volume: dict[str, Any]) -> bool:
-    return bool(listed_volume.get("unreachable") or listed_volume.get("missing"))
-
-
-def _accepts_tasks(node: str) -> bool:
-    return any(
-        each["name"] == node and each["state"] == "alive" and each.get("accepting", True) and not each.get("draining")
-        for each in connect.agents().list_nodes().json()
-    )
-
-
-def _state(status: dict[str, Any]) -> str:
-    if status["replicas"]:
-        return "running" if status["ready"] else "starting" if status["version"] else "failed"
-    return "stopping" if status["leaving"] or status["instances"] else "stopped"
-
-
-def _find(name: str) -> dict[str, Any]:
-    containers = {each["name"]: each for each in _containers(volume.caller())}
-    if name not in containers:
-        raise CommandError(
-            f"You have no container {name!r}.{did_you_mean(name, containers)} Run `fofoca container ls`."
-        )
-    return containers[name]
-
-
-def _snapshot_volume(listed: dict[str, Any], snapshot_name: str) -> str:
-    if snapshot_name not in listed["snapshots"]:
-        known = ", ".join(listed["snapshots"]) or "none"
-        raise CommandError(f"The container {listed['name']} has no snapshot {snapshot_name!r}. Its snapshots: {known}.")
-    return snapshot_volume_name(listed["name"], snapshot_name)
-
-
-def _scale(name: str, replicas: int) -> None:
-    """Start or stop a container and wait for it. Raises CommandError, and stops it again, if it exits at its start."""
-    agents, last_activity = connect.agents(), ""
-    earlier_jobs = {each["job"] for each in agents.get_service(name).json()["instances"]}
-    # Containers may share the volumes from `--volume`. No request can share a root volume.
-    status = agents.scale_service(name, replicas, shared=1).json()
-    if replicas and not status["version"]:  # Its first start failed, so it has no version to run.
-        status = agents.restart_service(name).json()
-    while _state(status) != ("running" if replicas else "stopped"):
-        new_jobs = [each["job"] for each in status["instances"] if each["job"] not in earlier_jobs]
-        if replicas and (reason := _exit_reason(new_jobs) if status["version"] else status["failed_reason"]):
-            agents.scale_service(name, 0)
-            raise CommandError(f"The container {name} exited after its start: {printable(reason)}.", TASK_FAILED)
-        activity = next((each["reason"] for each in status["instances"]), "") if replicas else ""
-        if activity not in ("", last_activity):
-            last_activity = activity
-            print(f"fofoca: {name}: {printable(activity)}", file=sys.stderr, flush=True)
-        status = agents.get_service(name, wait_s=POLL_S, revision=status["revision"]).json()
-
-
-def _exit_reason(jobs: list[int]) -> str:
-    """Return how an attempt of one of the jobs exited, or "" if none has."""
-    for job_id in jobs:
-        for attempt in connect.agents().get_job(job_id).json()["tasks"][0]["previous"]:
-            if (attempt["result"] or {}).get("exit_code") is not None:
-                return f"{attempt['reason']} (see `fofoca logs {job_id}`)"
-    return ""
-
-
-def _set_running(listed: dict[str, Any], running: bool) -> None:
-    _scale(listed["name"], int(running))
-    print(f"{listed['name']}: {'running' if running else 'stopped'}", flush=True)
+def _control(name: str, action: str, body: dict[str, Any], plan: Program[Plan] | None) -> None:
+    with _refusals():
+        operate(API.control_container(name, action, body), plan)
 
 
 @contextmanager
-def _stopped(listed: dict[str, Any]) -> Iterator[None]:
-    """Stop a container during the block. If it was running, start it again even if the block fails."""
-    name = listed["name"]
-    if listed["started"]:
-        try:
-            connect.agents().update_service(name, {}, plan=1)
-        except ApiProblem as problem:
-            raise CommandError(f"Cannot stop {name}, because it could not be started again: {problem}") from None
-    with volume_transfer.interrupt_on_termination():
-        try:
-            _scale(name, 0)
-            deadline_s = time.monotonic() + STOP_GRACE_S
-            while volume.wait_for_stopping_tasks(root_volume_name(name), None) and time.monotonic() < deadline_s:
-                time.sleep(volume.RELEASE_POLL_S)
-            yield
-        except BaseException:
-            if listed["started"]:
-                connect.agents().scale_service(name, 1)
+def _refusals() -> Iterator[None]:
+    """Exit with the code for bad input if a container is in the wrong state, where `for_each` would use another."""
+    try:
+        yield
+    except ApiProblem as problem:
+        if problem.status != HTTPStatus.CONFLICT:
             raise
-    if listed["started"]:
-        _set_running(listed, True)
-
-
-def _copy(source: str, target: str, *, replace: bool) -> None:
-    with volume_transfer.started(source, None, {"kind": "copy", "to": target, "replace": replace}) as transfer:
-        transfer.wait()
+        raise CommandError(str(problem)) from None

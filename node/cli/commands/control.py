@@ -129,14 +129,17 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
 
     Volumes and system containers stay on their node, unless you add --move-volumes.
     """
-    from node.cli.commands import drain_volumes  # slow to import, and the other commands here do not need it
+    from node.cli.operating import evaluate, operate  # slow to import, and the other commands here do not need it
+    from node.operations import volumes
+    from node.operations.program import API
 
     agents, deadline_s = connect.agents(), None if deadline is None else parse_duration(deadline, "deadline")
-    if not move_volumes:
-        drain_volumes.warn_about_volumes(names)
-    _send_node_action(agents, names, "drain", skip="--move-volumes" if move_volumes else "", deadline_s=deadline_s)
     if move_volumes:
-        drain_volumes.move_volumes(names)
+        request = API.drain_nodes({"nodes": names, "deadline_s": deadline_s})
+        operate(request, volumes.plan_drain(volumes.DrainBody(list(names), deadline_s)))
+    else:
+        evaluate(volumes.warn_about_volumes(names))
+        _send_node_action(agents, names, "drain", deadline_s=deadline_s)
     last_reasons: dict[str, str] = {}
     while wait and (busy_nodes := [node for node in agents.list_nodes().json() if _is_still_busy(node, names)]):
         for node in busy_nodes:
@@ -147,15 +150,12 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
         time.sleep(POLL_INTERVAL_S)
 
 
-def _send_node_action(
-    agents: Agents, names: tuple[str, ...], action: str, skip: str = "", **query: float | None
-) -> None:
-    """Send an action to each node, and print the warnings except those that contain `skip`."""
+def _send_node_action(agents: Agents, names: tuple[str, ...], action: str, **query: float | None) -> None:
+    """Send an action to each node, and print the warnings."""
 
     def send(name: str) -> None:
         for warning in agents.post(f"/v1/nodes/{name}/{action}", {}, **query).json().get("warnings", ()):
-            if not skip or skip not in warning:
-                print(f"fofoca: {name}: {printable(warning)}", file=sys.stderr)
+            print(f"fofoca: {name}: {printable(warning)}", file=sys.stderr)
 
     for_each(names, send)
 

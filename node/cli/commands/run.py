@@ -18,7 +18,6 @@ from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.job_syntax import job_name
 from node.base.plain_text import printable
 from node.cli import job_body
-from node.cli.commands.wait import describe_outcome
 from node.cli.explanation import conclusion_lines
 from node.cli.options import job
 from node.cli.output import print_warnings
@@ -27,6 +26,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
 from node.command_support.task_pages import fetch_full_job, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
+from node.operations.job_outcome import describe_outcome
 
 EXPLAIN_AFTER_S = 1.0
 PROGRESS_S = 3.0

@@ -17,15 +17,16 @@ from node.cli.bulk import for_each
 from node.cli.commands import compose_volumes
 from node.cli.compact_table import OMIT, print_compact, table_width, wide_option
 from node.cli.compose.values import SeveralServices
-from node.cli.deployment import Deployment, deploy_project
+from node.cli.deployment import Deployment, deploy_project, report_plan
 from node.cli.names import SERVICE
+from node.cli.operating import wait_for_service
 from node.cli.options import job
 from node.cli.options.project import checked_project
 from node.cli.options.service_file import read_service_file
-from node.cli.service_progress import display_state, report_plan, summary, wait_and_report
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import TERMINAL
+from node.operations.services import display_state, summary
 from scheduler.model import migrations
 from scheduler.model.options import SERVICE_OPTIONS
 from scheduler.services.projects import PROJECT_LENGTH_MAX, truncate_with_hash
@@ -38,6 +39,7 @@ EXPLAINED_MAX = 20
 """The maximum number of services for which `ls` queries each service's controller for details."""
 NAME, FILE_COMMAND, PER_SERVICE_ARGS, FIRST = "service_name", "service_file", "each_service", "first_word"
 PROJECT, AWAITED, COPIES = "service_project", "service_awaited", "service_copies_folders"
+DEPENDS_ON = "service_depends_on"
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 owner_option = click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
@@ -97,7 +99,10 @@ class DeployCommand(job.JobCommand):
         if PER_SERVICE_ARGS not in ctx.meta:
             return super().invoke(ctx)
         words = ctx.meta.pop(PER_SERVICE_ARGS)
-        deploy_project([self.read(each, ctx.parent) for each in words])
+        deployments = [self.read(each, ctx.parent) for each in words]
+        given = deployments[0].context.params
+        # With --detach, a script may deploy a project before the nodes for it have joined.
+        deploy_project(deployments, plan=given["plan"], require_nodes=given["plan"] or not given["detach"])
         return None
 
     def read(self, words: list[str], parent: click.Context | None) -> Deployment:
@@ -136,8 +141,8 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
         from_file = read_service_file(
             paths, context.meta[NAME], context.meta[PROJECT], context.command, copy_directories=copies
         )
-        context.meta[NAME], context.meta[FILE_COMMAND], context.default_map, context.meta[PROJECT], awaited = from_file
-        context.meta[AWAITED] = awaited
+        context.meta[NAME], context.meta[FILE_COMMAND], context.default_map, context.meta[PROJECT] = from_file[:4]
+        context.meta[AWAITED], context.meta[DEPENDS_ON] = from_file.awaited, from_file.depends_on
 
 
 @service.command("deploy", cls=DeployCommand, short_help="Create or update a service.")
@@ -219,7 +224,7 @@ def deploy(plan: bool, **_options: Any) -> None:
         report_plan(response, as_json=deployment.as_json)
     else:
         deployment.copy_folders({}, validate=True)
-        deployment.apply(None)
+        deployment.apply()
 
 
 def _deployment(context: click.Context) -> Deployment:
@@ -248,6 +253,7 @@ def _deployment(context: click.Context) -> Deployment:
         body=body,
         is_whole=given["anew"] or FILE_COMMAND in context.meta,
         awaited=context.meta.get(AWAITED, ""),
+        depends_on=context.meta.get(DEPENDS_ON, ()),
         job_name=name,
     )
 
@@ -363,7 +369,7 @@ def scale(name: str, replicas: int, shared_volumes: bool, detach: bool, as_json:
     agents = connect.agents()
     status = agents.scale_service(name, replicas, owner=owner, shared=1 if shared_volumes else None).json()
     output.print_warnings(status)
-    wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
+    wait_for_service(status, owner, detach=detach, as_json=as_json)
 
 
 @service.command("restart", short_help="Restart all instances with a rolling update.")
@@ -379,7 +385,7 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
     """
     agents = connect.agents()
     status = agents.restart_service(name, owner=owner).json()
-    wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
+    wait_for_service(status, owner, detach=detach, as_json=as_json)
 
 
 @service.command("rollback", short_help="Roll back to the previous version.")
@@ -398,7 +404,7 @@ def rollback(
     """Roll a service back to its previous version, with the same rolling update as for a new version."""
     agents = connect.agents()
     status = agents.roll_back_service(name, version or 0, owner=owner, shared=1 if shared_volumes else None).json()
-    wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
+    wait_for_service(status, owner, detach=detach, as_json=as_json)
 
 
 @service.command("rm", short_help="Stop and remove services.")

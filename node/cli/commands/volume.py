@@ -4,27 +4,23 @@ from __future__ import annotations
 
 import os
 import sys
-import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
 
-from node.base.errors import ApiProblem
 from node.cli import output, volume_transfer
 from node.cli.archive_input import read_archive
 from node.cli.commands.cp import TarWriter
 from node.cli.names import NODE
+from node.cli.operating import evaluate
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.risk_prompt import TERMINAL
-from scheduler.model.formatting import abbreviate_list, did_you_mean
+from node.operations import volumes
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name
-
-RELEASE_POLL_S = 0.2
 
 
 @click.group()
@@ -77,7 +73,8 @@ def remove(names: tuple[str, ...], owner: str | None, lost: bool, force: bool) -
     if not lost:
         _refuse_container_roots(names, owner)
     for name in names:
-        delete_volume(name, owner, lost=lost, force=force)
+        with volume_transfer.explain_unreachable(f"delete the volume {name}"):
+            evaluate(volumes.delete(name, owner or None, lost=lost, force=force))
 
 
 def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
@@ -92,32 +89,6 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
                 f"Cannot delete the volume {root}: it holds the files of the container {service['name']}. Delete the "
                 f"container with `fofoca {command}`."
             )
-
-
-def delete_volume(name: str, owner: str | None, *, lost: bool = False, force: bool = False) -> None:
-    """Delete a volume and its data."""
-    with volume_transfer.explain_unreachable(f"delete the volume {name}"):
-        request = partial(connect.agents().remove_volume, name, owner=owner or None, lost="yes" if lost else None)
-        if not (force and _is_supported(request, force="yes")):
-            request()
-
-
-def confirm_deletion(name: str, services: Sequence[str], *, force: bool = False) -> None:
-    """Warn, ask or fail if a volume is missing, or if others than `services` mount it. Call this before any change."""
-    parameters = {"dry_run": "yes", "without": ",".join(services)} | ({"force": "yes"} if force else {})
-    with volume_transfer.explain_unreachable(f"delete the volume {name}"):
-        _is_supported(partial(connect.agents().remove_volume, name), **parameters)
-
-
-def _is_supported(request: Callable[..., object], **parameters: str) -> bool:
-    """Send a request. Return False if a node rejects a parameter, as the previous release does without any effect."""
-    try:
-        request(**parameters)
-    except ApiProblem as problem:
-        if problem.document.get("field") in parameters:
-            return False
-        raise
-    return True
 
 
 def _ignore_image(_context: click.Context, _option: click.Parameter, image: str | None) -> None:
@@ -179,7 +150,7 @@ def import_(name: str, overwrite: bool, node: str, owner: str | None) -> None:
     suppresses both.
     """
     if node:
-        require_node(node)
+        evaluate(volumes.require_node(node))
     TERMINAL.answers_fd = 2  # Standard input is the archive.
     _import(name, node, owner, read_archive(name), overwrite=overwrite)
 
@@ -206,7 +177,7 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
     Services, schedules and waiting jobs follow their volumes. If the command is interrupted, the volume that it was
     moving stays on its old node.
     """
-    require_node(node)
+    evaluate(volumes.require_node(node))
     for name in dict.fromkeys(names):
         if volume_nodes(owner).get(name) == node:
             print(f"{describe_volume(name)}: already on {node}")
@@ -249,33 +220,10 @@ def copy_into_volume(name: str, source: Path, node: str, *, is_new: bool) -> Non
     os.close(reader)
 
 
-def require_node(node: str) -> None:
-    """Raise CommandError if the cluster has no such node."""
-    names = [each["name"] for each in connect.agents().list_nodes().json()]
-    if node not in names:
-        raise CommandError(
-            f"There is no node {node!r}.{did_you_mean(node, names)} Run `fofoca nodes` to list the nodes."
-        )
-
-
 def wait_for_stopping_tasks(name: str, owner: str | None) -> str:
-    """Wait until no task that uses a volume is shutting down. Then describe the remaining tasks, if any.
-
-    Commands such as `cancel` and `service rm` return before their tasks have written their last data.
-    """
-    reported: list[str] = []
-    while stopping := (listed := volumes_by_name(owner).get(name, {})).get("stopping"):
-        if not reported:
-            reported = stopping
-            print(f"fofoca: Waiting for {_describe_tasks(listed, stopping)} to exit.", file=sys.stderr, flush=True)
-        time.sleep(RELEASE_POLL_S)
-    return _describe_tasks(listed, listed.get("used_by", []))
-
-
-def _describe_tasks(listed: dict[str, Any], tasks: list[str]) -> str:
-    names = listed.get("job_names", {})
-    described = [f"{names[each]} (task {each})" if names.get(each) else f"task {each}" for each in tasks]
-    return abbreviate_list(described, 5) if described else ""
+    """Wait until no task that uses a volume is shutting down. Then describe the remaining tasks, if any."""
+    listed = evaluate(volumes.await_release(name, owner))
+    return volumes.describe_tasks(listed, listed.get("used_by", []))
 
 
 def caller() -> str:
@@ -290,8 +238,7 @@ def volume_nodes(owner: str | None = None) -> dict[str, str]:
 
 def volumes_by_name(owner: str | None) -> dict[str, dict[str, Any]]:
     """Return the volumes that a user has. The default user is the caller."""
-    # Without an owner, an operator's list would include all users.
-    return {each["name"]: each for each in connect.agents().list_volumes(owner=owner or caller()).json()}
+    return evaluate(volumes.volumes_of(owner))
 
 
 def _warn(text: str) -> None:

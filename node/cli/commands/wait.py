@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import Any
 
 import click
 
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
-from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_ID
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
 from node.command_support.waiting import UNAVAILABLE, wait_for
-
-FAILED_TASKS_SHOWN = 3
+from node.operations.job_outcome import describe_outcome
 
 
 @click.command()
@@ -68,23 +65,3 @@ def _check_ids(agents: Agents, ids: tuple[int, ...]) -> None:
         except ApiProblem as problem:
             if problem.status != UNAVAILABLE:
                 raise
-
-
-def describe_outcome(job: dict[str, Any]) -> str:
-    """Summarize a finished job, such as `job 1001 (name) failed: task 3 on n2: exit code 7; ...`."""
-    unsuccessful = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
-    parts = [_describe_task(task) for task in unsuccessful[:FAILED_TASKS_SHOWN]]
-    if not parts and (last := job.get("last_failure")):  # the failed task is not on the first page
-        parts = [f"task {last['task']} on {last['node']}: {printable(last['reason'])}"]
-    count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(unsuccessful)
-    if count > len(parts):
-        parts.append(f"and {count - len(parts)} more")
-    return f"job {job['id']} ({job['name']}) {job['state']}" + (": " + "; ".join(parts) if parts else "")
-
-
-def _describe_task(task: dict[str, Any]) -> str:
-    where = f" on {task['node']}" if task.get("node") else ""
-    reason = task.get("reason") or (
-        f"exit code {task['exit_code']}" if task.get("exit_code") is not None else task["state"]
-    )
-    return f"task {task['index']}{where}: {printable(reason)}"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import Any
 
@@ -76,13 +75,8 @@ class Outline:
                 selected.update(translation.dependencies_of(self._shared[name]))
         return [each for each in self.services if each in selected]
 
-    def stages(self) -> Iterator[tuple[str, ...]]:
-        """Yield groups of services, each of which depends only on earlier groups."""
-        sorter = TopologicalSorter({name: translation.dependencies_of(each) for name, each in self._shared.items()})
-        sorter.prepare()
-        while stage := sorter.get_ready():
-            sorter.done(*stage)
-            yield stage
+    def dependencies(self, name: str) -> list[str]:
+        return translation.dependencies_of(self._shared[name])
 
     def replicas(self, name: str) -> int:
         """Return the number of instances that the file requests for a service."""

@@ -86,6 +86,7 @@ class ComposeService(NamedTuple):
     project: str
     awaited: str
     """The strictest `depends_on` condition that another service has on this one, or ""."""
+    depends_on: Sequence[str] = ()
 
 
 class LoadedProject(NamedTuple):
@@ -145,7 +146,7 @@ def read_compose(
     conditions = {_dependency_condition(each, str(original_names[chosen])) for each in services.values()}
     awaited = next((each for each in (COMPLETED, HEALTHY, STARTED) if each in conditions), "")
     if name in ("", *services, *original_names):
-        return ComposeService(chosen, options, project_name, awaited)
+        return ComposeService(chosen, options, project_name, awaited, dependencies_of(service))
     return ComposeService(name, options, in_project, awaited)
 
 

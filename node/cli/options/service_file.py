@@ -39,6 +39,7 @@ class ServiceFile(NamedTuple):
     project: str
     awaited: str
     """The `depends_on` condition that other services in the Compose file have on this service, or ""."""
+    depends_on: Sequence[str]
 
 
 def read_service_file(
@@ -51,7 +52,7 @@ def read_service_file(
     """
     path = ", ".join(paths)
     try:
-        service_name, values, project, awaited = _read(paths, name, project, copy_directories)
+        service_name, values, project, awaited, depends_on = _read(paths, name, project, copy_directories)
     except OSError as error:
         raise CommandError(f"Cannot read {error.filename or path}: {error.strerror}.") from None
     except BadText as error:
@@ -68,12 +69,12 @@ def read_service_file(
         raise CommandError(f"{path}: {unknown!r} is not valid. {unknown_key(unknown, [*NON_OPTION_KEYS, *options])}")
     words = _words(path, values.pop("command", ()))
     defaults = {options[key].name or "": option_value(path, key, value, options[key]) for key, value in values.items()}
-    return ServiceFile(service_name, words, defaults, project, awaited)
+    return ServiceFile(service_name, words, defaults, project, awaited, depends_on)
 
 
 def _read(
     paths: Sequence[str], name: str, project: str, copy_directories: bool
-) -> tuple[str, dict[str, Any], str, str]:
+) -> tuple[str, dict[str, Any], str, str, Sequence[str]]:
     if all(each.lower().endswith(COMPOSE_SUFFIXES) for each in paths):
         from node.cli.compose.service import read_compose  # slow import that is rarely needed
 
@@ -89,7 +90,7 @@ def _read(
     service_name, in_project = values.pop("name", ""), str(values.pop("project", ""))
     if not isinstance(service_name, str):
         raise CommandError(f"{path}: name: {service_name!r} is not valid. The value must be a string.")
-    return name or service_name, values, project or checked_project(in_project), ""
+    return name or service_name, values, project or checked_project(in_project), "", ()
 
 
 def _words(path: str, command: Any) -> tuple[str, ...]:

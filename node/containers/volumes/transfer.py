@@ -35,7 +35,8 @@ class TransferDocument(msgspec.Struct, kw_only=True):
     """An export, import, move or copy of a volume, which runs on `node`.
 
     `bytes` counts the archive's bytes so far. `has_files` is true if an import's volume was not empty. `target` is
-    the destination node of a move. `error` is set if the state is `failed`.
+    the destination node of a move. `error` is set if the state is `failed`, and `is_temporary` if another attempt may
+    succeed.
     """
 
     id: str
@@ -47,6 +48,7 @@ class TransferDocument(msgspec.Struct, kw_only=True):
     has_files: bool = False
     target: str = ""
     error: str = ""
+    is_temporary: bool = False
     warnings: list[str] = []
 
 

@@ -10,6 +10,7 @@ copy only after the target has confirmed this. A failure at any point therefore 
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
@@ -130,6 +131,8 @@ class VolumeTransfers:
         async def fill(_transfer: Transfer, directory: Path) -> None:
             if self._volumes.has_directory(source.owner, source.name):
                 await copy(self._root / source.key, directory)
+            if container_of(source.name) not in ("", container_of(name)) and container_of(name):
+                await trio.to_thread.run_sync(_reset_machine_id, directory)
 
         if self._volumes.registry.get(source.owner, name) is None:
             self._volumes.check_quota(source.owner)
@@ -170,7 +173,7 @@ class VolumeTransfers:
                 await work(transfer)
                 error = ""
         except (NodeError, OSError) as failure:
-            error = str(failure)
+            error, status.is_temporary = str(failure), isinstance(failure, PeerError | Busy)
         except Exception as bug:
             log.exception("a volume transfer failed with an internal error", volume=status.volume)
             error = f"internal error in the node's agent ({type(bug).__name__}, see its log)"
@@ -340,6 +343,13 @@ def _require_container_files(directory: Path) -> None:
             f"the files are not those of a system container, because they have no directory {ROOT_LAYER}. Use an "
             "archive from `fofoca volume export container.NAME`"
         )
+
+
+def _reset_machine_id(directory: Path) -> None:
+    """Empty /etc/machine-id in a clone's files, so that it generates its own. No task can change them meanwhile."""
+    path = directory / ROOT_LAYER / "etc/machine-id"
+    if path.is_file() and path.resolve() == directory.resolve() / path.relative_to(directory):
+        os.truncate(path, 0)
 
 
 async def _discard(path: Path) -> None:

@@ -427,7 +427,8 @@ class UserVolumes:
             if key == lock[0] and (exclusive or is_exclusive):
                 raise Conflict(
                     f"The volume {name} is being {other}. Try again when that has finished. If its command was "
-                    "killed, the volume is released within a minute."
+                    "killed, the volume is released within a minute.",
+                    code="try-again",
                 )
         self._locks.append(lock)
         try:

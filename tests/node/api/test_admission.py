@@ -27,8 +27,8 @@ from scheduler.settings.resubmission import as_submitted
 from scheduler.settings.store import ClusterSettings
 
 ROOT = Path(__file__).parents[3]
-MODULES_WITHOUT_WORK = ("node.api.cluster.", "node.api.storage.", "node.api.tasks.")
-"""These routes manage the cluster, stored data, and the processes of tasks that already run."""
+MODULES_WITHOUT_WORK = ("node.api.cluster.", "node.api.storage.", "node.api.tasks.", "node.api.operations.")
+"""These routes manage the cluster, stored data, and the processes of tasks that already run, or call other routes."""
 ROUTES_WITHOUT_WORK = {
     # They stop work.
     "DELETE /v1/jobs/{id}",

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import parse_qsl
 
 import pytest
 
@@ -22,6 +23,7 @@ class PreparedAgent(Api[ApiResponse]):
 
     responses: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
     requests: list[tuple[str, str, Any]] = field(default_factory=list)
+    sent: list[Any] = field(default_factory=list)
 
     def prepare(self, method: str, path: str, *responses: Any) -> None:
         self.responses[(method, path)] = list(responses)
@@ -33,6 +35,9 @@ class PreparedAgent(Api[ApiResponse]):
         return self._respond("GET", path, {name: value for name, value in query.items() if value is not None})
 
     def request(self, method: str, path: str, body: Any = None) -> ApiResponse:
+        if method == "GET" and (method, path) not in self.responses:
+            path, _, query = path.partition("?")
+            body = dict(parse_qsl(query)) if query else body
         return self._respond(method, path, body)
 
     def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
@@ -54,10 +59,19 @@ class PreparedAgent(Api[ApiResponse]):
             return ApiResponse(200, {}, json.dumps(plan | {"replicas": 1}).encode())
         if queue is None and path == "/v1/volume-plans?plan=1":
             return ApiResponse(200, {}, b'{"nodes": {}}')
+        if queue is None and method == "GET" and path.startswith("/v1/services/"):
+            name = path.rpartition("/")[2]  # A service has the status that the response to its last change had.
+            changed = (each for each in reversed(self.sent) if isinstance(each, dict) and each.get("name") == name)
+            if status := next(changed, None):
+                return ApiResponse(200, {}, json.dumps(status).encode())
+        if queue is None and path.startswith(("/v1/projects", "/v1/containers", "/v1/drains")):
+            # As during an upgrade, the command then performs the operation's steps itself, where tests can see them.
+            raise ApiProblem(409, {"code": "version-too-low"})
         self.requests.append((method, path, given))
         if queue is None:
             raise ApiProblem(404, {"title": "not found", "detail": f"no such thing: {path}"})
         response = queue.pop(0) if len(queue) > 1 else queue[0]
+        self.sent.append(response)
         if isinstance(response, Exception):
             raise response
         if isinstance(response, ApiResponse):

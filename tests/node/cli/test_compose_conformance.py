@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from node.cli import deployment
+from node.operations import projects
 from tests.end_to_end.docker.compose_files import FILES, REFUSED, UNDERSTOOD, of_request, write_part
 from tests.node.cli.test_service_commands import service
 from tests.references import read_parts, read_reference, rows_of
@@ -38,7 +38,7 @@ def test_compose_file_matches_docker_compose(
 ) -> None:
     monkeypatch.delenv("COMPOSE_PROFILES", raising=False)
     # The reference is `docker compose config`, which does not compare the ports of different services.
-    monkeypatch.setattr(deployment, "_check_distinct_ports", lambda deployments: None)
+    monkeypatch.setattr(projects, "_check_distinct_ports", lambda services: None)
     write_part(PARTS[title][1], tmp_path)
     for name in ("a", "base", "db", "debug", "off", "other", "web", "worker"):
         agent.prepare("PUT", f"/v1/services/{name}", {**service(), "name": name})

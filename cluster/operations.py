@@ -1,0 +1,137 @@
+"""The life cycle of an operation: a stored sequence of steps that completes or is undone. This module is pure.
+
+One node runs an operation, and stores its position after each step. If that node fails, the queue leader takes over
+and repeats the current step, so every step must be safe to repeat. After a failure or a cancellation, only the steps
+that undo or clean up still run.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Iterable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+RETENTION_S = 7 * 86_400.0
+RETAINED_MAX = 500
+"""The number of finished operations that the cluster stores."""
+LINES_MAX = 200
+
+
+class When(enum.StrEnum):
+    """The condition under which a step runs."""
+
+    SUCCESS = "success"
+    FAILURE = "failure"
+    """The step undoes earlier ones, and runs only if one of those has failed or was cancelled."""
+    ALWAYS = "always"
+    """The step starts a workload that an earlier step has stopped. It cannot be cancelled."""
+
+
+class Rule(msgspec.Struct, frozen=True, array_like=True):
+    """The properties of a step that the life cycle depends on."""
+
+    title: str
+    when: When = When.SUCCESS
+    is_exclusive: bool = False
+    """Whether other operations on the same targets are refused until the step is over."""
+
+
+class LineKind(enum.StrEnum):
+    """The kind of a line of an operation's output."""
+
+    RESULT = "result"
+    PROGRESS = "progress"
+    WARNING = "warning"
+
+
+class Line(msgspec.Struct, frozen=True):
+    """A line of an operation's output. Later lines have higher numbers."""
+
+    kind: LineKind
+    text: str
+    number: int = 0
+
+
+class Operation(msgspec.Struct, frozen=True, kw_only=True):
+    """The stored state of an operation."""
+
+    id: str
+    owner: str
+    kind: str
+    subject: str
+    targets: tuple[str, ...]
+    """The services and nodes that the operation changes."""
+    node: str
+    created_unix_s: float
+    rules: tuple[Rule, ...]
+    payload: bytes = b""
+    """The encrypted steps, which can contain secrets. They are deleted when the operation finishes."""
+    position: int = 0
+    claims: int = 0
+    """The number of times that a node has started or resumed the operation. It fences earlier runs."""
+    memo: dict[str, Any] = {}
+    """The results that steps pass to later steps."""
+    lines: tuple[Line, ...] = ()
+    error: dict[str, Any] | None = None
+    """The problem document of the first failure."""
+    cancellation: str = ""
+    """The reason why the current step is to be interrupted, or ""."""
+    finished_unix_s: float = 0.0
+
+    @property
+    def is_finished(self) -> bool:
+        return self.position >= len(self.rules)
+
+    @property
+    def must_interrupt(self) -> bool:
+        return bool(self.cancellation) and not self.is_finished and self.rules[self.position].when is not When.ALWAYS
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether an exclusive step is running or may still run."""
+        remaining = self.rules[self.position :]
+        return any(each.is_exclusive and (self.error is None or self._runs(each)) for each in remaining)
+
+    def _runs(self, rule: Rule) -> bool:
+        return rule.when in (When.ALWAYS, When.SUCCESS if self.error is None else When.FAILURE)
+
+    def may_claim(self, me: str, leader: str, alive: Collection[str]) -> bool:
+        """Return whether this node is to run the operation. `alive` lists the reachable nodes."""
+        return not self.is_finished and (self.node == me or (me == leader and self.node not in alive))
+
+    def claimed(self, me: str) -> Operation:
+        return replace(self, node=me, claims=self.claims + 1)
+
+    def cancelled(self, reason: str) -> Operation:
+        """Request the interruption of the current step. Cancelling again gives up a step that undoes others."""
+        return self if self.is_finished else replace(self, cancellation=reason)
+
+    def with_lines(self, lines: Iterable[Line]) -> Operation:
+        return replace(self, lines=(*self.lines, *lines)[-LINES_MAX:])
+
+    def after_step(self, error: dict[str, Any] | None, unix_s: float) -> Operation:
+        """Return the operation at the next step that must run. `error` is the problem of the current step, if any."""
+        new = replace(self, error=self.error or error, cancellation="" if error else self.cancellation)
+        later = (number for number, rule in enumerate(self.rules) if number > self.position and new._runs(rule))
+        new = replace(new, position=next(later, len(self.rules)))
+        return replace(new, payload=b"", memo={}, finished_unix_s=unix_s) if new.is_finished else new
+
+
+def overlapping(targets: Collection[str], operations: Iterable[Operation]) -> list[Operation]:
+    """Return the unfinished operations that change any of the targets."""
+    return [each for each in operations if not each.is_finished and not set(targets).isdisjoint(each.targets)]
+
+
+def predecessors(operation: Operation, operations: Iterable[Operation]) -> list[Operation]:
+    """Return the operations that must finish before this one starts."""
+    rank = operation.created_unix_s, operation.id
+    return [each for each in overlapping(operation.targets, operations) if (each.created_unix_s, each.id) < rank]
+
+
+def expired(operations: Iterable[Operation], unix_s: float) -> list[Operation]:
+    finished = sorted((each for each in operations if each.is_finished), key=lambda each: -each.finished_unix_s)
+    oldest_unix_s = unix_s - RETENTION_S
+    return [each for rank, each in enumerate(finished) if rank >= RETAINED_MAX or each.finished_unix_s < oldest_unix_s]

@@ -1,0 +1,120 @@
+"""Endpoints for system containers. Each change is an operation."""
+
+from __future__ import annotations
+
+import msgspec
+
+from node.api.framework.parameters import OF_USER, OWNER, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.api.operations.tracking import OperationDocument, evaluate, start
+from node.api.workloads.service_routes import ServiceBody, owner_and_name
+from node.operations import containers
+from node.operations.containers import Container
+
+
+class SnapshotBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The name of a new snapshot. The default is snap0, snap1 and so on."""
+
+    snapshot: str | None = None
+
+
+class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The snapshot to restore."""
+
+    snapshot: str
+
+
+class MoveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The node to which a container moves."""
+
+    node: str
+
+
+class CopyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The name of a clone, and the snapshot to copy instead of the current files."""
+
+    to: str
+    snapshot: str | None = None
+
+
+_NEXT_SNAPSHOT = SnapshotBody()
+
+
+@route("GET /v1/containers", OWNER)
+async def list_containers(context: RequestContext) -> list[Container]:
+    """List system containers with their snapshots. Operators see those of all users."""
+    owner = context.owner_filter()
+    return [] if owner is None else await evaluate(context, containers.list_containers(owner or None))
+
+
+@route("GET /v1/containers/{name}", OF_USER)
+async def show(context: RequestContext) -> Container:
+    """Show a system container."""
+    owner, name = owner_and_name(context)
+    return await evaluate(context, containers.find(name, owner))
+
+
+@route("PUT /v1/containers/{name}", OF_USER, status=202)
+async def create(context: RequestContext, body: ServiceBody) -> OperationDocument:
+    """Create a stopped system container. Without a command, it runs the image's /sbin/init."""
+    (owner, name), given = owner_and_name(context), msgspec.json.decode(await context.body())
+    definition = {key: value for key, value in given.items() if value is not None}
+    return await start(context, "creation", name, containers.plan_creation(name, owner, definition))
+
+
+@route("POST /v1/containers/{name}/start", OF_USER, status=202)
+async def start_container(context: RequestContext) -> OperationDocument:
+    """Start a system container. The operation fails if the container exits at once."""
+    owner, name = owner_and_name(context)
+    return await start(context, "start", name, containers.plan_running(name, owner, True))
+
+
+@route("POST /v1/containers/{name}/stop", OF_USER, status=202)
+async def stop(context: RequestContext) -> OperationDocument:
+    """Stop a system container."""
+    owner, name = owner_and_name(context)
+    return await start(context, "stop", name, containers.plan_running(name, owner, False))
+
+
+@route("POST /v1/containers/{name}/snapshot", OF_USER, status=202)
+async def snapshot(context: RequestContext, body: SnapshotBody = _NEXT_SNAPSHOT) -> OperationDocument:
+    """Save a copy of a container's root file system. A running container is stopped meanwhile."""
+    owner, name = owner_and_name(context)
+    return await start(context, "snapshot", name, containers.plan_snapshot(name, owner, body.snapshot))
+
+
+@route("POST /v1/containers/{name}/restore", OF_USER, status=202)
+async def restore(context: RequestContext, body: RestoreBody) -> OperationDocument:
+    """Replace a container's root file system with a snapshot. A running container is stopped meanwhile."""
+    owner, name = owner_and_name(context)
+    return await start(context, "restore", name, containers.plan_restore(name, owner, body.snapshot))
+
+
+@route("POST /v1/containers/{name}/move", OF_USER, status=202)
+async def move(context: RequestContext, body: MoveBody) -> OperationDocument:
+    """Move a container with its volumes and snapshots. A running container is stopped meanwhile."""
+    owner, name = owner_and_name(context)
+    return await start(context, "move", name, containers.plan_move(name, owner, body.node))
+
+
+@route("POST /v1/containers/{name}/copy", OF_USER, status=202)
+async def copy(context: RequestContext, body: CopyBody) -> OperationDocument:
+    """Create a stopped clone of a container or of its snapshot, with a new host name, address and machine ID."""
+    owner, name = owner_and_name(context)
+    return await start(context, "copy", name, containers.plan_copy(name, owner, body.to, body.snapshot))
+
+
+@route(
+    "DELETE /v1/containers/{name}",
+    OF_USER,
+    Parameter("snapshot", "string", "delete only this snapshot"),
+    Parameter("force", ("no", "yes"), "stop a running container, even if other workloads mount its files"),
+    Parameter("lost", ("no", "yes"), "give up files whose node is permanently gone or has lost them"),
+    status=202,
+)
+async def remove(context: RequestContext) -> OperationDocument:
+    """Delete a container with its root file system and snapshots. Its other volumes remain."""
+    (owner, name), flags = owner_and_name(context), {each: context.flag(each) for each in ("force", "lost")}
+    snapshot_name = context.request.query_params.get("snapshot")  # An empty name must not delete the container.
+    return await start(context, "removal", name, containers.plan_removal(name, owner, snapshot_name, **flags))

@@ -1,0 +1,186 @@
+"""Endpoints for projects, which are groups of services such as those of a Compose file. Each change is an operation."""
+
+from __future__ import annotations
+
+import secrets
+import time
+
+import msgspec
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from node.api.framework.parameters import OF_USER, OWNER, YES, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import ResponseType, route
+from node.api.operations.tracking import STARTED, OperationDocument, evaluate, operations, start
+from node.api.schema.documents import ServiceDocument
+from node.api.schema.job_schema import decode
+from node.api.workloads.service_routes import RollBackBody, ServiceBody, document, owner_and_name
+from node.base.errors import InvalidValue, NotFound
+from node.operations import projects
+from node.operations.project_versions import plan_rollback, recorded
+from node.operations.projects import ProjectBody, ProjectPlan, Selection
+from scheduler.model.cluster_version import CURRENT
+from scheduler.model.service import Service, ServiceView
+from scheduler.services.projects import project_of
+
+_decode_service = msgspec.json.Decoder(ServiceBody).decode
+_ALL, _TO_PREVIOUS_VERSION = Selection(), RollBackBody()
+
+
+class VersionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The dependencies of the services that were deployed, by their full names."""
+
+    depends_on: dict[str, list[str]] = {}
+
+
+class ProjectVersionDocument(msgspec.Struct, frozen=True):
+    """A stored version of a project. `services` has the version of each service."""
+
+    number: int
+    unix_s: float
+    services: dict[str, int]
+
+
+class ProjectDocument(msgspec.Struct, frozen=True):
+    """A project. `version` is null if its services differ from all stored versions, as after a failed deployment."""
+
+    name: str
+    owner: str
+    version: int | None
+    versions: list[ProjectVersionDocument]
+    services: list[ServiceDocument]
+
+
+@route("GET /v1/projects", OWNER)
+async def list_projects(context: RequestContext) -> list[ProjectDocument]:
+    """List projects with their services. Operators see those of all users."""
+    owner = context.owner_filter()
+    return (
+        [] if owner is None else [_document(context, *key, each) for key, each in _by_project(context, owner).items()]
+    )
+
+
+@route("GET /v1/projects/{name}", OF_USER)
+async def show(context: RequestContext) -> ProjectDocument:
+    """Show a project with its services and stored versions."""
+    return _document(context, *owner_and_name(context), _required_views(context))
+
+
+@route(
+    "PUT /v1/projects/{name}",
+    OF_USER,
+    Parameter("plan", YES, "report what would happen, without changing anything"),
+    responses=(*STARTED, ResponseType(ProjectPlan)),
+    status=202,
+)
+async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument | Response:
+    """Check all services of a project, and then deploy them in order. If any would be refused, nothing changes."""
+    context.services.cluster_version.require(CURRENT, "stored operations")
+    owner, name = owner_and_name(context)
+    if len({each.name for each in body.services}) < len(body.services):
+        raise InvalidValue("services", [each.name for each in body.services], "List each service only once.")
+    for number, each in enumerate(body.services):
+        _check_definition(f"services[{number}].definition", each.definition, name)
+    body = replace(
+        body, services=[replace(each, definition=each.definition | {"project": name}) for each in body.services]
+    )
+    if context.flag("plan"):
+        plan = await evaluate(context, projects.check_project(owner, body))
+        return Response(msgspec.json.encode(plan), media_type="application/json")
+    return await start(context, "deployment", name, projects.plan_deployment(name, owner, body, secrets.token_hex(8)))
+
+
+def _check_definition(field: str, definition: dict[str, object], project: str) -> None:
+    try:
+        service = decode(_decode_service, msgspec.json.encode(definition), ServiceBody)
+    except InvalidValue as error:
+        raise InvalidValue(f"{field}.{error.field}", error.value, error.expected) from None
+    if service.project not in ("", project):
+        raise InvalidValue(f"{field}.project", service.project, "Omit the field, because the path names the project.")
+
+
+@route("POST /v1/projects/{name}/stop", OF_USER, status=202)
+async def stop(context: RequestContext, body: Selection = _ALL) -> OperationDocument:
+    """Stop services of a project, each before those that it depends on."""
+    owner, name = owner_and_name(context)
+    return await start(context, "stop", name, projects.plan_stop(name, owner, _completed(context, body)))
+
+
+@route("POST /v1/projects/{name}/start", OF_USER, status=202)
+async def start_project(context: RequestContext, body: Selection = _ALL) -> OperationDocument:
+    """Start stopped services of a project, each after those that it depends on."""
+    owner, name = owner_and_name(context)
+    return await start(context, "start", name, projects.plan_start(name, owner, _completed(context, body)))
+
+
+@route("POST /v1/projects/{name}/remove", OF_USER, status=202)
+async def remove(context: RequestContext, body: Selection = _ALL) -> OperationDocument:
+    """Stop and remove services of a project, and then delete the listed volumes."""
+    owner, name = owner_and_name(context)
+    return await start(context, "removal", name, projects.plan_removal(name, owner, _completed(context, body)))
+
+
+@route("POST /v1/projects/{name}/rollback", OF_USER, status=202)
+async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_VERSION) -> OperationDocument:
+    """Return all services of a project to a stored version. Services that were added since are removed."""
+    (owner, name), services = owner_and_name(context), _services(_required_views(context))
+    stored = operations(context).projects.get(f"{owner}/{name}")
+    return await start(context, "rollback", name, plan_rollback(name, owner, stored, services, body.version))
+
+
+@route("POST /v1/projects/{name}/versions", OF_USER)
+async def record(context: RequestContext, body: VersionBody) -> ProjectDocument:
+    """Store the current versions of a project's services as a version of the project. Each deployment does this."""
+    context.services.cluster_version.require(CURRENT, "versions of projects")
+    owner, name = owner_and_name(context)
+    views = _by_project(context, owner).get((owner, name), [])
+    await operations(context).projects.update(
+        f"{owner}/{name}", lambda stored: recorded(stored, _services(views), body.depends_on, time.time())
+    )
+    return _document(context, owner, name, views)
+
+
+def _completed(context: RequestContext, body: Selection) -> Selection:
+    """Return a selection with the defaults from the project's newest version."""
+    if body.services is None and not body.volumes:
+        _required_views(context)
+    if (stored := operations(context).projects.get("/".join(owner_and_name(context)))) is None:
+        return body
+    newest = stored.versions[-1]
+    replicas = {name: each.replicas for name, each in newest.members.items()} | (body.replicas or {})
+    return replace(body, depends_on=newest.depends_on | (body.depends_on or {}), replicas=replicas)
+
+
+def _by_project(context: RequestContext, owner: str) -> dict[tuple[str, str], list[ServiceView]]:
+    views: dict[tuple[str, str], list[ServiceView]] = {}
+    for each in context.services.services.all_of(owner):
+        if project := project_of(each.service):
+            views.setdefault((each.service.owner, project), []).append(each)
+    return views
+
+
+def _required_views(context: RequestContext) -> list[ServiceView]:
+    owner, name = owner_and_name(context)
+    if (views := _by_project(context, owner).get((owner, name))) is None:
+        raise NotFound(f"Project {name} has no services. Run `fofoca compose ls`.", code="unknown-project")
+    return views
+
+
+def _services(views: list[ServiceView]) -> dict[str, Service]:
+    return {each.service.name: each.service for each in views}
+
+
+def _document(context: RequestContext, owner: str, name: str, views: list[ServiceView]) -> ProjectDocument:
+    stored = operations(context).projects.get(f"{owner}/{name}")
+    versions = stored.versions if stored is not None else ()
+    return ProjectDocument(
+        name,
+        owner,
+        max((each.number for each in versions if each.is_current(_services(views))), default=None),
+        [
+            ProjectVersionDocument(each.number, each.unix_s, {key: one.version for key, one in each.members.items()})
+            for each in versions
+        ],
+        [document(context, each) for each in views],
+    )

@@ -1,0 +1,149 @@
+"""Endpoints to list, follow and cancel operations, and the function that starts one."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Literal, TypeVar
+
+import msgspec
+import trio
+
+from cluster.operations import Line, Operation, When
+from fofoca.transport.agents import CONSENT_HEADER
+from node.api.framework.forward import at_node
+from node.api.framework.forwarded_requests import send_delegated
+from node.api.framework.parameters import OWNER, WAIT, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import ResponseType, route
+from node.base.errors import Conflict, NotFound, PeerError
+from node.operations.program import CANCELLED, Plan, Program
+from node.operations.runner import Caller, Operations, Output, drive
+from scheduler.model.cluster_version import CURRENT
+from scheduler.model.risk import Consent
+
+FORWARDED_WAIT_S_MAX = 5.0
+"""The longest wait for news, which is below the timeout of a forwarded request."""
+T = TypeVar("T")
+
+
+class OperationDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A change that the cluster completes or undoes, such as the `snapshot` (`kind`) of `box` (`subject`).
+
+    `node` runs it. `step` counts from 1 to `steps`, and `doing` describes the current step. `activity` is the progress
+    of a transfer. `error` is the problem document of a failure or cancellation. `lines` is the latest output.
+    """
+
+    id: str
+    owner: str
+    kind: str
+    subject: str
+    state: Literal["running", "undoing", "succeeded", "failed", "cancelled"]
+    node: str
+    step: int
+    steps: int
+    doing: str
+    activity: str
+    error: dict[str, Any] | None
+    created_unix_s: float
+    finished_unix_s: float | None
+    lines: list[Line]
+
+
+STARTED = (ResponseType(OperationDocument, 202),)
+
+
+def operations(context: RequestContext) -> Operations:
+    assert context.services.operations is not None, "every agent has them"
+    return context.services.operations
+
+
+def _caller(context: RequestContext) -> Caller:
+    return Caller(context.principal, context.is_host_user, context.request.headers.get(CONSENT_HEADER, ""))
+
+
+async def evaluate(context: RequestContext, program: Program[T], output: Output | None = None) -> T:
+    """Run a program that changes nothing. It can fail with a request for the caller's confirmation."""
+    send = partial(send_delegated, context.request.scope["router"])
+    return await drive(program, send, _caller(context), output or Output())
+
+
+async def start(context: RequestContext, kind: str, subject: str, planning: Program[Plan] | Plan) -> OperationDocument:
+    """Plan an operation and store it. From then on, it does not depend on the client or on this node."""
+    context.services.cluster_version.require(CURRENT, "stored operations")
+    output, caller = Output(), _caller(context)
+    owner = context.owner_named() if context.declares("owner") else context.principal.name
+    before = {each.id for each in operations(context).all() if each.is_exclusive}
+    plan = planning if isinstance(planning, Plan) else await evaluate(context, planning, output)
+    accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
+    caller = msgspec.structs.replace(caller, consent=accepted)
+    return _document(await operations(context).start(caller, owner, kind, subject, plan, output, before))
+
+
+@route("GET /v1/operations", OWNER)
+async def list_operations(context: RequestContext) -> list[OperationDocument]:
+    """List running and recent operations without their output, oldest first. Operators see those of all users."""
+    owner = context.owner_filter()
+    return [_document(each, after=None) for each in operations(context).all() if owner in ("", each.owner)]
+
+
+@route(
+    "GET /v1/operations/{id}",
+    Parameter("after", "integer", "the number of the last line that the caller has seen", 1 << 62),
+    WAIT,
+    responses=(ResponseType(OperationDocument),),
+)
+async def show(context: RequestContext) -> Any:
+    """Show an operation. With `wait_s`, wait up to 5 s until it has new output or has finished."""
+    stored, after = await _visible(context), context.integer("after")
+
+    async def show_here() -> OperationDocument:
+        with trio.move_on_after(min(context.wait_s(), FORWARDED_WAIT_S_MAX)):
+            while not _has_news(operations(context).view(stored.id)[0], after):
+                await operations(context).wait_for_change()
+        return _document(*operations(context).view(stored.id), after=after)
+
+    if stored.is_finished or context.forwarded or context.services.member_state(stored.node) != "alive":
+        return await show_here()
+    try:
+        return await at_node(context, show_here, stored.node)  # Only that node has the output of the current step.
+    except PeerError:
+        return await show_here()
+
+
+def _has_news(operation: Operation, after: int) -> bool:
+    return operation.is_finished or any(each.number > after for each in operation.lines[-1:])
+
+
+@route("DELETE /v1/operations/{id}", status=202)
+async def cancel(context: RequestContext) -> OperationDocument:
+    """Cancel an operation. It skips its remaining steps, except those that undo it or start a stopped workload."""
+    stored = await _visible(context)
+    if stored.is_finished:
+        raise Conflict(f"Cannot cancel operation {stored.id}: it has already finished.")
+    await operations(context).cancel(stored.id, f"was cancelled by {context.principal.name}")
+    return _document(*operations(context).view(stored.id))
+
+
+async def _visible(context: RequestContext) -> Operation:
+    operation = await operations(context).find(context.path("id"))
+    if operation is None or not (context.principal.operator or operation.owner == context.principal.name):
+        id_ = context.path("id")[:40]
+        raise NotFound(f"Operation {id_} not found. Run `fofoca operation ls`.", code="unknown-operation")
+    return operation
+
+
+def _document(operation: Operation, activity: str = "", *, after: int | None = 0) -> OperationDocument:
+    error, rules = operation.error, operation.rules
+    state: Any = "succeeded" if error is None else "cancelled" if error.get("code") == CANCELLED else "failed"
+    regular = [each.when is not When.FAILURE for each in rules]
+    return OperationDocument(
+        **{name: getattr(operation, name) for name in ("id", "owner", "kind", "subject", "node", "created_unix_s")},
+        state=state if operation.is_finished else "running" if error is None else "undoing",
+        step=sum(regular[: operation.position + 1]),
+        steps=sum(regular),
+        doing="" if operation.is_finished else rules[operation.position].title,
+        activity=activity,
+        error=error,
+        finished_unix_s=operation.finished_unix_s or None,
+        lines=[] if after is None else [each for each in operation.lines if each.number > after],
+    )

@@ -1,0 +1,75 @@
+"""`fofoca operation`: list, follow and cancel the changes that the cluster performs in several steps."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+import msgspec
+
+from cluster.operations import Line
+from node.base.plain_text import printable
+from node.cli import operating, output
+from node.cli.bulk import for_each
+from node.command_support import connect
+
+id_argument = click.argument("id_", metavar="ID")
+print_operations = output.table(
+    OPERATION="id", OWNER="owner", KIND="kind", SUBJECT="subject", STATE="state",
+    STEP=lambda each: f"{each['step']}/{each['steps']}",
+    AGE=lambda each: output.age(each["created_unix_s"]),
+    DETAILS=lambda each: each["doing"] or (each["error"] or {}).get("detail", ""),
+)  # fmt: skip
+
+
+@click.group()
+def operation() -> None:
+    """Manage operations, such as the deployment of a project, a snapshot or a drain.
+
+    The cluster completes or undoes an operation even if its command is interrupted or a node fails.
+    """
+
+
+@operation.command("ls", short_help="List running and recent operations.")
+@click.option("--owner", metavar="USER", help="List only this user's operations.")
+@connect.connection_options
+@output.json_option(print_operations)
+def list_operations(owner: str | None) -> Any:
+    """List your running and recent operations. Operators see those of all users."""
+    return connect.agents().list_operations(owner=owner).json()
+
+
+@operation.command("show", short_help="Show an operation.")
+@id_argument
+@connect.connection_options
+@output.json_option(lambda shown: print_operations([shown]))
+def show(id_: str) -> Any:
+    """Show an operation's state and current step."""
+    return connect.agents().get_operation(id_).json()
+
+
+@operation.command("logs", short_help="Print an operation's output.")
+@id_argument
+@click.option("--follow", "-f", is_flag=True, help="Wait until it has finished, and fail if it has not succeeded.")
+@connect.connection_options
+def logs(id_: str, follow: bool) -> None:
+    """Print an operation's output."""
+    shown = connect.agents().get_operation(id_).json()
+    if follow:
+        operating.require_success(operating.follow_operation(shown))
+        return
+    for line in msgspec.convert(shown["lines"], list[Line]):
+        operating.print_line(line)
+
+
+@operation.command("cancel", short_help="Cancel operations.")
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@connect.connection_options
+def cancel(ids: tuple[str, ...]) -> None:
+    """Cancel operations, and wait until they have started the workloads that they had stopped."""
+
+    def cancel_one(id_: str) -> None:
+        finished = operating.follow_operation(connect.agents().cancel_operation(id_).json())
+        print(printable(f"{id_}: {finished['state']}"))
+
+    for_each(ids, cancel_one)

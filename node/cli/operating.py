@@ -1,0 +1,198 @@
+"""Start operations and print their output. While a cluster is being upgraded, perform their steps here instead."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from cluster.operations import Line, LineKind, Operation
+from node.base.errors import AgentUnreachable, ApiProblem
+from node.base.plain_text import printable
+from node.cli import output
+from node.cli.previous_release import send_adapted
+from node.cli.progress import progress_line
+from node.cli.volume_transfer import PROGRESS_S, interrupt_on_termination
+from node.command_support import connect
+from node.command_support.exit_codes import INTERRUPTED, TASK_FAILED, TEMPORARY_FAILURE, CommandError
+from node.command_support.risk_prompt import TERMINAL
+from node.command_support.waiting import RETRY_S, is_retryable
+from node.operations.program import (
+    API,
+    CANCELLED,
+    FAILED,
+    Activity,
+    Document,
+    Pause,
+    Plan,
+    Program,
+    Request,
+    is_too_new,
+    perform,
+    problem,
+)
+from node.operations.services import follow, require_deployed, summary
+from node.operations.volumes import abandon_transfer
+
+WAIT_S = 2
+T = TypeVar("T")
+
+
+def operate(request: Request, plan: Program[Plan] | None = None) -> None:
+    """Start an operation and follow it. `plan` is the same operation, for a cluster that cannot store it.
+
+    Raises CommandError if it fails, and ApiProblem if it is refused.
+    """
+    try:
+        operation = evaluate(_send(request))
+    except ApiProblem as error:
+        if plan is None or not (is_too_new(error) or error.status == 413):
+            raise
+        perform_here(evaluate(plan))
+        return
+    try:
+        require_success(follow_operation(operation))
+    except KeyboardInterrupt:
+        raise CommandError(f"Interrupted. {_how_to_return(operation)}", INTERRUPTED) from None
+    except AgentUnreachable as error:
+        raise CommandError(f"{error} {_how_to_return(operation)}", TEMPORARY_FAILURE) from None
+
+
+def _how_to_return(operation: Document) -> str:
+    return (
+        f"The {operation['kind']} continues. Follow it with `fofoca operation logs -f {operation['id']}`, or stop it "
+        f"with `fofoca operation cancel {operation['id']}`."
+    )
+
+
+def query(request: Request, program: Program[Any]) -> Any:
+    """Return the response to a request that changes nothing. `program` computes it if the cluster lacks the route."""
+    try:
+        return evaluate(_send(request))
+    except ApiProblem as error:
+        if not is_too_new(error):
+            raise
+    return msgspec.to_builtins(evaluate(program))
+
+
+def follow_operation(operation: Document) -> Document:
+    """Print an operation's output until it has finished, and return it."""
+
+    def program(latest: Document) -> Program[Document]:
+        after = 0
+        while True:
+            for line in msgspec.convert(latest["lines"], list[Line]):
+                yield line
+                after = line.number
+            if latest["finished_unix_s"] is not None:
+                return latest
+            yield Activity(latest["activity"])
+            latest = yield API.get_operation(latest["id"], after=after, wait_s=WAIT_S)
+
+    return evaluate(program(operation), has_responded=True)
+
+
+def require_success(operation: Document) -> None:
+    if (error := operation["error"]) is not None:
+        with _failure_as_exit_code():
+            raise ApiProblem.of(error["status"], error)
+
+
+def wait_for_service(status: Document, owner: str | None, *, detach: bool = False, as_json: bool = False) -> None:
+    """Wait until a changed service has settled, and print it. Raises CommandError unless it is healthy."""
+    version = status["version"]
+    status = status if detach else evaluate(follow(status, version, owner), has_responded=True)
+    output.print_json(status) if as_json else print(printable(summary(status)))
+    if not detach:
+        with _failure_as_exit_code():
+            require_deployed(status, version)
+
+
+def perform_here(plan: Plan) -> None:
+    """Perform the steps of a plan by the same rules as an agent. A signal cancels them."""
+    rules, memo, first_error = tuple(each.rule for each in plan.steps), Document(), None
+    state = Operation(id="", owner="", kind="", subject="", targets=(), node="", created_unix_s=0, rules=rules)
+    with interrupt_on_termination():
+        while not state.is_finished:
+            error = None
+            try:
+                evaluate(perform(plan.steps[state.position], memo), has_responded=True)
+            except (ApiProblem, CommandError, KeyboardInterrupt) as failure:
+                if first_error is not None:
+                    print(f"fofoca: Cannot {rules[state.position].title}: {printable(str(failure))}", file=sys.stderr)
+                first_error, error = first_error or failure, problem(str(failure)).document
+                evaluate(abandon_transfer(memo))
+            state = state.after_step(error, 0)
+    if first_error is not None:
+        raise first_error
+
+
+def evaluate(program: Program[T], *, has_responded: bool = False) -> T:
+    """Perform the effects of a program over HTTP, and return its result. Raises ApiProblem or CommandError.
+
+    Queries are retried while an agent restarts, once one has responded.
+    """
+    resume: Callable[[], Any] = partial(program.send, None)
+    agents, responded_s, activity = connect.agents(), time.monotonic() if has_responded else None, ""
+    with _failure_as_exit_code(), progress_line(PROGRESS_S) as show:
+        while True:
+            try:
+                effect = resume()
+            except StopIteration as stop:
+                value: T = stop.value
+                return value
+            resume = partial(program.send, None)
+            if isinstance(effect, Request):
+                try:
+                    resume = partial(program.send, _with_retries(partial(send_adapted, agents), effect, responded_s))
+                    responded_s = time.monotonic()
+                except ApiProblem as error:
+                    resume = partial(program.throw, error)
+            elif isinstance(effect, Pause):
+                time.sleep(effect.seconds)
+                resume = partial(program.send, time.monotonic())
+            elif isinstance(effect, Activity):
+                if effect.text != activity:
+                    show(activity := effect.text)
+            else:
+                show(activity := "") if activity else None
+                print_line(effect)
+
+
+def _send(request: Request) -> Program[Any]:
+    return (yield request)
+
+
+def _with_retries(send: Callable[[Request], Any], request: Request, responded_s: float | None) -> Any:
+    while True:
+        try:
+            return send(request)
+        except (AgentUnreachable, ApiProblem) as error:
+            if request.method != "GET" or responded_s is None or not is_retryable(error, responded_s):
+                raise
+        time.sleep(RETRY_S)
+
+
+def print_line(line: Line) -> None:
+    if line.kind is LineKind.RESULT:
+        print(printable(line.text), flush=True)
+    elif line.kind is LineKind.PROGRESS:
+        print(f"fofoca: {printable(line.text)}", file=sys.stderr, flush=True)
+    else:
+        output.print_warnings({"warnings": [line.text]})
+        TERMINAL.printed.add(line.text)
+
+
+@contextmanager
+def _failure_as_exit_code() -> Iterator[None]:
+    try:
+        yield
+    except ApiProblem as error:
+        if error.code not in (FAILED, CANCELLED):
+            raise
+        raise CommandError(str(error), TASK_FAILED) from None

@@ -1,0 +1,357 @@
+"""Plan the operations on system containers. Each is a service of one instance whose root file system is a volume."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+
+import msgspec
+
+from cluster.operations import When
+from node.base.errors import ApiProblem
+from node.operations.program import (
+    API,
+    FAILED,
+    Document,
+    Plan,
+    Program,
+    Step,
+    problem,
+    progress,
+    result,
+    reworded,
+    user_name,
+    warning,
+    warnings_of,
+)
+from node.operations.services import RemoveService
+from node.operations.volumes import (
+    CopyVolume,
+    DeleteVolume,
+    MoveVolume,
+    check_deletion,
+    is_unavailable,
+    require_node,
+    volumes_of,
+)
+from scheduler.model.formatting import did_you_mean
+from scheduler.model.system_container import describe_volume, root_volume_name, snapshot_volume_name
+
+INIT = "/sbin/init"
+STOP_GRACE_S = 60
+POLL_S = 1.0
+SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
+UNREACHABLE = "urn:fofoca:problem:node-unreachable"
+UNAVAILABLE = "its node is unreachable or has lost its files"
+
+
+class Container(msgspec.Struct, frozen=True, kw_only=True):
+    """A system container.
+
+    `state` is stopped, starting, running, stopping, down or failed. `started` is the desired state. `unavailable` is
+    true if the container's node is unreachable or has lost its files.
+    """
+
+    name: str
+    owner: str
+    address: str
+    image: str
+    volumes: list[str]
+    state: str
+    started: bool
+    snapshots: list[str]
+    unavailable: bool
+    unavailable_snapshots: list[str]
+    node: str
+    size_bytes: int | None
+
+
+def list_containers(owner: str | None) -> Program[list[Container]]:
+    """Return a user's containers, or by default all that the caller may see."""
+    volumes = {(each["owner"], each["name"]): each for each in (yield API.list_volumes(owner=owner))}
+    containers = []
+    for each in (yield API.list_services(owner=owner)):
+        if (name := root_volume_name(each["name"])) not in each.get("volumes", ()):
+            continue
+        root, prefix = volumes.get((each["owner"], name), {}), snapshot_volume_name(each["name"], "")
+        snapshots = [key[len(prefix) :] for user, key in volumes if user == each["owner"] and key.startswith(prefix)]
+        containers.append(
+            Container(
+                **{key: each[key] for key in ("name", "owner", "address", "image", "volumes")},
+                state="down" if _state(each) == "starting" and is_unavailable(root) else _state(each),
+                started=bool(each["replicas"]),
+                snapshots=snapshots,
+                unavailable=is_unavailable(root),
+                unavailable_snapshots=[
+                    one for one in snapshots if is_unavailable(volumes[each["owner"], prefix + one])
+                ],
+                node=root.get("node", ""),
+                size_bytes=root.get("size_bytes"),
+            )
+        )
+    return containers
+
+
+def find(name: str, owner: str | None) -> Program[Container]:
+    containers = {each.name: each for each in (yield from list_containers((yield from user_name(owner))))}
+    if name not in containers:
+        hint = f"{did_you_mean(name, containers)} Run `fofoca container ls`."
+        raise problem(f"You have no container {name!r}.{hint}", "unknown-container", 404)
+    return containers[name]
+
+
+def _state(status: Document) -> str:
+    if status["replicas"]:
+        return "running" if status["ready"] else "starting" if status["version"] else "failed"
+    return "stopping" if status["leaving"] or status["instances"] else "stopped"
+
+
+# --- Steps
+
+
+class CreateContainer(Step, frozen=True):
+    """Define a stopped container. With `like`, it inherits the definition of that container."""
+
+    name: str
+    body: Document
+    like: str | None = None
+
+    @property
+    def title(self) -> str:
+        return f"create {self.name}"
+
+    def send(self, plan: int | None = None) -> Program[Document]:
+        send = API.update_service if self.like else API.deploy_service
+        status: Document = yield send(self.name, self.body, owner=self.owner, like=self.like, plan=plan)
+        return status
+
+    def perform(self, memo: Document) -> Program[None]:
+        yield from warnings_of((yield from self.send()))
+        if (root := (yield from volumes_of(self.owner)).get(root_volume_name(self.name))) is None:
+            yield API.remove_service(self.name, owner=self.owner)
+            raise problem(
+                f"Cannot create {self.name}: no node can run it. Check its resources and constraints, and that the "
+                "nodes are upgraded and have a volume quota (`fofoca settings set volumes/all size_max=100G`)."
+            )
+        yield result(f"{self.name}: created on {root['node']}")
+
+
+class SetRunning(Step, frozen=True):
+    """Start or stop a container, without waiting for it."""
+
+    name: str
+    running: bool
+
+    @property
+    def title(self) -> str:
+        return f"{'start' if self.running else 'stop'} {self.name}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        memo["earlier_jobs"] = [
+            each["job"] for each in (yield API.get_service(self.name, owner=self.owner))["instances"]
+        ]
+        # Containers may share the volumes from `--volume`. No request can share a root volume.
+        status = yield API.scale_service(self.name, int(self.running), shared=1, owner=self.owner)
+        if self.running and not status["version"]:  # Its first start failed, so it has no version to run.
+            yield API.restart_service(self.name, owner=self.owner)
+
+
+class AwaitContainer(Step, frozen=True):
+    """Wait for the effect of `SetRunning`. A container that exits at its start is stopped again."""
+
+    name: str
+    running: bool
+    quiet: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"wait for {self.name} to {'start' if self.running else 'stop'}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        name, goal, reported = self.name, "running" if self.running else "stopped", ""
+        status = yield API.get_service(name, owner=self.owner)
+        while _state(status) != goal:
+            if bool(status["replicas"]) != self.running:
+                raise problem(f"The container {name} was {'stopped' if self.running else 'started'} meanwhile.", FAILED)
+            if self.running and (reason := (yield from _exit_reason(status, memo["earlier_jobs"]))):
+                yield API.scale_service(name, 0, owner=self.owner)
+                raise problem(f"The container {name} exited after its start: {reason}.", FAILED)
+            activity = next((each["reason"] for each in status["instances"]), "") if self.running else ""
+            if activity not in ("", reported):
+                yield progress(f"{name}: {(reported := activity)}")
+            status = yield API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=self.owner)
+        if not self.quiet:
+            yield result(f"{name}: {goal}")
+
+
+def _exit_reason(status: Document, earlier_jobs: Sequence[int]) -> Program[str]:
+    """Return how a new instance of a container exited, or "" if none has."""
+    if not status["version"]:
+        return str(status["failed_reason"])
+    for job_id in (each["job"] for each in status["instances"] if each["job"] not in earlier_jobs):
+        for attempt in (yield API.get_job(job_id))["tasks"][0]["previous"]:
+            if (attempt["result"] or {}).get("exit_code") is not None:
+                return f"{attempt['reason']} (see `fofoca logs {job_id}`)"
+    return ""
+
+
+def _stop(name: str, owner: str | None) -> list[Step]:
+    return [SetRunning(name, False, owner=owner), AwaitContainer(name, False, quiet=True, owner=owner)]
+
+
+def _while_stopped(
+    container: Container, action: str, steps: Sequence[Step], later: Sequence[Step] = ()
+) -> Program[Plan]:
+    """Plan to stop a container for some steps. If it was running, it is started again even if they fail."""
+    name, owner = container.name, container.owner
+    if container.unavailable:
+        raise problem(
+            f"Cannot {action} the container {name}: {UNAVAILABLE}. Run `fofoca volume ls`.",
+            status=503,
+            type=UNREACHABLE,
+        )
+    if not container.started:
+        return Plan([*_stop(name, owner), *steps, *later], [name])
+    try:
+        yield API.update_service(name, {}, plan=1, owner=owner)
+    except ApiProblem as error:
+        raise reworded(error, f"Cannot stop {name}, because it could not be started again: {error}") from None
+    start, wait = SetRunning(name, True, owner=owner, when=When.ALWAYS), AwaitContainer(name, True, owner=owner)
+    return Plan([*_stop(name, owner), *steps, start, *later, wait], [name])
+
+
+# --- Plans
+
+
+def plan_creation(name: str, owner: str | None, definition: Document) -> Program[Plan]:
+    """Plan a new container. `definition` is the body of a service, and is completed with the container's defaults."""
+    root, command = root_volume_name(name), definition.get("argv") or definition.get("arguments")
+    body = {"stop_grace_s": STOP_GRACE_S, **({} if command else {"argv": [INIT]}), **definition}
+    files, life = body.get("files", {}), body.get("life", {})
+    mounts = [*files.get("volumes", ()), {"name": "own", "folder": root, "target": "/"}]
+    body |= {"name": name, "replicas": 0, "files": files | {"volumes": mounts}}
+    body["networking"] = {"hostname": name} | body.get("networking", {})
+    if command and os.path.basename(command[0]) not in ("init", "systemd") and not life.get("systemd"):
+        body["life"] = {"init": True} | life  # As PID 1, most programs would ignore the stop signal.
+    step = CreateContainer(name, body, owner=owner)
+    yield from _check_new(step)
+    if root in (yield from volumes_of(owner)):
+        yield progress(f"{name} uses the files in the existing volume {root}.")
+    return Plan([step], [name])
+
+
+def _check_new(step: CreateContainer) -> Program[None]:
+    if any(each["name"] == step.name for each in (yield API.list_services(owner=(yield from user_name(step.owner))))):
+        raise problem(f"Cannot create {step.name}: you already have a container or service of that name.")
+    yield from step.send(plan=1)
+
+
+def plan_running(name: str, owner: str | None, running: bool) -> Program[Plan]:
+    yield from find(name, owner)
+    return Plan([SetRunning(name, running, owner=owner), AwaitContainer(name, running, owner=owner)], [name])
+
+
+def plan_snapshot(name: str, owner: str | None, snapshot: str | None) -> Program[Plan]:
+    container = yield from find(name, owner)
+    if snapshot is None:
+        numbers = [int(each[4:]) for each in container.snapshots if re.fullmatch(r"snap[0-9]+", each)]
+        snapshot = f"snap{max(numbers, default=-1) + 1}"
+    if SNAPSHOT_NAME.fullmatch(snapshot) is None:
+        expected = "Use 1 to 63 letters, digits, underscores or hyphens."
+        raise problem(f"The snapshot name {snapshot[:80]!r} is not valid. {expected}", "invalid-value", 400)
+    if snapshot in container.snapshots:
+        raise problem(f"The container {name} already has a snapshot {snapshot}. Choose another name.")
+    target = snapshot_volume_name(name, snapshot)
+    copy = CopyVolume(root_volume_name(name), target, f"{name}: saved as {snapshot}", owner=owner)
+    return (yield from _while_stopped(container, "take a snapshot of", [copy]))
+
+
+def plan_restore(name: str, owner: str | None, snapshot: str) -> Program[Plan]:
+    container = yield from find(name, owner)
+    source = _snapshot_volume(container, snapshot)
+    if snapshot in container.unavailable_snapshots:
+        raise problem(f"Cannot restore the snapshot {snapshot}: {UNAVAILABLE}. Run `fofoca volume ls`.")
+    if container.node not in ("", node := (yield from volumes_of(owner)).get(source, {}).get("node")):
+        raise problem(
+            f"Cannot restore the snapshot {snapshot}: it is on {node}, and the container is on {container.node}. "
+            f"Run `fofoca container move {name} {container.node}` first."
+        )
+    copy = CopyVolume(source, root_volume_name(name), f"{name}: restored from {snapshot}", owner=owner)
+    return (yield from _while_stopped(container, "restore", [copy]))
+
+
+def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
+    """Plan to move a container's volumes as a whole or not at all. Its snapshots follow while it starts."""
+    container, target = (yield from find(name, owner)), (yield from require_node(node))
+    nodes = {key: each["node"] for key, each in (yield from volumes_of(owner)).items() if each["node"] != node}
+    if unavailable := container.unavailable_snapshots:
+        yield warning(f"These snapshots are unavailable and will not move: {', '.join(unavailable)}.")
+    snapshots = (snapshot_volume_name(name, each) for each in container.snapshots if each not in unavailable)
+    later = [MoveVolume(each, node, owner=owner) for each in snapshots if each in nodes]
+    if not (mounted := [each for each in container.volumes if each in nodes]):
+        if not later:
+            yield result(f"{name}: already on {node}")
+        return Plan(later, [name])
+    if container.started and (
+        target["state"] != "alive" or not target.get("accepting", True) or target.get("draining")
+    ):
+        raise problem(
+            f"Cannot move the running container {name}: {node} does not accept tasks, so the container could not start "
+            "there. Run `fofoca nodes` to see why. To move it anyway, stop it first."
+        )
+    moves = [MoveVolume(each, node, owner=owner) for each in mounted]
+    moves += [MoveVolume(each, nodes[each], owner=owner, when=When.FAILURE) for each in mounted]
+    return (yield from _while_stopped(container, "move", moves, later))
+
+
+def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None) -> Program[Plan]:
+    """Plan a stopped clone of a container or of its snapshot, on the same node."""
+    container, root = (yield from find(name, owner)), root_volume_name(new_name)
+    create = CreateContainer(new_name, {"replicas": 0}, like=name, owner=owner)
+    yield from _check_new(create)
+    if root in (yield from volumes_of(owner)):
+        raise problem(f"Cannot create {new_name}: the volume {root} exists. Delete it, or choose another name.")
+    if shared := [each for each in container.volumes if each != root_volume_name(name)]:
+        yield warning(f"{new_name} mounts the same volumes as {name}, which are not copied: {', '.join(shared)}.")
+    later = [create, DeleteVolume(root, quiet=True, owner=owner, when=When.FAILURE)]
+    if snapshot in container.unavailable_snapshots:
+        raise problem(f"Cannot copy the snapshot {snapshot}: {UNAVAILABLE}. Run `fofoca volume ls`.")
+    if snapshot is not None:
+        return Plan([CopyVolume(_snapshot_volume(container, snapshot), root, owner=owner), *later], [name, new_name])
+    plan = yield from _while_stopped(container, "copy", [CopyVolume(root_volume_name(name), root, owner=owner)], later)
+    return plan._replace(services=[name, new_name])
+
+
+def plan_removal(name: str, owner: str | None, snapshot: str | None, *, force: bool, lost: bool) -> Program[Plan]:
+    """Plan to delete a container with its snapshots, or only one snapshot."""
+    container, root = (yield from find(name, owner)), root_volume_name(name)
+    unavailable = {snapshot_volume_name(name, each) for each in container.unavailable_snapshots}
+    unavailable |= {root} if container.unavailable else set()
+    if snapshot is not None:
+        volumes = [_snapshot_volume(container, snapshot)]
+    elif container.started and not force:
+        raise problem(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
+    else:
+        volumes = [root] * bool(container.node) + [snapshot_volume_name(name, each) for each in container.snapshots]
+    for each in volumes:
+        try:
+            if not (lost and each in unavailable):
+                yield from check_deletion(each, owner, [name] * (snapshot is None), force=force)
+        except ApiProblem as error:
+            if each not in unavailable or error.code == "confirmation-required":
+                raise
+            detail = f"Cannot delete the {describe_volume(each)}: {UNAVAILABLE}. If that is permanent, add --lost."
+            raise reworded(error, detail) from None
+    deletions = [DeleteVolume(each, lost and each in unavailable, quiet=True, owner=owner) for each in volumes]
+    if snapshot is not None:
+        return Plan(deletions, [name])
+    return Plan([*_stop(name, owner), *deletions, RemoveService(name, quiet=True, owner=owner)], [name])
+
+
+def _snapshot_volume(container: Container, snapshot: str) -> str:
+    if snapshot not in container.snapshots:
+        known = ", ".join(container.snapshots) or "none"
+        detail = f"The container {container.name} has no snapshot {snapshot[:80]!r}. Its snapshots: {known}."
+        raise problem(detail, "not-found", 404)
+    return snapshot_volume_name(container.name, snapshot)

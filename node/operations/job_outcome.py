@@ -1,0 +1,29 @@
+"""Describe how a job has finished."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from node.base.plain_text import printable
+
+FAILED_TASKS_SHOWN = 3
+
+
+def describe_outcome(job: dict[str, Any]) -> str:
+    """Summarize a finished job, such as `job 1001 (name) failed: task 3 on n2: exit code 7; ...`."""
+    unsuccessful = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
+    parts = [_describe_task(task) for task in unsuccessful[:FAILED_TASKS_SHOWN]]
+    if not parts and (last := job.get("last_failure")):  # the failed task is not on the first page
+        parts = [f"task {last['task']} on {last['node']}: {printable(last['reason'])}"]
+    count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(unsuccessful)
+    if count > len(parts):
+        parts.append(f"and {count - len(parts)} more")
+    return f"job {job['id']} ({job['name']}) {job['state']}" + (": " + "; ".join(parts) if parts else "")
+
+
+def _describe_task(task: dict[str, Any]) -> str:
+    where = f" on {task['node']}" if task.get("node") else ""
+    reason = task.get("reason") or (
+        f"exit code {task['exit_code']}" if task.get("exit_code") is not None else task["state"]
+    )
+    return f"task {task['index']}{where}: {printable(reason)}"

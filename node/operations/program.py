@@ -1,0 +1,149 @@
+"""Programs are generators that yield their I/O as effects. This module defines the effects, steps and plans."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any, ClassVar, NamedTuple, TypeVar
+
+import msgspec
+
+from cluster.operations import Line, LineKind, Rule, When
+from fofoca.api import FunctionApi
+from node.base.errors import ApiProblem, UserSuspended
+from scheduler.model.cluster_version import VersionTooLow
+
+FAILED, CANCELLED, TEMPORARY = "operation-failed", "operation-cancelled", "try-again"
+"""The codes of a step that did not reach its goal, of one that was interrupted, and of an obstacle that may pass."""
+PATIENCE_S = 600.0
+"""How long a step is retried while a node is unreachable or a volume is locked."""
+RETRY_S = 2.0
+T = TypeVar("T")
+Document = dict[str, Any]
+
+
+class Request(NamedTuple):
+    """Send an API request. The program receives the JSON response, or ApiProblem is raised in it."""
+
+    method: str
+    path: str
+    body: Any
+
+
+class Pause(NamedTuple):
+    """Wait. The program receives the time of a monotonic clock."""
+
+    seconds: float
+
+
+class Activity(NamedTuple):
+    """Show a text that changes too often to be stored, such as the progress of a transfer."""
+
+    text: str
+
+
+Effect = Request | Pause | Activity | Line
+Program = Generator[Effect, Any, T]
+API = FunctionApi(Request)
+
+
+class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+    """One step of an operation. It must be safe to repeat. The names of subclasses are part of the stored format."""
+
+    when: When = When.SUCCESS
+    owner: str | None = None
+    """The owner of the service or volume, or None for the caller."""
+    is_exclusive: ClassVar[bool] = False
+
+    @property
+    def title(self) -> str:
+        raise NotImplementedError
+
+    @property
+    def rule(self) -> Rule:
+        return Rule(self.title, self.when, self.is_exclusive or self.when is When.ALWAYS)
+
+    def perform(self, memo: Document) -> Program[None]:
+        """Perform the step. It can add results for later steps to `memo`. Raises ApiProblem."""
+        raise NotImplementedError
+
+
+class Plan(NamedTuple):
+    """A checked request. `services` and `nodes` name what its steps change. The first step has no condition."""
+
+    steps: Sequence[Step]
+    services: Sequence[str] = ()
+    nodes: Sequence[str] = ()
+
+
+def result(text: str) -> Line:
+    return Line(LineKind.RESULT, text)
+
+
+def progress(text: str) -> Line:
+    return Line(LineKind.PROGRESS, text)
+
+
+def warning(text: str) -> Line:
+    return Line(LineKind.WARNING, text)
+
+
+def warnings_of(response: Mapping[str, Any]) -> Program[None]:
+    for text in response.get("warnings", ()):
+        yield warning(text)
+
+
+def problem(detail: str, code: str = "not-possible", status: int = 409, **members: Any) -> ApiProblem:
+    """Return an error in the form of the API's own errors."""
+    kind, title = ("not-found", "Not found") if status == 404 else ("not-possible", "Conflict with the current state")
+    document = {"type": f"urn:fofoca:problem:{kind}", "code": code, "title": title, "status": status, "detail": detail}
+    return ApiProblem.of(status, document | members)
+
+
+def reworded(error: ApiProblem, detail: str, **members: Any) -> ApiProblem:
+    return ApiProblem.of(error.status, error.document | {"detail": detail, **members})
+
+
+def is_temporary(error: ApiProblem) -> bool:
+    return error.status in (502, 503, 504) or error.code == TEMPORARY
+
+
+def is_too_new(error: ApiProblem) -> bool:
+    """Return whether a route is refused because the node or the cluster has not been upgraded yet."""
+    return error.code == VersionTooLow.error_code or (error.status == 404 and "code" not in error.document)
+
+
+def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Program[T]:
+    """Run a program, and repeat it after temporary errors. Raises the last ApiProblem after `PATIENCE_S`."""
+    first_s, reported = None, ""
+    while True:
+        try:
+            return (yield from attempt())
+        except ApiProblem as error:
+            if not is_temporary(error) and not (forever and error.code == UserSuspended.error_code):
+                raise
+            if str(error) != reported:
+                yield progress(f"Retrying: {(reported := str(error))}")
+            now_s = yield Pause(RETRY_S)
+            first_s = now_s if first_s is None else first_s
+            if now_s - first_s > PATIENCE_S and not forever:
+                raise
+
+
+def perform(step: Step, memo: Document) -> Program[None]:
+    """Perform a step with retries. A step that undoes or cleans up never gives up, because a workload may be down."""
+    return patiently(lambda: step.perform(memo), forever=step.when is not When.SUCCESS)
+
+
+def unless_missing(request: Request) -> Program[Any]:
+    """Send a request. Return None if its object does not exist, as after an earlier attempt of a removal."""
+    try:
+        return (yield request)
+    except ApiProblem as error:
+        if error.status != 404:
+            raise
+        return None
+
+
+def user_name(owner: str | None) -> Program[str]:
+    """Return the owner, or by default the caller. Without a name, an operator's lists would include all users."""
+    return owner or str((yield API.get_identity())["user"])

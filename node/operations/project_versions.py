@@ -1,0 +1,121 @@
+"""The stored versions of a project, and the plan of a rollback. This module is pure.
+
+A version of a project refers to one stored version of each service. Those own their images, directories and secrets.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from node.operations.program import Plan, Step, problem
+from node.operations.projects import Dependencies, RecordProject, stages_of
+from node.operations.services import AwaitServices, RemoveService, RollBack, Scale
+from scheduler.model.job import JobSpec
+from scheduler.model.service import VERSION_HISTORY_MAX, Service
+
+
+class Member(msgspec.Struct, frozen=True):
+    """A service in one version of its project."""
+
+    born: int
+    version: int
+    fingerprint: bytes
+    """Identifies the definition among later versions, because a restart repeats it under a new number."""
+    replicas: int
+    depends_on: tuple[str, ...] = ()
+
+    def stored_version(self, service: Service | None) -> int:
+        """Return the number of the service's version with this definition, or 0 if it is no longer stored."""
+        later = service.versions if service is not None and service.born == self.born else ()
+        numbers = [
+            each.number for each in later if each.number >= self.version and self._matches(each.number, each.spec)
+        ]
+        return min(numbers, default=0)
+
+    def _matches(self, number: int, spec: JobSpec) -> bool:
+        return number == self.version or _fingerprint(spec) == self.fingerprint
+
+    def is_current(self, service: Service | None) -> bool:
+        number = self.stored_version(service)
+        return service is not None and bool(number) and service.spec_of(number) == service.spec_of(service.version)
+
+
+class ProjectVersion(msgspec.Struct, frozen=True):
+    """The services of a project after a successful deployment, by their full names."""
+
+    number: int
+    unix_s: float
+    members: dict[str, Member]
+
+    def is_current(self, services: Mapping[str, Service]) -> bool:
+        same_names = self.members.keys() == services.keys()
+        return same_names and all(member.is_current(services[name]) for name, member in self.members.items())
+
+    @property
+    def depends_on(self) -> dict[str, list[str]]:
+        return {name: list(member.depends_on) for name, member in self.members.items()}
+
+
+class Project(msgspec.Struct, frozen=True):
+    """The stored versions of a project, oldest first."""
+
+    versions: tuple[ProjectVersion, ...]
+
+
+def _fingerprint(spec: JobSpec) -> bytes:
+    files = spec.files  # A key rotation changes the encrypted contents.
+    paths = [each.path for each in files.secrets] + [each.path for each in files.configs]
+    stable = replace(spec, files=replace(files, secrets=(), configs=()))
+    return hashlib.blake2b(msgspec.msgpack.encode((stable, paths)), digest_size=16).digest()
+
+
+def recorded(
+    project: Project | None, services: Mapping[str, Service], depends_on: Dependencies, unix_s: float
+) -> Project | None:
+    """Return the project with the current state of its services as its newest version, or None if it has none."""
+    versions = list(project.versions) if project is not None else []
+    last = versions[-1] if versions else ProjectVersion(0, 0.0, {})
+    dependencies, members = {**last.depends_on, **depends_on}, {}
+    for name, service in services.items():
+        spec = service.spec_of(service.version) or service.versions[-1].spec
+        # A service that this deployment did not include may be stopped.
+        replicas = service.replicas if name in depends_on or name not in last.members else last.members[name].replicas
+        needed = tuple(dependencies.get(name, ()))
+        members[name] = Member(service.born, service.version, _fingerprint(spec), replicas, needed)
+    if versions and last.is_current(services):
+        versions[-1] = replace(last, members=members)
+    else:
+        versions.append(ProjectVersion(last.number + 1, unix_s, members))
+    return Project(tuple(versions[-VERSION_HISTORY_MAX:])) if services else None
+
+
+def plan_rollback(name: str, owner: str, project: Project | None, services: Mapping[str, Service], number: int) -> Plan:
+    """Plan the return to a version, or with 0 to the newest one that differs. Raises ApiProblem if it is incomplete."""
+    versions = project.versions if project is not None else ()
+    wanted = (each for each in reversed(versions) if each.number == number or not (number or each.is_current(services)))
+    if (target := next(wanted, None)) is None:
+        stored = ", ".join(str(each.number) for each in versions) or "none"
+        missing = f"version {number}" if number else "other version"
+        raise problem(f"Cannot roll back project {name}: it has no {missing}. The stored versions are: {stored}.")
+    numbers = {key: member.stored_version(services.get(key)) for key, member in target.members.items()}
+    if gone := [key for key, stored_number in numbers.items() if not stored_number]:
+        raise problem(
+            f"Cannot roll back project {name} to version {target.number}: that version of {', '.join(gone[:10])} is no "
+            "longer stored. Deploy the earlier file instead. Nothing was changed."
+        )
+    added = [key for key in services if key not in target.members]
+    steps: list[Step] = [Scale(key, 0, owner=owner) for key in added]  # They may have the ports of other services.
+    steps += [AwaitServices(tuple(added), owner=owner)] * bool(added)
+    steps += [RemoveService(key, owner=owner) for key in added]
+    for stage in stages_of(target.members, target.depends_on):
+        for key in stage:
+            if not target.members[key].is_current(services[key]):
+                steps.append(RollBack(key, numbers[key], owner=owner))
+            steps.append(Scale(key, target.members[key].replicas, shared=True, owner=owner))
+        steps.append(AwaitServices(tuple(stage), only_started=True, owner=owner))
+    steps += [AwaitServices(tuple(target.members), owner=owner), RecordProject(name, target.depends_on, owner=owner)]
+    return Plan(steps, list(services))

@@ -1,0 +1,282 @@
+"""Plan the operations on projects, whose services are checked together and change in dependency order."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import Annotated, Literal
+
+import msgspec
+
+from fofoca.api import quoted
+from node.base.errors import ApiProblem
+from node.operations.program import (
+    API,
+    FAILED,
+    Document,
+    Plan,
+    Program,
+    Step,
+    is_too_new,
+    problem,
+    reworded,
+    user_name,
+)
+from node.operations.services import AwaitJob, AwaitServices, Deploy, RemoveService, RunOnce, Scale
+from node.operations.volumes import DeleteVolume, check_deletion, volumes_of
+from scheduler.model.formatting import did_you_mean
+from scheduler.services.projects import qualified_name
+
+SERVICES_MAX = 1_000
+Dependencies = Mapping[str, Sequence[str]]
+
+
+class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A service of a project.
+
+    `name` is its short name, and `definition` is the body of `PUT /v1/services/{name}`. `depends_on` names the services
+    that stop after it. `awaited` is the state that it must reach before the following services are deployed. A service
+    that must complete runs as a job, by default with its full name.
+    """
+
+    name: str
+    definition: Document
+    depends_on: list[str] = []
+    awaited: Literal["", "service_started", "service_healthy", "service_completed_successfully"] = ""
+    job_name: str = ""
+
+    @property
+    def runs_once(self) -> bool:
+        return self.awaited == "service_completed_successfully"
+
+    @property
+    def ports(self) -> dict[tuple[int, str], Document]:
+        """The published ports, by the port on the nodes and the protocol."""
+        published = self.definition.get("networking", {}).get("publish", ())
+        return {(each.get("host_port") or each["port"], each.get("protocol", "tcp")): each for each in published}
+
+    def as_job(self) -> Document:
+        """Return the body of a job that runs the service's command once."""
+        body = {key: value for key, value in self.definition.items() if key not in ("replicas", "at_once", "deploy")}
+        if "networking" in body:
+            body["networking"] = {key: value for key, value in body["networking"].items() if key != "publish"}
+        return body | {"name": self.job_name or qualified_name(body.get("project", ""), self.name)}
+
+
+class ProjectBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The services to deploy, in order.
+
+    The project's other services are unchanged, unless `remove` has their full names.
+
+    With `detach`, the operation does not wait for services on which no other depends. `force_recreate` also replaces
+    the instances of unchanged services. `shared_volumes` accepts several writers of one volume. `require_nodes` refuses
+    a service that no node could run.
+    """
+
+    services: Annotated[list[ProjectService], msgspec.Meta(min_length=1, max_length=SERVICES_MAX)]
+    remove: list[str] = []
+    detach: bool = False
+    force_recreate: bool = False
+    shared_volumes: bool = False
+    require_nodes: bool = True
+
+
+class ProjectPlan(msgspec.Struct, frozen=True):
+    """The effect of a deployment.
+
+    `services` has the plan of each service by its short name, and `volumes` has the node of each new volume that
+    services share. `would_fail` lists the deployments that cannot succeed.
+    """
+
+    services: dict[str, Document]
+    volumes: dict[str, str]
+    would_fail: list[str]
+
+
+class Selection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Some services of a project by their full names, or by default all.
+
+    `depends_on` overrides the stored dependencies, and `replicas` the stored numbers of instances for a start.
+    `shared_volumes` accepts several writers of one volume. A removal also deletes `volumes`, even if other workloads
+    mount them (`force`) or their node is permanently gone (`lost`).
+    """
+
+    services: list[str] | None = None
+    depends_on: dict[str, list[str]] | None = None
+    replicas: dict[str, int] | None = None
+    shared_volumes: bool = False
+    volumes: list[str] = []
+    force: bool = False
+    lost: bool = False
+
+
+class PlaceVolumes(Step, frozen=True):
+    """Create the new volumes of several services, so that each service finds all its volumes on one node."""
+
+    bodies: list[Document]
+
+    @property
+    def title(self) -> str:
+        return "create the volumes"
+
+    def perform(self, memo: Document) -> Program[None]:
+        yield API.post("/v1/volume-plans", {"services": self.bodies}, owner=self.owner)
+
+
+class RecordProject(Step, frozen=True):
+    """Store the current versions of a project's services as a version of the project."""
+
+    project: str
+    depends_on: dict[str, list[str]]
+
+    @property
+    def title(self) -> str:
+        return "record the version"
+
+    def perform(self, memo: Document) -> Program[None]:
+        try:
+            yield API.post(
+                f"/v1/projects/{quoted(self.project)}/versions", {"depends_on": self.depends_on}, owner=self.owner
+            )
+        except ApiProblem as error:
+            if not is_too_new(error):
+                raise
+
+
+def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
+    """Check all services against the cluster without changing anything. Raises ApiProblem with the member `service`."""
+    _check_distinct_ports(body.services)
+    plans: dict[str, Document] = {}
+    replaced, bodies = set(body.remove), []
+    for each in body.services:
+        try:
+            plan = plans[each.name] = yield from _check_service(each, owner, replaced, body.shared_volumes)
+        except ApiProblem as error:
+            raise reworded(error, str(error), service=each.name) from None
+        replaced.add(plan["name"])
+        bodies.append(each.as_job() | ({} if each.runs_once else {"name": plan["name"], "replicas": plan["replicas"]}))
+    failures = [
+        f"Deployment of version {plan['version']} of {name} would fail: {plan['would_fail'].rstrip('.')}."
+        for name, plan in plans.items()
+        if body.require_nodes and plan.get("would_fail")
+    ]
+    if failures or len(bodies) == 1:
+        return ProjectPlan(plans, {}, failures)
+    placed = yield API.post("/v1/volume-plans", {"services": bodies}, owner=owner, plan=1)
+    return ProjectPlan(plans, placed["nodes"], [])
+
+
+def require_feasible(plan: ProjectPlan) -> None:
+    if plan.would_fail:
+        raise problem(f"{' '.join(plan.would_fail)} Nothing was changed.", FAILED)
+
+
+def _check_service(
+    service: ProjectService, owner: str | None, replaced: Collection[str], shared: bool
+) -> Program[Document]:
+    """Return the plan of one service. It may take over ports from the services in `replaced`, which change first."""
+    query = {"shared": 1 if shared else None, "owner": owner, "plan": 1}
+    body = service.as_job() if service.runs_once else service.definition
+    try:
+        return dict((yield API.deploy_service(service.name, body, **query)))
+    except ApiProblem as error:
+        if error.status != 409 or service.runs_once or not (service.ports and replaced):
+            raise
+    others = yield API.list_services(owner=owner)
+    published = (text for each in others if each["name"] in replaced for text in each["publish"])
+    freed = {(int(text.partition(":")[0]), "udp" if "/udp" in text else "tcp") for text in published}
+    networking = body["networking"] | {"publish": [each for key, each in service.ports.items() if key not in freed]}
+    return dict((yield API.deploy_service(service.name, body | {"networking": networking}, **query)))
+
+
+def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
+    publishers: dict[tuple[int, str], str] = {}
+    for each in services:
+        for port, protocol in () if each.runs_once else each.ports:
+            if (first := publishers.setdefault((port, protocol), each.name)) != each.name:
+                raise problem(
+                    f"The services {first} and {each.name} both publish port {port}/{protocol}. Change one of them. "
+                    "Nothing was changed."
+                )
+
+
+def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str = "") -> Program[Plan]:
+    """Plan a deployment. `key` must be unique, and keeps a repeated step from running a job twice."""
+    require_feasible(checked := (yield from check_project(owner, body)))
+    removed = (yield from _select(project, owner, body.remove)) if body.remove else {}
+    steps: list[Step] = _removal([list(removed)] if removed else [], owner)
+    if checked.volumes:
+        steps.append(PlaceVolumes([each.as_job() for each in body.services], owner=owner))
+    for each in body.services:
+        if each.runs_once:
+            steps += [RunOnce(each.name, each.as_job(), f"{key}-{len(steps)}" if key else None), AwaitJob(each.name)]
+            continue
+        steps.append(Deploy(each.name, each.definition, body.shared_volumes, body.force_recreate, owner=owner))
+        if each.awaited == "service_healthy" or (each.awaited and not body.detach):
+            steps.append(AwaitServices((each.name,), only_started=each.awaited == "service_started", owner=owner))
+    names = {each.name: checked.services[each.name]["name"] for each in body.services if not each.runs_once}
+    steps.append(AwaitServices(tuple(names), detach=body.detach, owner=owner))
+    depends_on = {
+        names[each.name]: [names.get(other) or qualified_name(project, other) for other in each.depends_on]
+        for each in body.services
+        if not each.runs_once
+    }
+    return Plan([*steps, RecordProject(project, depends_on, owner=owner)], [*names.values(), *removed])
+
+
+def plan_stop(project: str, owner: str | None, body: Selection) -> Program[Plan]:
+    selected = yield from _select(project, owner, body.services)
+    stages = reversed(stages_of(selected, body.depends_on or {}))
+    return Plan([step for stage in stages for step in _scale(dict.fromkeys(stage, 0), owner)], list(selected))
+
+
+def plan_start(project: str, owner: str | None, body: Selection) -> Program[Plan]:
+    selected, steps = (yield from _select(project, owner, body.services)), []
+    for stage in stages_of(selected, body.depends_on or {}):
+        counts = {each: (body.replicas or {}).get(each, 1) for each in stage if not selected[each]["replicas"]}
+        steps += _scale(counts, owner, shared=body.shared_volumes)
+    return Plan(steps, list(selected))
+
+
+def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Plan]:
+    selected = yield from _select(project, owner, body.services)
+    steps = _removal(stages_of(selected, body.depends_on or {}), owner)
+    listed = (yield from volumes_of(owner)) if body.volumes else {}
+    for name in (each for each in body.volumes if each in listed):
+        is_given_up = body.lost and any(map(listed[name].get, ("missing", "lost", "unreachable")))
+        if not is_given_up:
+            yield from check_deletion(name, owner, list(selected), force=body.force)
+        steps.append(DeleteVolume(name, is_given_up or bool(listed[name].get("missing")), owner=owner))
+    return Plan([*steps, RecordProject(project, {}, owner=owner)] if steps else [], list(selected))
+
+
+def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Program[dict[str, Document]]:
+    listed = yield API.list_services(owner=(yield from user_name(owner)))
+    services = {each["name"]: each for each in listed if each["project"] == project}
+    for name in (each for each in names or () if each not in services):
+        raise problem(f"Project {project} has no service {name!r}.{did_you_mean(name, services)}", "not-found", 404)
+    return services if names is None else {each: services[each] for each in names}
+
+
+def stages_of(names: Collection[str], depends_on: Dependencies) -> list[list[str]]:
+    """Group services, so that each group depends only on earlier groups."""
+    sorter, stages = TopologicalSorter({**dict.fromkeys(names, ()), **depends_on}), []
+    try:
+        sorter.prepare()
+    except CycleError:  # Partial deployments of different files can store a cycle.
+        return [list(names)]
+    while stage := sorter.get_ready():
+        sorter.done(*stage)
+        stages.append([each for each in stage if each in names])
+    return [each for each in stages if each]
+
+
+def _scale(replicas: Mapping[str, int], owner: str | None, *, shared: bool = False) -> list[Step]:
+    steps: list[Step] = [Scale(name, count, shared, owner=owner) for name, count in replicas.items()]
+    return [*steps, AwaitServices(tuple(replicas), owner=owner)] if steps else []
+
+
+def _removal(stages: Sequence[Sequence[str]], owner: str | None) -> list[Step]:
+    """Return the steps that stop services, each before those that it depends on, and then remove them."""
+    stops = [step for stage in reversed(stages) for step in _scale(dict.fromkeys(stage, 0), owner)]
+    return [*stops, *(RemoveService(name, owner=owner) for stage in stages for name in stage)]

@@ -1,0 +1,287 @@
+"""Store operations, and perform the steps of those that belong to this node."""
+
+from __future__ import annotations
+
+import secrets
+import time
+import zlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import Any, TypeVar, Union
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from cluster.operations import Line, LineKind, Operation, expired, overlapping, predecessors
+from node.base import logs
+from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, TooLarge
+from node.base.security.secret_box import SecretBox
+from node.base.security.tokens import Principal
+from node.operations import containers, project_versions
+from node.operations.program import CANCELLED, FAILED, Activity, Pause, Plan, Program, Request, Step, perform, problem
+from node.operations.volumes import abandon_transfer
+from node.store.store import Store
+from node.store.tables import Kind, Table
+
+__all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive"]
+
+OPERATIONS = Kind("operations", Operation)
+PROJECTS = Kind("projects", project_versions.Project)
+PAYLOAD_BYTES_MAX = 256 << 10
+UNFINISHED_PER_OWNER_MAX = 100
+CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
+LINES_PER_CLAIM = 10**6
+T = TypeVar("T")
+
+log = logs.get("operations")
+
+
+class Caller(msgspec.Struct, frozen=True):
+    """The identity with which an operation sends its requests. `consent` lists the risks that the user accepted."""
+
+    principal: Principal
+    is_host_user: bool = False
+    consent: str = ""
+
+
+Send = Callable[[Caller, Request], Awaitable[tuple[Any, Sequence[str]]]]
+"""Sends a request to this node's API. Returns the response and its warnings about risks, or raises ApiProblem."""
+
+
+@dataclass
+class Output:
+    """The output of a program that is not stored yet."""
+
+    number: int = 0
+    lines: list[Line] = field(default_factory=list)
+    activity: str = ""
+    on_change: Callable[[], None] = lambda: None
+    _warned: set[str] = field(default_factory=set)
+
+    def add(self, line: Line) -> None:
+        if line.kind is not LineKind.WARNING or line.text not in self._warned:
+            self._warned |= {line.text} if line.kind is LineKind.WARNING else set()
+            self.number += 1
+            self.lines.append(replace(line, number=self.number))
+            self.on_change()
+
+
+async def drive(program: Program[T], send: Send, caller: Caller, output: Output) -> T:
+    """Perform the effects of a program, and return its result. Raises its ApiProblem."""
+    resume: Callable[[], Any] = partial(program.send, None)
+    while True:
+        try:
+            effect = resume()
+        except StopIteration as stop:
+            value: T = stop.value
+            return value
+        resume = partial(program.send, None)
+        if isinstance(effect, Request):
+            try:
+                response, risks = await send(caller, effect)
+            except ApiProblem as error:
+                resume = partial(program.throw, error)
+                continue
+            for text in risks:
+                output.add(Line(LineKind.WARNING, text))
+            resume = partial(program.send, response)
+        elif isinstance(effect, Pause):
+            await trio.sleep(effect.seconds)
+            resume = partial(program.send, trio.current_time())
+        elif isinstance(effect, Activity):
+            output.activity = effect.text
+        else:
+            output.add(effect)
+
+
+@cache
+def _payload_decoder() -> msgspec.msgpack.Decoder[tuple[Caller, list[Step]]]:
+    steps: Any = Union[tuple(Step.__subclasses__())]  # noqa: UP007 (the operator needs the members one by one)
+    return msgspec.msgpack.Decoder(tuple[Caller, list[steps]])
+
+
+class Operations:
+    """The cluster's operations and projects, as one node sees them. Keep `run` running."""
+
+    def __init__(self, store: Store, box: SecretBox, node: str) -> None:
+        self.projects = Table(store, PROJECTS)
+        self._table = Table(store, OPERATIONS)
+        self._store, self._box, self._node = store, box, node
+        self._changed = trio.Event()
+        self._outputs: dict[str, Output] = {}
+        """The output of the current step of each operation that runs here."""
+        self._table.subscribe(self._on_stored)
+
+    def _on_stored(self, _changes: Mapping[str, Operation | None]) -> None:
+        self._notify()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def wait_for_change(self) -> None:
+        await self._changed.wait()
+
+    def all(self) -> list[Operation]:
+        return sorted((each for _, each in self._table.items()), key=lambda each: each.created_unix_s)
+
+    def view(self, id_: str) -> tuple[Operation, str]:
+        """Return an operation with all its output so far, and its current activity. Raises NotFound."""
+        if (operation := self._table.get(id_)) is None:
+            raise NotFound(f"Operation {id_} has expired.", code="unknown-operation")
+        output, last = self._outputs.get(id_) or Output(), operation.lines[-1].number if operation.lines else 0
+        return operation.with_lines(each for each in output.lines if each.number > last), output.activity
+
+    async def find(self, id_: str) -> Operation | None:
+        """Return an operation, even if its record has not reached this node yet."""
+        if self._table.get(id_) is None:
+            await self._store.refresh()
+        return self._table.get(id_)
+
+    def _require_free(self, targets: Collection[str], exclusive_before: Collection[str]) -> None:
+        for each in self.all():
+            if (each.is_exclusive or each.id in exclusive_before) and not set(targets).isdisjoint(each.targets):
+                raise Conflict(
+                    f"The {each.kind} of {each.subject} is in progress. Wait for it with `fofoca operation logs -f "
+                    f"{each.id}`, or stop it with `fofoca operation cancel {each.id}`.",
+                    code="operation-in-progress",
+                )
+
+    async def start(
+        self, caller: Caller, owner: str, kind: str, subject: str, plan: Plan, output: Output, busy: Collection[str]
+    ) -> Operation:
+        """Store an operation, and cancel the earlier ones on its targets. Raises Conflict or an error of the store.
+
+        `busy` lists the operations that were exclusive before the plan was made. The plan may have seen a workload that
+        one of them had stopped.
+        """
+        targets = (*(f"service/{owner}/{each}" for each in plan.services), *(f"node/{each}" for each in plan.nodes))
+        self._require_free(targets, busy)
+        superseded, id_, unix_s = overlapping(targets, self.all()), secrets.token_hex(5), time.time()
+        if sum(each.owner == owner and not each.is_finished for each in self.all()) >= UNFINISHED_PER_OWNER_MAX:
+            raise Conflict(f"{owner} has {UNFINISHED_PER_OWNER_MAX} unfinished operations. Run `fofoca operation ls`.")
+        payload = zlib.compress(msgspec.msgpack.encode((caller, plan.steps))) if plan.steps else b""
+        if len(payload) > PAYLOAD_BYTES_MAX:
+            raise TooLarge(
+                f"The request exceeds {PAYLOAD_BYTES_MAX >> 10} KiB after compression. Deploy fewer services at a time."
+            )
+        operation = Operation(
+            id=id_, owner=owner, kind=kind, subject=subject, targets=targets, node=self._node,
+            created_unix_s=max([unix_s, *(each.created_unix_s + 0.001 for each in superseded)]),
+            rules=tuple(each.rule for each in plan.steps), finished_unix_s=0.0 if plan.steps else unix_s,
+            payload=self._box.encrypt(payload, id_) if self._box.has_key and payload else payload,
+        ).with_lines(output.lines)  # fmt: skip
+        await self._table.update(id_, lambda _: operation)
+        for each in superseded if plan.steps else ():
+            await self.cancel(each.id, f"was superseded by the {kind} {id_}")
+        return operation
+
+    async def cancel(self, id_: str, reason: str) -> None:
+        await self._table.update(id_, lambda stored: stored and stored.cancelled(reason))
+
+    async def run(self, send: Send, leader: Callable[[], str], alive: Callable[[], Collection[str]]) -> None:
+        """Run this node's operations, and as the leader those of failed nodes, until cancelled."""
+
+        def is_mine(operation: Operation) -> bool:
+            return operation.may_claim(self._node, leader(), alive())
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                changed, operations = self._changed, self.all()
+                unfinished = [each for each in operations if not each.is_finished]
+                for each in unfinished:
+                    if each.id not in self._outputs and is_mine(each) and not predecessors(each, unfinished):
+                        self._outputs[each.id] = Output(on_change=self._notify)
+                        nursery.start_soon(self._run_one, each.id, send, is_mine)
+                for each in expired(operations, time.time()) if operations and leader() == self._node else ():
+                    self._table.offer_soon(each.id, None)
+                with trio.move_on_after(CHECK_S if unfinished else EXPIRY_CHECK_S):
+                    await changed.wait()
+
+    async def _run_one(self, id_: str, send: Send, is_mine: Callable[[Operation], bool]) -> None:
+        output, claimed = self._outputs[id_], list[Operation]()
+
+        def claim(stored: Operation | None) -> Operation | None:
+            claimed[:] = [stored.claimed(self._node)] if stored is not None and is_mine(stored) else []
+            return claimed[0] if claimed else stored
+
+        try:
+            await self._update(id_, claim)
+            output.number = claimed[0].claims * LINES_PER_CLAIM if claimed else 0
+            while claimed and (current := self._owned(claimed[0])) is not None:
+                await self._advance(current, send, output)
+        finally:
+            del self._outputs[id_]
+
+    def _owned(self, mine: Operation) -> Operation | None:
+        """Return the stored operation, unless it has finished or another node has taken over."""
+        stored = self._table.get(mine.id)
+        is_owned = stored is not None and (stored.node, stored.claims) == (mine.node, mine.claims)
+        return stored if is_owned and stored is not None and not stored.is_finished else None
+
+    async def _advance(self, operation: Operation, send: Send, output: Output) -> None:
+        """Perform the current step, and store its result."""
+        memo, error = dict(operation.memo), None
+        try:
+            await self._perform(operation, memo, send, output)
+        except ApiProblem as failure:
+            error = failure.document
+        except Exception as bug:
+            log.exception("an operation failed with an internal error", operation=operation.id)
+            error = problem(f"Internal error in the agent of {self._node} ({type(bug).__name__}).", FAILED).document
+        if error is not None and operation.error is not None:
+            output.add(Line(LineKind.WARNING, f"Cannot {operation.rules[operation.position].title}: {error['detail']}"))
+
+        def advance(stored: Operation | None) -> Operation | None:
+            if stored is None or self._owned(operation) is None or stored.position != operation.position:
+                return stored
+            return replace(stored, memo=memo).with_lines(output.lines).after_step(error, time.time())
+
+        await self._update(operation.id, advance)
+        output.lines, output.activity = [], ""
+
+    async def _perform(self, operation: Operation, memo: dict[str, Any], send: Send, output: Output) -> None:
+        """Perform the current step until it is over, cancelled or taken over. Raises ApiProblem."""
+        payload = self._box.decrypt(operation.payload, operation.id) if self._box.has_key else operation.payload
+        if payload is None:
+            raise problem("The cluster key that encrypted the operation was removed. Repeat the command.", FAILED)
+        caller, steps = _payload_decoder().decode(zlib.decompress(payload))
+
+        def must_stop() -> bool:
+            return (current := self._owned(operation)) is None or current.must_interrupt
+
+        async def watch() -> None:
+            while not must_stop():
+                await self._changed.wait()
+            nursery.cancel_scope.cancel()
+
+        outcome: list[ApiProblem | None] = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            try:
+                if not must_stop():
+                    outcome.append(await drive(perform(steps[operation.position], memo), send, caller, output))
+            except ApiProblem as error:
+                outcome.append(error)
+            nursery.cancel_scope.cancel()
+        if not outcome and (current := self._owned(operation)) is not None:
+            await drive(abandon_transfer(memo), send, caller, output)
+            raise problem(f"The {operation.kind} of {operation.subject} {current.cancellation}.", CANCELLED)
+        if outcome and outcome[0] is not None:
+            raise outcome[0]
+
+    async def _update(self, id_: str, change: Callable[[Operation | None], Operation | None]) -> None:
+        """Change an operation, and retry until that is durable.
+
+        Its steps could not progress without a quorum either.
+        """
+        while True:
+            try:
+                await self._table.update(id_, change)
+            except NodeError as error:
+                log.info("cannot store an operation's progress; retrying", operation=id_, why=str(error))
+                await trio.sleep(RETRY_S)
+            else:
+                return

@@ -1,0 +1,249 @@
+"""The steps that change a service or run a job, and the texts that describe a service's status."""
+
+from __future__ import annotations
+
+from node.base.errors import ApiProblem
+from node.base.plain_text import printable
+from node.operations.job_outcome import describe_outcome
+from node.operations.program import (
+    API,
+    FAILED,
+    Document,
+    Pause,
+    Program,
+    Step,
+    is_temporary,
+    problem,
+    progress,
+    result,
+    unless_missing,
+    warnings_of,
+)
+
+POLL_S = 10.0
+ROLLBACK_S_MAX = 60.0
+"""How long to wait for the rollback to the previous version after a deployment has failed."""
+
+
+class Deploy(Step, frozen=True):
+    """Create or replace a service. With `recreate`, its instances are replaced even if nothing has changed."""
+
+    name: str
+    body: Document
+    shared: bool = False
+    recreate: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"deploy {self.name}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        query = {"shared": 1 if self.shared else None, "owner": self.owner}
+        planned = (yield API.deploy_service(self.name, self.body, **query, plan=1)) if self.recreate else None
+        status = yield API.deploy_service(self.name, self.body, **query)
+        yield from warnings_of(status)
+        if planned is not None and any(each["action"] == "keep" for each in planned["instances"]):
+            status = yield API.restart_service(status["name"], owner=self.owner)
+        remember(memo, self.name, status)
+
+
+class Scale(Step, frozen=True):
+    """Set the number of a service's instances."""
+
+    name: str
+    replicas: int
+    shared: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"scale {self.name} to {self.replicas}" if self.replicas else f"stop {self.name}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        query = {"shared": 1 if self.shared else None, "owner": self.owner}
+        remember(memo, self.name, (yield API.scale_service(self.name, self.replicas, **query)))
+
+
+class RollBack(Step, frozen=True):
+    """Return a service to a stored version."""
+
+    name: str
+    version: int
+
+    @property
+    def title(self) -> str:
+        return f"roll {self.name} back to version {self.version}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        remember(memo, self.name, (yield API.roll_back_service(self.name, self.version, owner=self.owner, shared=1)))
+
+
+class RemoveService(Step, frozen=True):
+    """Remove a service."""
+
+    name: str
+    quiet: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"remove {self.name}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        yield from unless_missing(API.remove_service(self.name, owner=self.owner))
+        if not self.quiet:
+            yield result(f"{self.name}: removed")
+
+
+class AwaitServices(Step, frozen=True):
+    """Wait for services that earlier steps have changed, and report each once.
+
+    `only_started` accepts a service that runs but is unhealthy, because it may in turn need its dependents. A later
+    step must then wait for it again. `detach` reports the services without waiting.
+    """
+
+    names: tuple[str, ...]
+    only_started: bool = False
+    detach: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"wait for {', '.join(self.names[:5])}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        errors = []  # One unhealthy service must not hide the others.
+        for key in (each for each in self.names if each in memo):
+            try:
+                yield from self._await(memo, key)
+            except ApiProblem as error:
+                if is_temporary(error):
+                    raise
+                errors.append(str(error))
+        if errors:
+            raise problem(" ".join(f"{each.rstrip('.')}." for each in errors), FAILED)
+
+    def _await(self, memo: Document, key: str) -> Program[None]:
+        name, version = memo[key]
+        status = yield API.get_service(name, owner=self.owner)
+        if not self.detach:
+            status = yield from follow(status, version, self.owner)
+        if self.only_started and status["version"] == version and _unhealthy_reason(status):
+            return
+        yield result(summary(status))
+        if not self.detach:
+            require_deployed(status, version)
+        del memo[key]
+
+
+class RunOnce(Step, frozen=True):
+    """Submit a service's command as a job. `key` makes a repeated submission return the same job."""
+
+    name: str
+    body: Document
+    key: str | None = None
+
+    @property
+    def title(self) -> str:
+        return f"run {self.name}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        accepted = yield API.submit_job(self.body, key=self.key)
+        memo[self.name] = accepted["id"]
+        yield progress(f"{self.name}: running once as job {accepted['id']}")
+
+
+class AwaitJob(Step, frozen=True):
+    """Wait until the job of a `RunOnce` step has succeeded."""
+
+    name: str
+
+    @property
+    def title(self) -> str:
+        return f"wait for {self.name}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        job = yield API.get_job(memo[self.name], wait_s=POLL_S)
+        while job["state"] not in ("succeeded", "failed", "cancelled", "lost"):
+            job = yield API.get_job(job["id"], wait_s=POLL_S)
+        if job["state"] != "succeeded":
+            raise problem(
+                f"{self.name} must succeed before the services that depend on it can start: {describe_outcome(job)}. "
+                f"See `fofoca logs {job['id']}`.",
+                FAILED,
+            )
+        yield result(f"{self.name}: succeeded as job {job['id']}")
+
+
+def remember(memo: Document, key: str, status: Document) -> None:
+    """Record the full name and the desired version of a changed service, for `AwaitServices`."""
+    memo[key] = status["name"], status["version"]
+
+
+def follow(status: Document, version: int, owner: str | None) -> Program[Document]:
+    """Report a deployment's progress until the service settles, possibly on another version. Return its last status."""
+    name, reported, rollback_s = status["name"], "", None
+    while not _is_settled(status, version):
+        activity = "waiting for the instances to exit" if _is_stopping(status) else status["doing"]
+        if activity and activity != reported:
+            yield progress(f"{name}: {(reported := activity)}")
+        if status["version"] != version:
+            now_s = yield Pause(0)
+            rollback_s = now_s if rollback_s is None else rollback_s
+            if now_s - rollback_s > ROLLBACK_S_MAX:
+                break
+        status = yield API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=owner)
+    return status
+
+
+def require_deployed(status: Document, version: int) -> None:
+    """Raise ApiProblem unless a settled service runs `version` and is healthy."""
+    if status["version"] != version:
+        raise problem(_deployment_error(status, version), FAILED)
+    if reason := _unhealthy_reason(status):
+        raise problem(f"{status['name']} is unhealthy but still running: {reason}", FAILED)
+
+
+def _unhealthy_reason(status: Document) -> str:
+    """Return why an instance of the current version failed a report-only health check, or ""."""
+    unhealthy = (each for each in status["instances"] if each.get("unhealthy") and each["version"] == status["version"])
+    return next((printable(each["reason"]) or "its health checks failed" for each in unhealthy), "")
+
+
+def _is_settled(status: Document, version: int) -> bool:
+    """Return whether the service is healthy, unhealthy, failed, or superseded by a newer version."""
+    return (
+        (status["state"] in ("healthy", "failed") and not _is_stopping(status))
+        or status["version"] > version
+        or bool(_unhealthy_reason(status))
+    )
+
+
+def _is_stopping(status: Document) -> bool:
+    """Return whether a service was scaled to zero and still has instances that have not exited."""
+    return not status["replicas"] and bool(status["leaving"] or status["instances"])
+
+
+def _deployment_error(status: Document, version: int) -> str:
+    if status["failed_version"] == version:
+        reason = status["failed_reason"]
+        rollback_note = (
+            f"Version {status['version']} is still running."
+            if status["version"]
+            else "There is no previous version to roll back to."
+        )
+        return f"Deployment of version {version} of {status['name']} failed: {reason.rstrip('.')}. {rollback_note}"
+    return f"{status['name']} is running version {status['version']}, because another deployment superseded yours."
+
+
+def display_state(status: Document) -> str:
+    """Return the state to display.
+
+    The API reports `degraded` even if no instance is ready, which is shown as `down`.
+    """
+    return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])
+
+
+def summary(status: Document) -> str:
+    if not status["replicas"] and status["state"] == "healthy":
+        return f"{status['name']}: version {status['version']}, {'stopping' if _is_stopping(status) else 'stopped'}"
+    activity = f": {status['doing']}" if status["doing"] else ""
+    ready = f"{status['ready']} of {status['replicas']} instances ready"
+    return f"{status['name']}: version {status['version']}, {display_state(status)}, {ready}{activity}"

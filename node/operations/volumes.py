@@ -1,0 +1,296 @@
+"""The steps that copy, move and delete user volumes, and the plan of a drain that moves them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+
+from cluster.operations import When
+from node.base.errors import ApiProblem
+from node.operations.program import (
+    API,
+    FAILED,
+    TEMPORARY,
+    Activity,
+    Document,
+    Pause,
+    Plan,
+    Program,
+    Request,
+    Step,
+    patiently,
+    problem,
+    progress,
+    result,
+    reworded,
+    unless_missing,
+    user_name,
+    warning,
+)
+from scheduler.model.formatting import abbreviate_list, did_you_mean, format_size
+from scheduler.model.system_container import describe_volume
+
+RELEASE_POLL_S, DRAIN_POLL_S = 0.2, 0.5
+NAMED_MAX = 20
+TRANSFER = "transfer"
+"""The key of the memo under which a running transfer is noted, so that it can be cancelled."""
+
+
+def volumes_of(owner: str | None) -> Program[dict[str, Document]]:
+    """Return a user's volumes by name."""
+    return {each["name"]: each for each in (yield API.list_volumes(owner=(yield from user_name(owner))))}
+
+
+def await_release(name: str, owner: str | None) -> Program[Document]:
+    """Wait until no task that uses a volume is shutting down. Return the volume, which is empty if it does not exist.
+
+    Requests such as a cancellation return before their tasks have written their last data.
+    """
+    is_reported = False
+    while stopping := (volume := (yield from volumes_of(owner)).get(name, {})).get("stopping"):
+        if not is_reported:
+            yield progress(f"Waiting for {describe_tasks(volume, stopping)} to exit.")
+        is_reported = True
+        yield Pause(RELEASE_POLL_S)
+    return volume
+
+
+def describe_tasks(volume: Document, tasks: Sequence[str]) -> str:
+    names = volume.get("job_names", {})
+    described = [f"{names[each]} (task {each})" if names.get(each) else f"task {each}" for each in tasks]
+    return abbreviate_list(described, 5) if described else ""
+
+
+def is_unavailable(volume: Document) -> bool:
+    return bool(volume.get("unreachable") or volume.get("missing"))
+
+
+def require_node(name: str) -> Program[Document]:
+    """Return a node. Raises ApiProblem if the cluster has none of that name."""
+    nodes: dict[str, Document] = {each["name"]: each for each in (yield API.list_nodes())}
+    if name not in nodes:
+        hint = f"{did_you_mean(name, nodes)} Run `fofoca nodes` to list the nodes."
+        raise problem(f"There is no node {name!r}.{hint}", "not-found", 404)
+    return nodes[name]
+
+
+def _transfer(name: str, owner: str | None, body: Document, memo: Document) -> Program[Document]:
+    """Run a copy or a move on the volume's node, and return its final status."""
+    status: Document = yield API.transfer_volume(name, body, owner=owner)
+    path = memo[TRANSFER] = f"/v1/nodes/{status['node']}/transfers/{status['id']}"
+    while status["state"] == "running":
+        yield Activity(f"{name}: {format_size(status['bytes'])} transferred" if status["bytes"] else "copying")
+        if (status := (yield from unless_missing(API.get(path, wait=1)))) is None:
+            raise problem(f"The agent that had to {body['kind']} the volume {name} was restarted.", TEMPORARY)
+    del memo[TRANSFER]
+    if status["state"] != "succeeded":
+        code = TEMPORARY if status.get("is_temporary") else FAILED
+        raise problem(f"Cannot {body['kind']} the volume {name}: {status['error'].rstrip('.')}.", code)
+    for text in status["warnings"]:
+        yield warning(f"{name}: {text}")
+    return status
+
+
+def abandon_transfer(memo: Document) -> Program[None]:
+    """Cancel the transfer of an interrupted step, so that its volume is released at once."""
+    try:
+        if TRANSFER in memo:
+            yield from unless_missing(API.delete(memo.pop(TRANSFER)))
+    except ApiProblem as error:
+        yield warning(f"Cannot cancel the transfer, which expires in a minute: {error}")
+
+
+class CopyVolume(Step, frozen=True):
+    """Replace the files of `target` with those of `source`. `done` is the line that reports the success."""
+
+    source: str
+    target: str
+    done: str = ""
+    is_exclusive = True
+
+    @property
+    def title(self) -> str:
+        return f"copy the {describe_volume(self.source)}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        for name in (self.source, self.target):
+            yield from await_release(name, self.owner)
+        yield from _transfer(self.source, self.owner, {"kind": "copy", "to": self.target, "replace": True}, memo)
+        if self.done:
+            yield result(self.done)
+
+
+class MoveVolume(Step, frozen=True):
+    """Move a volume, unless it is on `node` already. If `node` is empty, the volume's agent chooses it."""
+
+    name: str
+    node: str = ""
+    is_exclusive = True
+
+    @property
+    def title(self) -> str:
+        return f"move the {describe_volume(self.name)} to {self.node}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        if (yield from await_release(self.name, self.owner)).get("node") != self.node:
+            status = yield from _transfer(self.name, self.owner, {"kind": "move", "node": self.node}, memo)
+            yield result(f"{describe_volume(self.name)}: moved from {status['node']} to {status['target']}")
+
+
+class DeleteVolume(Step, frozen=True):
+    """Delete a volume that `check_deletion` has accepted. `lost` gives up a volume that is unavailable."""
+
+    name: str
+    lost: bool = False
+    quiet: bool = False
+    is_exclusive = True
+
+    @property
+    def title(self) -> str:
+        return f"delete the {describe_volume(self.name)}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        if (yield from await_release(self.name, self.owner)):
+            yield from delete(self.name, self.owner, lost=self.lost, force=True)
+        if not self.quiet:
+            yield result(f"volume {self.name}: deleted")
+
+
+def delete(name: str, owner: str | None, *, lost: bool, force: bool) -> Program[None]:
+    query = {"owner": owner, "lost": "yes" if lost else None}
+    if not (force and (yield from _if_supported(API.remove_volume(name, **query, force="yes")))):
+        yield API.remove_volume(name, **query)
+
+
+def check_deletion(name: str, owner: str | None, services: Sequence[str], *, force: bool = False) -> Program[None]:
+    """Warn, ask or fail if a volume is missing or unreachable, or if others than `services` mount it."""
+    query = {"dry_run": "yes", "without": ",".join(services), "force": "yes" if force else None, "owner": owner}
+    try:
+        yield from _if_supported(API.remove_volume(name, **query))
+    except ApiProblem as error:
+        if error.status != 503:
+            raise
+        advice = "Run `fofoca volume ls` to see which node has the volume, and whether that node is back."
+        raise reworded(error, f"Cannot delete the volume {name}: {str(error).rstrip('.')}. {advice}") from None
+
+
+def _if_supported(request: Request) -> Program[bool]:
+    """Send a removal. Return False if a node rejects a parameter, as the previous release does without any effect."""
+    try:
+        yield request
+    except ApiProblem as error:
+        if error.document.get("field") in ("force", "dry_run", "without"):
+            return False
+        raise
+    return True
+
+
+# --- Drains
+
+
+class DrainBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The nodes to drain. Batch tasks may continue to run for `deadline_s`, or by default until they finish."""
+
+    nodes: list[str]
+    deadline_s: float | None = None
+
+
+class Drain(Step, frozen=True):
+    """Cordon a node, and stop or move its tasks."""
+
+    node: str
+    deadline_s: float | None = None
+
+    @property
+    def title(self) -> str:
+        return f"drain {self.node}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        response = yield API.post(f"/v1/nodes/{self.node}/drain", {}, deadline_s=self.deadline_s)
+        for text in response.get("warnings", ()):
+            if "--move-volumes" not in text:  # The previous release has no codes for these warnings.
+                yield progress(f"{self.node}: {text}")
+
+
+class Uncordon(Step, frozen=True):
+    """Undo a cancelled drain, so that the services whose volumes are still on the node run again."""
+
+    node: str
+
+    @property
+    def title(self) -> str:
+        return f"uncordon {self.node}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        if not memo.get("continues"):
+            yield API.post(f"/v1/nodes/{self.node}/uncordon", {})
+            yield result(f"{self.node}: accepts tasks again")
+
+
+class Evacuate(Step, frozen=True):
+    """Move each volume off some nodes once no task uses it."""
+
+    nodes: tuple[str, ...]
+
+    @property
+    def title(self) -> str:
+        return f"move the volumes of {abbreviate_list(self.nodes, 5)}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        failed: list[str] = []
+        awaited: set[str] = set()
+        while remaining := [each for each in (yield from stored_on(self.nodes)) if describe(each) not in failed]:
+            for each in remaining:
+                if each["used_by"] and describe(each) not in awaited:
+                    awaited.add(describe(each))
+                    yield progress(f"Waiting for {abbreviate_list(each['used_by'], 5)} to stop using {describe(each)}.")
+                elif not each["used_by"]:
+                    try:
+                        yield from patiently(partial(self._move, each, memo))
+                    except ApiProblem as error:
+                        failed.append(describe(each))
+                        yield progress(f"{describe(each)}: {error}")
+            if any(each["used_by"] for each in remaining):
+                yield Pause(DRAIN_POLL_S)
+        if failed:
+            memo["continues"] = True  # The operator may still need the nodes empty.
+            raise problem(
+                f"The drain continues, but these were not moved: {abbreviate_list(failed, NAMED_MAX)}.", FAILED
+            )
+
+    def _move(self, volume: Document, memo: Document) -> Program[None]:
+        # An attempt that lost its response may have moved the volume.
+        if (yield from volumes_of(volume["owner"])).get(volume["name"], {}).get("node") in self.nodes:
+            yield from MoveVolume(volume["name"], owner=volume["owner"]).perform(memo)
+
+
+def stored_on(nodes: Sequence[str]) -> Program[list[Document]]:
+    return [each for each in (yield API.list_volumes()) if each["node"] in nodes]
+
+
+def describe(volume: Document) -> str:
+    return f"{volume['owner']}'s {describe_volume(volume['name'])}"
+
+
+def warn_about_volumes(nodes: Sequence[str]) -> Program[None]:
+    """Report the volumes and containers that a plain drain leaves on the nodes."""
+    volumes = yield from stored_on(nodes)
+    for node in nodes:
+        if names := [describe(each) for each in volumes if each["node"] == node]:
+            yield progress(
+                f"{node}: These stay on the node, and tasks that use them cannot run elsewhere: "
+                f"{abbreviate_list(names, NAMED_MAX)}. To move them, run `fofoca drain {node} --move-volumes`."
+            )
+
+
+def plan_drain(body: DrainBody) -> Program[Plan]:
+    names, undo = tuple(dict.fromkeys(body.nodes)), []
+    for name in names:
+        node = yield from require_node(name)
+        if node["state"] not in ("alive", "suspect"):
+            raise problem(f"Cannot move the volumes of {name}: the node's state is {node['state']}. Start it first.")
+        if node.get("accepting", True):
+            undo.append(Uncordon(name, when=When.FAILURE))
+    return Plan([*(Drain(name, body.deadline_s) for name in names), Evacuate(names), *undo], nodes=names)
