@@ -42,11 +42,13 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.files.exchange import FileExchange
+from node.containers.files.layers import LayerCache
 from node.containers.runtime.factory import RuntimeKind, lxc_problems, open_runtime
 from node.containers.runtime.runtime import Runtime
 from node.driver.demand import INTERVAL_S as DEMAND_INTERVAL_S
 from node.driver.demand import DemandSampler
 from node.driver.usage import UsageMeter
+from scheduler.model.cluster_version import CURRENT
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS
 from scheduler.model.task_range import RANGES, RANGES_FOR_ALL
@@ -158,7 +160,10 @@ class NodeContainers:
 
     def runner_services(self, base: BaseParts, files: FileExchange) -> RunnerServices:
         settings, offered = self._config.runtime, base.inventory.allocatable
-        root = self._directory.root
+        root, has_mounts = self._directory.root, "rootfs" in base.runtime.features
+        # The previous release, to which a rollback is possible until then, cannot adopt a layered work directory.
+        may_share = partial(base.version.allows, CURRENT)
+        layers = LayerCache(self._directory.layers, files.store, self._config.files.cache_bytes, may_share)
         return RunnerServices(
             node=self._name,
             runtime=base.runtime,
@@ -166,7 +171,7 @@ class NodeContainers:
             ranges=self.ranges,
             network=base.network,
             output=OutputStore(root / "output", OUTPUTS_MAX, OUTPUT_BYTES_MAX),
-            work=WorkDirectories(self._directory.work, files, base.peers, mounted="rootfs" in base.runtime.features),
+            work=WorkDirectories(self._directory.work, files, base.peers, layers, mounted=has_mounts),
             grants=base.grants,
             limiter=self._limiter(base),
             devices=DeviceGrants(DevicePool(root / "devices.json", base.devices.instances), base.runtime.features),

@@ -49,6 +49,8 @@ class DataDirectory:
         """The image store (node.containers.images)."""
         self.files = root / "files"
         """Users' uploads and artifacts (node.containers.files.store)."""
+        self.layers = root / "extracted"
+        """The extracted uploads that tasks share (node.containers.files.layers)."""
         self.work = root / "work"
         """The work directories of tasks (node.containers.allocations.work_directories)."""
         self.containers = root / "containers"

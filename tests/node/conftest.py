@@ -30,6 +30,7 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.files.exchange import FileExchange
+from node.containers.files.layers import LayerCache
 from node.containers.files.store import FileStore
 from node.containers.images.exchange import ImageExchange
 from node.containers.images.names import ImageNames
@@ -78,6 +79,7 @@ class Disk:
         handle = self.runtime = runtime(self.containers)
         self.cores = CorePool(self.directory / "cores", {0: range(4), 1: range(4, 8)}, 7)
         files = FileExchange(FileStore(self.directory / "files", 1 << 20, 3600), peers, list, nursery)
+        layers = LayerCache(self.directory / "extracted", files.store, 0, lambda: True)
         host = RunnerServices(
             node="n1",
             runtime=handle,
@@ -85,7 +87,7 @@ class Disk:
             ranges=UserRanges(self.directory / "user_ranges.json", 100_000, 10),
             network=self.network(),
             output=OutputStore(self.directory / "output", 100, 1 << 20),
-            work=WorkDirectories(self.directory / "work", files, peers, mounted=False),
+            work=WorkDirectories(self.directory / "work", files, peers, layers, mounted=False),
             grants=Grants(self.allowances, JobSecrets(None), SecretFiles(self.directory / "secrets")),
             limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.update),
             devices=DeviceGrants(DevicePool(self.directory / "devices", DEVICES), handle.features),

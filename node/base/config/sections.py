@@ -356,6 +356,14 @@ class FilesSection(
     quota_bytes: int = setting(
         50 << 30, "Disk space on this node for one user's uploads and artifacts.", low=0, high=1 << 50
     )
+    cache_bytes: int = setting(
+        20 << 30,
+        "Disk space on this node for extracted uploads, which tasks share. 0 gives each task its own copy.",
+        trade_off="An upload that no longer fits is extracted again for its next task. "
+        "The uploads of running tasks can exceed the limit.",
+        low=0,
+        high=1 << 50,
+    )
     keep_s: float = setting(
         7 * 86_400.0, "How long uploads and artifacts are stored after their last use.", low=60, high=3660 * 86_400
     )

@@ -147,7 +147,7 @@ class AllocationRunner:
         if self._services.network is not None:
             self._services.network.recover(wanted.keys() | self._removing)
         self._services.grants.keep_only(wanted)
-        await self._services.work.keep_only(wanted)
+        await self._services.work.keep_only({name: each.spec.files.uploads for name, each in wanted.items()})
         await self._services.limiter.keep_only(wanted.keys() | self._removing)
         await self._services.devices.keep_only(wanted.keys() | self._removing)
         for allocation in wanted.values():
@@ -293,10 +293,12 @@ class AllocationRunner:
         """Fetch and extract a task's uploads and inputs. A request to stop the task cancels this."""
         allocation, host_user = live.allocation, live.allocation.spec.user
         user = host_user or (image.user(allocation.spec.security.user) if image is not None else None)
+        uid, gid = (user.uid, user.gid) if user is not None else (0, 0)
+        base = 0 if host_user else await self._user_base(allocation)
         live.fetching = trio.CancelScope()
         with live.fetching:
             if live.stop_grace_s is None:
-                await self._services.work.fill(allocation, (user.uid, user.gid) if user is not None else (0, 0))
+                await self._services.work.fill(allocation, (uid, gid), (base + uid, base + gid))
 
     def _last_lines(self, name: str) -> str:
         try:

@@ -4,6 +4,8 @@ A work directory exists from before a container starts until the container is re
 can therefore still collect the artifacts. It is below a directory that only the agent can enter, and is mounted into
 the container like a volume. If the task has a disk limit, the runtime moves the directory to the file system that
 enforces the limit, and mounts it at the same path.
+
+Large uploads are not copied into the directory. They are shared layers below it (see `layered_directory.py`).
 """
 
 from __future__ import annotations
@@ -22,10 +24,12 @@ import trio
 from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pack_matches, resolve_inside
 from node.base import logs
 from node.base.errors import NodeError, PeerRefused, PeerUnreachable
+from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
 from node.base.host.mounts.mount_calls import MountError, detach
 from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.allocations.container_spec import runs_script
 from node.containers.files.exchange import FileExchange
+from node.containers.files.layers import LayerCache, LayerKey
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.peers.rpc import Peers
 from scheduler.model.spec.transfers import WORK_TARGET, Input, is_pattern
@@ -35,6 +39,8 @@ ARTIFACTS_CALL = "job.artifacts"
 """The RPC that lists a job's artifacts at its home node. It takes (owner, `Input`) and returns `Archives`."""
 ARTIFACTS_TIMEOUT_S = 30.0
 VARIABLE = "FOFOCA_WORK_DIR"
+SHARED_BYTES_MIN = 1 << 20
+"""The size from which an upload is shared. Extracting a smaller one costs about as much as a mount."""
 
 Archives = list[tuple[str, str]]
 """The digests of archives, each with the subdirectory to extract it into."""
@@ -45,34 +51,61 @@ log = logs.get("files")
 class WorkDirectories:
     """Creates, fills and removes one node's work directories. `mounted` is false if tasks are plain processes."""
 
-    def __init__(self, root: Path, files: FileExchange, peers: Peers, *, mounted: bool) -> None:
+    def __init__(self, root: Path, files: FileExchange, peers: Peers, cache: LayerCache, *, mounted: bool) -> None:
         self.files = files
         self._root = root
         self._peers = peers
+        self._cache = cache
         self._mounted = mounted
+        self._layers: dict[str, tuple[Path, ...]] = {}
 
-    async def fill(self, allocation: Allocation, owner_ids: tuple[int, int]) -> None:
-        """Create a task's work directory with its uploads and inputs. Raises NodeError or OSError."""
-        requested, name = allocation.spec.files, str(allocation.id)
-        archives = [(digest, "") for digest in requested.uploads]
+    async def fill(self, allocation: Allocation, ids: tuple[int, int], host_ids: tuple[int, int]) -> None:
+        """Create a task's work directory with its uploads and inputs. Raises NodeError, MountError or OSError.
+
+        `ids` is the task's (uid, gid) in its container, and `host_ids` is the same user on the host.
+        """
+        requested, name, owner = allocation.spec.files, str(allocation.id), allocation.owner
+        inputs: Archives = []
         for each in requested.inputs:
-            archives += await self._artifacts_of(allocation.owner, each)
+            inputs += await self._artifacts_of(owner, each)
         await self.remove(name)  # left by an agent that exited during this setup
-        directory, owner = self._root / name, owner_ids if self._mounted else None
+        shared_count = await self._count_shared(owner, requested.uploads)
+        # An overlay cannot be idmapped, so its files need the owner that they have on the host.
+        file_ids = (host_ids if shared_count else ids) if self._mounted else None
+        directory = self._root / name
         self._root.mkdir(mode=0o700, exist_ok=True)
-        directory.mkdir()
-        if owner is not None:
-            directory.chmod(0o755)
-            os.chown(directory, *owner)
-        for digest, below in archives:
-            path = await self.files.fetch(allocation.owner, digest)
-            try:
-                await trio.to_thread.run_sync(
-                    partial(extract, _read(path), directory, digest, below=below, owner=owner)
-                )
-            except ArchiveError as error:
-                reason = str(error).replace(f"{directory}/", "")
-                raise NodeError(f"cannot extract the files {digest[:19]}: {reason}") from None
+        _create(directory, file_ids)
+        if shared_count:
+            await self._add_layers(allocation, requested.uploads[:shared_count], file_ids)
+            _create(directory := directory / UPPER, file_ids)
+        for digest, below in (*((each, "") for each in requested.uploads[shared_count:]), *inputs):
+            await self._extract(LayerKey(owner, digest, file_ids), directory, below)
+        if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
+            await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
+
+    async def _count_shared(self, owner: str, uploads: tuple[str, ...]) -> int:
+        """Return how many of the first uploads become layers. Small ones are included, because later uploads win."""
+        count = 0
+        for position, digest in enumerate(uploads, 1):
+            await self.files.fetch(owner, digest)
+            count = position if (self.files.store.size(owner, digest) or 0) >= SHARED_BYTES_MIN else count
+        return count if count and await self._cache.is_available() else 0
+
+    async def _add_layers(self, allocation: Allocation, digests: tuple[str, ...], ids: tuple[int, int] | None) -> None:
+        name, layers = str(allocation.id), []
+        for digest in reversed(dict.fromkeys(reversed(digests))):  # The kernel rejects a repeated layer.
+            key = LayerKey(allocation.owner, digest, ids)
+            layers.append(await self._cache.acquire(name, key, partial(self._extract, key)))
+        self._layers[name] = tuple(layers)
+
+    async def _extract(self, archive: LayerKey, directory: Path, below: str = "") -> None:
+        owner, digest, ids = archive
+        chunks = _read(await self.files.fetch(owner, digest))
+        try:
+            await trio.to_thread.run_sync(partial(extract, chunks, directory, digest, below=below, owner=ids))
+        except ArchiveError as error:
+            reason = str(error).replace(f"{directory}/", "")
+            raise NodeError(f"cannot extract the files {digest[:19]}: {reason}") from None
 
     async def _artifacts_of(self, owner: str, source: Input) -> Archives:
         home = self._peers.home_of(source.job)
@@ -89,10 +122,10 @@ class WorkDirectories:
 
     def add(self, spec: ContainerSpec) -> ContainerSpec:
         """Return the spec of a container that starts in its work directory."""
-        path, files = str(self._root.absolute() / spec.name), spec.files
+        path, files = str(visible_path(self._root.absolute() / spec.name)), spec.files
         if self._mounted:
             root = VolumeRoot("work", self._root, writable=True, shares_root_limit=True)
-            mount = VolumeMount(root, "", spec.name, WORK_TARGET, True)
+            mount = VolumeMount(root, "", spec.name, WORK_TARGET, True, layers=self._layers.get(spec.name, ()))
             path, files = WORK_TARGET, replace(files, volumes=(*files.volumes, mount))
         variables = {**dict(spec.env), VARIABLE: path, "PWD": path}
         return replace(spec, files=files, workdir=path, env=tuple(variables.items()))
@@ -103,7 +136,7 @@ class WorkDirectories:
         A task that would have succeeded fails if an artifact is missing or cannot be stored. In a gang, only the first
         task must produce the artifacts.
         """
-        directory, patterns = self._root / str(allocation.id), allocation.spec.files.artifacts
+        directory, patterns = visible_path(self._root / str(allocation.id)), allocation.spec.files.artifacts
         if not runs_script(allocation):
             return result
         digest = problem = ""
@@ -127,12 +160,15 @@ class WorkDirectories:
                 await trio.to_thread.run_sync(_remove_tree, self._root / name)
             except (OSError, RecursionError, MountError) as error:
                 log.warning("cannot remove a work directory", container=name, why=str(error))
+        self._layers.pop(name, None)
+        await self._cache.release(name)
 
-    async def keep_only(self, names: Collection[str]) -> None:
-        """Delete the work directories of all other containers. Call this method after a restart."""
+    async def keep_only(self, uploads: Mapping[str, Collection[str]]) -> None:
+        """Delete the work directories of all containers except those in `uploads`. Call this method after a restart."""
         for path in list(self._root.glob("*")):
-            if path.name not in names:
+            if path.name not in uploads:
                 await self.remove(path.name)
+        await self._cache.recover(uploads)
 
 
 def describe_missing(directory: Path, matches: Mapping[str, list[str]], seen_as: str) -> str:
@@ -148,6 +184,13 @@ def describe_missing(directory: Path, matches: Mapping[str, list[str]], seen_as:
         if not has_target:
             return f"the artifact {artifact} is a symbolic link whose target is not in the work directory"
     return ""
+
+
+def _create(directory: Path, owner: tuple[int, int] | None) -> None:
+    directory.mkdir()
+    if owner is not None:
+        directory.chmod(0o755)
+        os.chown(directory, *owner)
 
 
 def _exists(path: Path) -> bool:
@@ -169,8 +212,8 @@ async def _in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
 
 
 def _remove_tree(root: Path) -> None:
-    if os.path.ismount(root):
-        detach(root)
+    for path in filter(os.path.ismount, (root / MERGED, root)):
+        detach(path)
     try:
         shutil.rmtree(root)
     except PermissionError:  # An agent without root must first unlock the directories that the task made read-only.

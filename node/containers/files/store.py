@@ -55,6 +55,14 @@ class FileStore:
             if DIGEST.fullmatch(digest := DIGEST_PREFIX + path.name):
                 self._register(unquote(path.parent.name.removeprefix(_OWNER_PREFIX)), digest, path.stat().st_size)
 
+    def has_space(self) -> bool:
+        """Return whether the disk has enough free space for new data."""
+        try:
+            self._require_space()
+        except DiskFull:
+            return False
+        return True
+
     def owners(self) -> list[str]:
         return list(self._sizes)
 

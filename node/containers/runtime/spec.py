@@ -44,6 +44,8 @@ class VolumeMount:
     writable: bool
     is_file: bool = False
     """Whether the last component of `folder` names a file."""
+    layers: tuple[Path, ...] = ()
+    """The read-only layers below the directory, if it is a layered directory. Their files have host ids."""
 
 
 @dataclass(frozen=True, slots=True)

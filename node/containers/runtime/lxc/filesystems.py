@@ -17,6 +17,7 @@ from node.base.host.cgroups import PIVOT, Cgroups
 from node.base.host.mounts import new_volumes
 from node.base.host.mounts.host_files import HostMounts, remote_mounts_with
 from node.base.host.mounts.image_layers import ShiftedCopies
+from node.base.host.mounts.layered_directory import mount_layers
 from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
 from node.base.host.mounts.staged_mounts import StagedMounts
 from node.containers.images.stack import merged_directories
@@ -276,6 +277,9 @@ class ContainerFilesystems:
         yield from file_mounts[len(plan.files) :]
 
     def _volume(self, spec: ContainerSpec, volume: VolumeMount) -> Path:
+        if volume.layers:
+            merged = mount_layers(volume.root.path / volume.folder, volume.layers)
+            return self.staging.host_directory(spec.name, str(merged))
         ids = volume.root.mapping(spec.ids, spec.command_ids)
         arguments = (spec.name, volume.root, volume.owner, volume.folder, volume.writable, ids)
         if volume.is_file:

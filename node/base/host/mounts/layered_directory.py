@@ -1,0 +1,55 @@
+"""Mount a writable directory on top of shared read-only layers, with overlayfs.
+
+A layered directory has three subdirectories. `UPPER` receives all writes, `MERGED` is the mount point, and the third
+belongs to the kernel. `UPPER` stays visible beside the mount, so that `du` and size limits count only the writes.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from node.base.host.durable_file import closing_fd
+from node.base.host.mounts import mount_calls
+
+UPPER, MERGED, _KERNEL = ".upper", ".merged", ".kernel"
+
+
+def mount_layers(directory: Path, layers: Sequence[Path]) -> Path:
+    """Mount `directory/UPPER` on `layers`, of which the last is on top. Return the mount point.
+
+    Raises MountError or OSError.
+    """
+    for name in (MERGED, _KERNEL):
+        (directory / name).mkdir(exist_ok=True)
+    with ExitStack() as stack:
+        # The options must fit in one page, and paths can contain separators. Descriptors avoid both problems.
+        upper, work, *lowers = (
+            f"/proc/self/fd/{stack.enter_context(closing_fd(os.open(each, os.O_PATH | os.O_CLOEXEC)))}"
+            for each in (directory / UPPER, directory / _KERNEL, *reversed(layers))
+        )
+        # Without redirect_dir, a task could not rename a directory of a layer.
+        options = f"lowerdir={':'.join(lowers)},upperdir={upper},workdir={work},redirect_dir=on,index=off"
+        mount_calls.mount("overlay", directory / MERGED, f"{options},volatile")
+    return directory / MERGED
+
+
+def visible_path(directory: Path) -> Path:
+    """Return the path at which the files of a plain or layered directory appear."""
+    return directory / MERGED if os.path.ismount(directory / MERGED) else directory
+
+
+def unsupported_reason(parent: Path) -> str:
+    """Return the reason why layered directories cannot be mounted below `parent`, or "" if they can."""
+    with tempfile.TemporaryDirectory(dir=parent) as name:
+        directory = Path(name)
+        for each in (UPPER, "layer"):
+            (directory / each).mkdir()
+        try:
+            mount_calls.detach(mount_layers(directory, [directory / "layer"]))
+        except mount_calls.MountError as error:
+            return str(error)
+    return ""
