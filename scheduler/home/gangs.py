@@ -10,7 +10,8 @@ reservations are about to expire, the placement is aborted and the gang returns 
 the next reservations last longer.
 
 If a member fails, the other members are stopped. If a member is lost, or fails in a job that has retries left, the
-whole gang is requeued, provided that no member has finished yet.
+whole gang is requeued, provided that no member has finished yet. It restarts only after the members on reachable nodes
+have exited, because they may still write to the job's files during their grace period.
 """
 
 from __future__ import annotations
@@ -66,6 +67,8 @@ class Gangs(HomeComponent):
         super().__init__(actions)
         self._placements: dict[int, _GangPlacement] = {}
         self._timeouts: dict[int, int] = {}
+        self._exiting: dict[int, tuple[set[AllocationId], float]] = {}
+        """For each requeued gang, the members that are still stopping, and the earliest time of its restart."""
         self._timers.handle(gang_timeout=self.on_gang_timeout)
 
     # --- Placement
@@ -91,6 +94,7 @@ class Gangs(HomeComponent):
         self, fx: Effects, job: Job, nodes: list[str], placed_by: str, leader: str, options: AdmitOptions
     ) -> None:
         gang = _gang(job)
+        self._exiting.pop(job.id, None)
         reserve_s = self._config.reserve_s * min(2 ** self._timeouts.get(job.id, 0), GANG_RESERVE_FACTOR_MAX)
         options = options._replace(reserve_s=reserve_s)
         nodes = _in_natural_order(gang, nodes)
@@ -223,17 +227,33 @@ class Gangs(HomeComponent):
         if index not in job.live:
             return  # Already stopped when another member on its node was lost.
         if may_retry and not job.has_finished_task:
-            self._requeue_all(fx, job, reason, 0.0, {index: result})
+            self._requeue_all(fx, job, reason, 0.0, {index: result}, may_have_run=index in job.resumed)
         else:
             self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
             self._cancel_others(fx, job, f"rank {index} was lost: {reason}")
 
+    def member_exited(self, fx: Effects, job: Job, id_: AllocationId) -> None:
+        """Queue a requeued gang once the last member of its previous attempt has exited."""
+        exiting, restart_s = self._exiting.get(job.id, (set(), 0.0))
+        if id_ in exiting:
+            exiting.remove(id_)
+            for index in () if exiting else filter(job.is_delayed, range(_gang(job).size)):
+                self._timers.set(("retry", (job.id, index)), max(fx.now, restart_s))
+
     def forget(self, job: Job) -> None:
+        self._exiting.pop(job.id, None)
         if self._placements.pop(job.id, None) is not None:
             self._timers.cancel(("gang_timeout", job.id))
 
     def _requeue_all(
-        self, fx: Effects, job: Job, reason: str, pause_s: float, results: Mapping[int, Result | None] = NO_RESULTS
+        self,
+        fx: Effects,
+        job: Job,
+        reason: str,
+        pause_s: float,
+        results: Mapping[int, Result | None] = NO_RESULTS,
+        *,
+        may_have_run: bool = False,
     ) -> None:
         """Stop all live members and requeue them together.
 
@@ -244,8 +264,12 @@ class Gangs(HomeComponent):
             fx.send(state.leader, DirectiveDeclined(state.options.epoch, state.options.directive_id, 1))
         self.forget(job)
         # After a restart of the home, a member that has not reported yet is only known to be requested.
-        has_run = any(each is not None and each.started_unix_s for each in results.values())
+        has_run = may_have_run or any(each is not None and each.started_unix_s for each in results.values())
         has_run = has_run or any(phase_of(job.tasks[each]) is Phase.RUNNING for each in job.live)
+        others = (each for each in job.live if each not in results and self._view.alive(job.tasks[each].node))
+        if has_run and (exiting := {AllocationId(job.id, each, job.tasks[each].attempt) for each in others}):
+            self._exiting[job.id] = exiting, fx.now + pause_s
+            pause_s = max(pause_s, job.spec.stop_grace_s + self._attempts.response_timeout_s)  # if a node fails too
         for index in list(job.live):
             self._stop(job, index)
             requested = phase_of(job.tasks[index]) is Phase.REQUESTED

@@ -157,6 +157,7 @@ class NodeResponses(HomeComponent):
             self._restarts.attempt_ended(fx, job, id_.index, result)
         elif job is not None:
             self._task_actions.add_late_result(fx, job, id_, node, result)
+            self._gangs.member_exited(fx, job, id_)
         fx.send(node, EndedAck((id_,)))
 
     def on_gone(self, fx: Effects, node: str, gone: Gone) -> None:
@@ -166,6 +167,8 @@ class NodeResponses(HomeComponent):
             job = self._jobs.get(id_.job)
             if job is not None and job.is_current(id_, node) and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
+            elif job is not None:
+                self._gangs.member_exited(fx, job, id_)
 
     def on_allocation_status(self, fx: Effects, node: str, status: AllocationStatus) -> None:
         """Reconcile a node's allocations with the records: stop the outdated ones and update the rest."""

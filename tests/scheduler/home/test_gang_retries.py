@@ -52,3 +52,18 @@ def test_gang_restarts_ever_less_often_while_one_of_its_nodes_is_unfit() -> None
             failure = Result(error="no such account", unfit=True)
             cluster.world.hosts[task.node]._end_container(AllocationId(job, 1, task.attempt), failure)
     assert 5 < task.attempt <= 11
+
+
+def test_gang_restarts_only_after_its_other_members_have_exited(monkeypatch) -> None:
+    cluster = Cluster(nodes=2, run_mean_s=1e6)
+    job = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), retries=1, stop_grace_s=600.0))
+    cluster.run(3)
+    slow, failing = (cluster.world.hosts[task.node] for task in cluster.agent("n1").job(job).tasks)
+    end = slow._end_container
+    monkeypatch.setattr(slow, "_end_container", lambda *_: None)
+    failing._end_container(AllocationId(job, 1, 1), Result(exit_code=1))
+    cluster.run(60)
+    assert cluster.agent("n1").job_state(job) is State.PENDING
+    end(AllocationId(job, 0, 1), Result(exit_code=143))
+    cluster.run(5)
+    assert cluster.agent("n1").job_state(job) is State.RUNNING
