@@ -108,8 +108,8 @@ def _step(line: JobRow, step_report: Mapping[str, Any]) -> AccountingRecord:
     """Return the record for one step."""
     code = step_report["code"]
     end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
-    state = "CANCELLED" if code == 128 + signal.SIGKILL else "FAILED" if code else "COMPLETED"
-    if state == "CANCELLED" and line.result.get("oom_killed"):
+    state = "CANCELLED" if code - 128 in (signal.SIGKILL, signal.SIGTERM) else "FAILED" if code else "COMPLETED"
+    if code == 128 + signal.SIGKILL and line.result.get("oom_killed"):
         state = "OUT_OF_MEMORY"
     if not step_report["ended_unix_s"]:
         state = "CANCELLED" if line.end_unix_s else "RUNNING"

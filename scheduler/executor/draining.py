@@ -71,7 +71,8 @@ class DrainState(NodePart):
             return
         self._clock.sync(fx.now, event.unix_s)
         deadline = None if event.deadline_s is None else self._clock.unix_s(fx.now) + event.deadline_s
-        self._reporter.cordon_reason = _reason(event)
+        if event.reason or not self._is_cordoned:  # Adding a deadline must not erase the reason.
+            self._reporter.cordon_reason = _reason(event)
         self._set(fx, False, True, deadline)
         self._write(fx)
         when = "may finish" if event.deadline_s is None else f"have {event.deadline_s:g} s to finish"

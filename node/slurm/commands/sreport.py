@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
-from node.slurm.associations import AccountTree
+from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient
@@ -49,10 +49,14 @@ class ReportDefinition(NamedTuple):
 
 def _by_account(used: Counter[tuple[str, str]], tree: AccountTree) -> Iterator[UsageRow]:
     """Return each account, whose usage includes its sub-accounts, followed by its users."""
-    totals: Counter[tuple[str, str]] = Counter(used)
-    for (account, _), count in used.items():
-        totals.update({(each, ""): count for each in tree.path(account) or [""]})
-    for account, user in sorted(totals, key=lambda pair: (tree.path(pair[0])[::-1], pair[1])):
+    has_root = any(ROOT in tree.path(account) for account, _ in used)
+    totals: Counter[tuple[str, str]] = Counter()
+    for (account, user), count in used.items():  # The row of root is the total, whatever the accounts' parents are.
+        above = {*tree.path(account), *[ROOT] * has_root}
+        totals.update({(each, ""): count for each in above} | {(account, user): count})
+    for account, user in sorted(
+        totals, key=lambda pair: ([each for each in tree.path(pair[0])[::-1] if each != ROOT], pair[1])
+    ):
         yield UsageRow(account, user, totals[account, user])
 
 
@@ -171,7 +175,9 @@ def _used(
     used: Counter[tuple[str, str]] = Counter()
     for row in usage:
         if (not users or row["user"] in users) and (not accounts or accounts & {"root", *tree.path(row["account"])}):
-            used[row["account"], row["user"]] += row[counter] if counter else row.get("extra_ms", {}).get(resource, 0)
+            used[row["account"] or ROOT, row["user"]] += (
+                row[counter] if counter else row.get("extra_ms", {}).get(resource, 0)
+            )
     return Counter({pair: amount // per_s for pair, amount in used.items()})
 
 
