@@ -9,20 +9,21 @@ from fofoca.quantities import parse_size
 
 
 def parse_port(text: str) -> dict[str, Any]:
-    """Parse `8080:80`, `80` or `53/udp`, each with an optional `:local` suffix."""
-    mapping = text.removesuffix(":local")
+    """Parse `8080:80`, `80` or `53/udp`, each with an optional `:local` or `:loopback` suffix."""
+    scope = next((each for each in ("local", "loopback") if text.endswith(f":{each}")), "")
+    mapping = text.removesuffix(f":{scope}") if scope else text
     ports, _, protocol = mapping.partition("/")
     host, colon, port = ports.rpartition(":")
     is_valid = port.isascii() and port.isdigit() and (host.isascii() and host.isdigit() if colon else not host)
     if not is_valid or protocol not in ("", "tcp", "udp") or (mapping.endswith("/")):
-        expected = "[HOST:]PORT[/tcp or /udp][:local], such as 8080:80"
+        expected = "[HOST:]PORT[/tcp or /udp][:local or :loopback], such as 8080:80"
         raise InvalidArgument("publish", text, f"Use {expected}.")
     fields: dict[str, Any] = {"port": int(port)}
     if host:
         fields["host_port"] = int(host)
     if protocol:
         fields["protocol"] = protocol
-    return fields | ({"local": True} if mapping != text else {})
+    return fields | ({scope: True} if scope else {})
 
 
 def parse_host(text: str) -> str:

@@ -78,7 +78,7 @@ def identifiers(workload: Workload, kind: DataKind) -> list[str]:
     if kind is DataKind.VOLUME:
         is_instance = workload.kind == "job" and spec.service is not None  # its service is listed instead
         return [] if is_instance else [f"{workload.owner}/{each}" for each in spec.files.personal_volumes]
-    names = spec.files.uploads if kind is DataKind.UPLOAD else [str(each.job) for each in spec.files.inputs]
+    names = spec.files.archives if kind is DataKind.UPLOAD else [str(each.job) for each in spec.files.inputs]
     return [f"{workload.owner}/{each}" for each in names]
 
 

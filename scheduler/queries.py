@@ -27,7 +27,7 @@ from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources
-from scheduler.model.service import Instance
+from scheduler.model.service import Instance, service_key
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
 from scheduler.model.site import SiteView
 from scheduler.model.spec.queueing import Dependency
@@ -36,6 +36,7 @@ from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
+from scheduler.services.segments import are_separated
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
 from scheduler.settings.job_policy import RESERVED_AS
@@ -205,7 +206,7 @@ class Queries:
     def resolve_service_name(self, container: str, name: str) -> str:
         """Resolve a service name, as used by a local container, to a service of the container's owner.
 
-        Return "" if the name refers to no service.
+        Return "" if the name refers to no service that the container may reach.
         """
         local = self.parts.executor.allocations().get(AllocationId.parse(container))
         requests = self.parts.service_requests
@@ -213,9 +214,12 @@ class Queries:
             return name
         owner, project = local.allocation.owner, local.allocation.spec.project
         if project:
-            return requests.resolve_in_project(owner, name, project)
-        candidates = requests.matching_names(owner, name)
-        return candidates[0] if len(candidates) == 1 else name
+            name = requests.resolve_in_project(owner, name, project)
+        elif len(candidates := requests.matching_names(owner, name)) == 1:
+            name = candidates[0]
+        service = self.parts.services.definitions.get(service_key(owner, name))
+        spec = service.spec_of(service.version) if service is not None else None
+        return "" if spec is not None and are_separated(local.allocation.spec, spec) else name
 
     def job_state(self, job_id: int) -> State:
         """Return a job's state in constant time. Raises UnknownJob."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import trio
 
+from node.agent.separation import restricted_owners, separated_pairs
 from node.base import logs
 from node.containers.network.bridges import NetworkError
 from node.containers.network.container_network import ContainerNetwork
@@ -13,7 +14,7 @@ from node.containers.network.listening_ports import listening_ports
 from node.containers.network.pools import PortKey
 from node.containers.network.services.loopback_ports import LoopbackPorts
 from node.containers.network.services.service_addresses import address_route
-from node.containers.network.services.service_ports import Routes, routes_of
+from node.containers.network.services.service_ports import Routes, loopback_ports, routes_of
 from node.driver.driver import SchedulerDriver
 from node.driver.service_control import ServiceControl
 from scheduler.model.events import PinServiceAddress
@@ -34,6 +35,8 @@ class NodeServices:
         self._wake = trio.Event()
         self._published: set[PortKey] = set()
         self._taken: set[PortKey] = set()
+        self._is_restricting = False
+        """Whether a local container that starts or stops can change the separated pairs."""
         self.control = control
 
     def changed(self, key: str) -> None:
@@ -43,6 +46,7 @@ class NodeServices:
     async def run(self, network: ContainerNetwork | None) -> None:
         """Route the ports and addresses of services to their ready instances, until cancelled."""
         if network is not None:
+            network.subscribe(lambda: self._wake.set() if self._is_restricting else None)
             async with trio.open_nursery() as nursery:
                 await self._update_routes(network, LoopbackPorts(nursery))
 
@@ -58,12 +62,16 @@ class NodeServices:
                 self._post(PinServiceAddress(key, step))
             routes = self._without_busy_ports(routes_of(served, self._node), network.gateways)
             loopback.update_routes(routes)
+            private, self._is_restricting = loopback_ports(served), bool(restricted_owners(self._machine))
+            routes = {key: route for key, route in routes.items() if key not in private}
+            pairs = separated_pairs(self._machine, network, addresses)
             address_routes = {
                 address: address_route(address, served[key], self._node, routed=network.routed)
                 for key, address in addresses.items()
                 if served.get(key)
             }
             try:
+                network.update_separation(pairs)
                 await trio.to_thread.run_sync(network.update_services, routes, address_routes)
             except NetworkError as error:
                 log.error("cannot route service ports and addresses to their instances", why=str(error))

@@ -35,7 +35,7 @@ def find_stranded(ledgers: Sequence[Content], unix_s: float, named_images: Colle
     for workload in (each for node in nodes for each in workloads(node)):
         if workload.kind == "job" and workload.spec.service is not None:
             continue  # The service is listed instead of its instances.
-        if workload.spec.files.uploads:
+        if workload.spec.files.archives:
             stranded.uploads.append(workload.label)
         inputs = identifiers(workload, DataKind.INPUT)
         if any(archives_of_input(node.home.jobs, each) for each in inputs for node in nodes):

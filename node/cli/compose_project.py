@@ -17,7 +17,7 @@ from node.cli.compose.outline import DEFAULT_FILES, Outline, find_files
 from node.cli.compose.service import normalize_name
 from node.cli.deployment import Deployment
 from node.cli.operating import operate
-from node.cli.options.project import VARIABLE, checked_project
+from node.cli.options.project import ENV_FILES, PROFILES, VARIABLE, checked_project
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.operations import projects
@@ -29,21 +29,29 @@ Status = dict[str, Any]
 
 
 def project_options(*, short_file: bool = True) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Return a decorator that adds --file and --project-name, which may precede or follow the subcommand."""
+    """Return a decorator that adds the options that select a project, which may precede or follow the subcommand."""
     file = click.option(
         "--file", *(("-f",) if short_file else ()), FILES, multiple=True, metavar="FILE", type=click.Path(),
-        expose_value=False, callback=_store_files,
+        expose_value=False, callback=_store_values,
         help="Compose file. Additional files override the first.  [default: compose.yaml]",
     )  # fmt: skip
     project = click.option(
         "--project-name", "--project", "-p", PROJECT, metavar="NAME", expose_value=False, callback=_store_project,
         help="Project name.  [default: the file's name key, or its directory]",
     )  # fmt: skip
-    return lambda command: file(project(connect.connection_options(command)))
+    env_file = click.option(
+        "--env-file", ENV_FILES, multiple=True, metavar="FILE", type=click.Path(), expose_value=False,
+        callback=_store_values, help="File of variables for interpolation. Later files win.  [default: .env]",
+    )  # fmt: skip
+    profile = click.option(
+        "--profile", PROFILES, multiple=True, metavar="NAME", expose_value=False, callback=_store_values,
+        help="Also select the services of this profile.  [default: COMPOSE_PROFILES]",
+    )  # fmt: skip
+    return lambda command: file(project(env_file(profile(connect.connection_options(command)))))
 
 
-def _store_files(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
-    context.meta[FILES] = [*context.meta.get(FILES, ()), *paths]
+def _store_values(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> None:
+    context.meta[str(option.name)] = [*context.meta.get(str(option.name), ()), *values]
 
 
 def _store_project(context: click.Context, _: click.Parameter, name: str | None) -> None:

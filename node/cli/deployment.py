@@ -14,12 +14,15 @@ from typing import Any, cast
 import click
 import msgspec
 
+from fofoca.archives import Archive
+from fofoca.files import upload_archive
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, output
 from node.cli.commands import compose_volumes
 from node.cli.operating import operate, perform_here, query, wait_for_service
 from node.cli.previous_release import send_in_accepted_form
+from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.risk_prompt import TERMINAL
@@ -38,6 +41,8 @@ class Deployment:
     name: str
     project: str
     body: dict[str, Any]
+    archives: Mapping[str, Archive]
+    """The local paths that the service mounts by content."""
     is_whole: bool
     """Whether the body defines the whole service, which then inherits nothing from its previous version."""
     awaited: str
@@ -61,7 +66,7 @@ class Deployment:
 
     @property
     def has_folders(self) -> bool:
-        return bool(self.context.params["folders"] or self.context.params["read_only_folders"])
+        return bool(self.archives or self.context.params["folders"] or self.context.params["read_only_folders"])
 
     @property
     def written_volumes(self) -> set[str]:
@@ -92,6 +97,9 @@ class Deployment:
         """Copy the service's local directories. `planned` has the nodes that were chosen for new volumes."""
         given = self.context.params
         check = partial(self.send, plan=True) if validate and not self.service.runs_once else None
+        with self.errors(), transfer_progress("uploading") as progress:
+            for path, archive in self.archives.items():
+                upload_archive(connect.agents(), archive, progress, path)
         with self.errors():
             compose_volumes.copy_folders(
                 self.body, given["folders"], given["read_only_folders"], self.project, check, planned

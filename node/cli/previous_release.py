@@ -9,7 +9,9 @@ from typing import Any, TypeVar
 
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
-from node.operations.program import Request
+from node.command_support import connect
+from node.operations.program import Request, is_too_new
+from scheduler.model.cluster_version import CURRENT
 from scheduler.model.job import JobParts, JobSpec, format_constraint
 from scheduler.model.previous_release import downgrade_spec, inexpressible_feature
 from scheduler.model.resources import Resources
@@ -19,6 +21,16 @@ Body = dict[str, Any]
 _TYPED_FIELD = re.compile(
     r"(services\[\d+\]\.)?(project|deploy|files\.external_volumes|files\.secrets\[\d+\]\.(group_id|world_readable))"
 )
+
+
+def is_upgraded() -> bool:
+    """Return whether the cluster accepts the features of this release."""
+    try:
+        return int(connect.agents().get("/v1/cluster/version").json()["active"]) >= CURRENT
+    except ApiProblem as problem:
+        if not is_too_new(problem):
+            raise
+        return False
 
 
 def send_adapted(agents: Agents, request: Request) -> Any:

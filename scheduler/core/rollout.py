@@ -68,6 +68,8 @@ class RolloutGoal:
     """The failures of instances that no longer exist."""
     in_place: bool = False
     """Whether an old instance must have stopped before its replacement starts."""
+    stop_first: bool = False
+    """Whether the user has requested `in_place`."""
     stuck_s: float = 0.0
     """The time since an instance last became ready, or 0 if there is no version to roll back to."""
 
@@ -160,7 +162,9 @@ def _describe_step(
 ) -> str:
     phrases = []
     cause = (
-        "old and new instances would write to the same volumes"
+        "the update order is stop-first"
+        if goal.stop_first
+        else "old and new instances would write to the same volumes"
         if goal.in_place
         else "there is no capacity for both old and new instances"
     )

@@ -202,8 +202,17 @@ def _instance(local: LocalAllocation) -> Instance | None:
     allocation, member, state = local.allocation, local.allocation.spec.service, _state(local)
     if member is None or local.result is not None or (state is InstanceState.LEAVING and not local.running):
         return None
+    behind_nat = bool(local.endpoint.host)  # Other nodes could then reach a private port only through a public one.
     ports = tuple(
-        ServedPort(each.protocol.value, each.host_port, address, at, each.port, each.local)
+        ServedPort(
+            each.protocol.value,
+            each.host_port,
+            address,
+            at,
+            each.port,
+            each.local or (each.loopback and behind_nat),
+            each.loopback,
+        )
         for each in member.publish
         for address, at in local.endpoint.routes_to(each.protocol, each.port)
     )

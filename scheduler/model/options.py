@@ -285,10 +285,14 @@ LIMITS = (
 )  # fmt: skip
 
 NETWORKING = (
-    Option("publish", "networking.publish", many("[HOST:]PORT[/udp][:local]", "publish"),
+    Option("publish", "networking.publish", many("[HOST:]PORT[/udp][:local|:loopback]", "publish"),
            "Publish the task's PORT on its node, at port number HOST. Without HOST, the node picks a port.",
            "A job can publish up to 32 ports. See [publish](#publish).", needs=("network", "publish"), short="p",
            common=True, fast=RANGE),
+    Option("", "networking.segments", API_ONLY, "The Compose networks that the task belongs to.",
+           "Two tasks of one project that both list networks can connect only if they share one.", since=5),
+    Option("", "networking.isolated", API_ONLY, "Separate the task from its owner's tasks outside its project.",
+           "The default for the tasks of a project is `isolate_projects` in `policy/default`.", since=5),
     Option("rate-in", "networking.rate_in", SIZE, "Limit incoming traffic, in bytes per second, such as 10M.",
            "The limit applies to eth0, and 0 means no limit. Excess packets are queued for up to 0.1 s.",
            needs=("network", "rates"), fast=RANGE),
@@ -333,6 +337,8 @@ NETWORKING = (
 )  # fmt: skip
 
 FILES = (
+    Option("", "files.contents", API_ONLY, "Uploads to mount read-only, each with `digest`, `target` and `file`.",
+           "`file` selects one file of the archive. Compose files use this for their read-only directories.", since=5),
     Option("upload", "files.uploads", many("PATH"), "Copy a local file or directory into each task's work directory.",
            "The API takes the digests of uploaded archives. See [Files and workflows](../guides/workflows.md).",
            needs=("files", "transfers"), since=4),
@@ -661,6 +667,8 @@ SERVICE_OPTIONS = (
     Option("alias", "deploy.aliases", many("NAME"), "Add a DNS name for the service within its project.", since=3),
     Option("global", "deploy.is_global", FLAG, "Run one instance on every node that can run it.", since=4),
     Option("may-complete", "deploy.may_complete", FLAG, "Do not restart an instance that exits with code 0.", since=3),
+    Option("stop-first", "deploy.stop_first", FLAG, "In an update, stop each instance before its replacement starts.",
+           since=5),
     Option("instance-volume", "deploy.volumes", many("PATH"),
            "Give each instance a private volume at PATH, which survives its restarts.", since=4),
     Option("", "deploy.image_volumes", API_ONLY,

@@ -124,6 +124,7 @@ class ServedPort(msgspec.Struct, frozen=True, gc=False, array_like=True):
     container_port: int
     local: bool = False
     """Whether only the instance's own node forwards connections to it."""
+    loopback: bool = False
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -267,6 +267,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """Whether a job may use more CPU and memory than it requests and is charged for."""
     stop_grace_max_s: float | None = None
     service_stop_grace_max_s: float | None = None
+    isolate_projects: bool = False
+    """Whether a project that does not choose is separated from its owner's other tasks."""
 
 
 AnySetting = (

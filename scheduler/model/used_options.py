@@ -57,6 +57,8 @@ def require_version(spec: JobSpec, version: ActiveVersion) -> None:
         return
     if spec.literal_labels:
         version.require(CURRENT, "a label or variable that the previous release reserves, such as fofoca.mode=global")
+    if any(each.loopback for each in spec.networking.publish):
+        version.require(CURRENT, "a port on loopback")
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
     if feature := inexpressible_feature(spec, spec.kind is JobKind.SERVICE):

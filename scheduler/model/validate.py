@@ -13,6 +13,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
+from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import MAX_TASKS_PER_JOB, ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
 from scheduler.model.ranges import union_ranges
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
@@ -139,6 +140,8 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(0 <= spec.retries <= RETRIES_MAX, "retries", spec.retries, f"Use a number from 0 to {RETRIES_MAX}.")
     expected = "Only batch jobs can have retries. A service follows its restart policy."
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
+    for each in (each for each in spec.networking.publish if each.loopback and is_batch):
+        raise InvalidSpec("networking.publish", each.text, "Only a service can publish a port on loopback.")
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."

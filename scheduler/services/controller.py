@@ -353,19 +353,21 @@ class ServiceController(Component):
         progress.ready_peak = max(progress.ready_peak, sum(each.ready for each in instances))
         placed = sum(each.waits_s is None and not each.leaving for each in instances)
         progress.placed_peak = min(max(progress.placed_peak, placed), service.replicas if service.version else 0)
-        in_place = bool(conflicting_versions(service, instances))
+        shares_files, stop_first = bool(conflicting_versions(service, instances)), stops_first(service, instances)
+        in_place = shares_files or stop_first
         instances = self._mark_unusable_nodes(fx, service, instances, in_place=in_place)
         reached = sum(each.ready and each.version == service.version for each in instances)
         if reached > progress.reached:
             progress.reached, progress.reached_s = reached, fx.now
         goal = RolloutGoal(
             version=service.version,
-            replicas=_replicas_now(service, in_place=in_place),
+            replicas=_replicas_now(service, in_place=shares_files),
             at_once=service.at_once,
             proven=service.version == service.proven,
             served=progress.ready_peak,
             failures=progress.failures.get(service.version, 0),
             in_place=in_place,
+            stop_first=stop_first,
             stuck_s=fx.now - progress.reached_s if service.proven else 0.0,
         )
         step = self._step_after_fetch(service, goal, instances, fx.now - progress.reached_s)
@@ -556,6 +558,12 @@ def _has_powered_off(job: Job) -> bool:
     """Return whether a system container has exited because of `poweroff`."""
     result = job.last_failure.result if job.last_failure is not None else None
     return result is not None and result.exit_code == POWEROFF_EXIT_CODE and bool(job.spec.files.root_volume)
+
+
+def stops_first(service: Service, instances: Sequence[RolloutInstance]) -> bool:
+    """Return whether a rollout involves a version that must never run beside its replacement, as in a rollback."""
+    specs = [service.spec_of(each) for each in {service.version, *(each.version for each in instances)}]
+    return len(specs) > 1 and any(each is not None and each.deploy.stop_first for each in specs)
 
 
 def conflicting_versions(service: Service, instances: Sequence[RolloutInstance]) -> set[int]:

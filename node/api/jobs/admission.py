@@ -91,6 +91,13 @@ async def admit(
         spec, group_warnings = requested, list[JobWarning]()
         if kind in (Work.JOB, Work.SCHEDULE):
             spec, group_warnings = _with_allowed_groups(context, _with_defaults(context, spec))
+        if (
+            spec.project
+            and spec.networking.isolated is None
+            and kind is not Work.UPDATE
+            and services.policy.isolate_projects
+        ):
+            spec = replace(spec, networking=replace(spec.networking, isolated=True))
         spec, priority_warnings = _apply_permissions(context, kind, spec, previous)
         with _as_invalid_value(f"[{index}]." if kind is Work.JOB and not isinstance(work, JobSpec) else ""):
             specs[index], policy_warnings = await _apply_policy(context, kind, owner, spec, previous)
@@ -98,7 +105,8 @@ async def admit(
     for spec in specs:
         require_version(spec, services.cluster_version)
     waits: list[str] = []
-    if kind in (Work.JOB, Work.RERUN) and not dry_run:
+    is_plan = dry_run or (context.declares("plan") and context.flag("plan"))
+    if kind in (Work.JOB, Work.RERUN, Work.SERVICE, Work.SCHEDULE) and not is_plan:
         await require_uploads(services, owner, specs)
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):
         waits = await warnings_of(context, owner, specs[0] if isinstance(work, JobSpec) else specs)

@@ -114,7 +114,7 @@ def _document(digest: str, copies: dict[str, StoredCopy]) -> FileDocument:
 
 async def require_uploads(services: Services, owner: str, specs: Sequence[JobSpec]) -> None:
     """Raise InvalidValue if the cluster lacks an upload of these jobs. Malformed digests are left to validation."""
-    digests = [digest for spec in specs for digest in spec.files.uploads if DIGEST.fullmatch(digest)]
+    digests = [digest for spec in specs for digest in spec.files.archives if DIGEST.fullmatch(digest)]
     if digests and (missing := await services.files.missing(owner, digests)):
         raise InvalidValue(
             "files.uploads", missing[0], "No reachable node has this upload. It may have expired. Upload it again."

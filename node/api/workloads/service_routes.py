@@ -257,7 +257,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         ready=sum(each.ready and each.version == service.version for each in view.instances),
         image=spec.image if spec is not None else "",
         command=list(spec.words) if spec is not None else [],
-        publish=[f"{each.host_port}:{each.port}/{each.protocol.value}{':local' * each.local}" for each in publish],
+        publish=[each.text for each in publish],
         volumes=stored.files.personal_volumes,
         project=stored.project,
         versions=[each.number for each in service.versions],

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fofoca.archives import Archive, pack_path
 from node.cli.commands.volume import copy_into_volume, volume_nodes
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -73,6 +74,21 @@ def use_named_volumes(body: dict[str, Any], named: Sequence[str], project: str, 
     external = (locations[each.partition("=")[0]][0] for each in named if each.endswith(":external"))
     if names := sorted({each.folder for each in external if each.name == OWN}):
         body.setdefault("files", {})["external_volumes"] = names
+
+
+def add_contents(body: dict[str, Any], contents: Sequence[str]) -> dict[str, Archive]:
+    """Mount local paths, each given as `TARGET=PATH`, by content. Return the archives to upload, by path."""
+    archives = {}
+    for target, _, text in (each.partition("=") for each in contents):
+        path = Path(text)
+        name = "" if path.is_dir() else path.name
+        try:
+            archives[text] = pack_path(name or ".", path.parent if name else path)
+        except OSError as error:
+            raise CommandError(f"Cannot read {error.filename or path}: {error.strerror}.") from None
+        mount = {"digest": archives[text].digest, "target": target, "file": name}
+        body.setdefault("files", {}).setdefault("contents", []).append(mount)
+    return archives
 
 
 def copy_folders(

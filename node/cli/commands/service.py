@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import click
@@ -181,8 +182,7 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     "--copy-folders",
     is_flag=True,
     expose_value=False,
-    help="Copy the local directories that a Compose file mounts into volumes. Writable ones are copied once, and "
-    "read-only ones on every deploy.",
+    help="Copy the local directories that a Compose file mounts into volumes. Writable ones are copied only once.",
 )
 @click.option("--folder", "folders", multiple=True, hidden=True, help="VOLUME=DIRECTORY to copy for a Compose file.")
 @click.option(
@@ -193,6 +193,9 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     help="Like --folder, but copied on every deploy.",
 )
 @click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
+@click.option("--content", "contents", multiple=True, hidden=True, help="TARGET=PATH to mount read-only, from Compose.")
+@click.option("--segment", "segments", multiple=True, hidden=True, help="A network of a Compose file.")
+@click.option("--isolated", type=bool, hidden=True, help="Whether a Compose project is isolated.")
 @click.option("--secret-access", multiple=True, hidden=True, help="NAME:[UID]:[GID]:all|owner, from Compose.")
 @click.option("--anew", is_flag=True, help="Do not inherit any settings from the previous version.")
 @click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")
@@ -242,15 +245,25 @@ def _deployment(context: click.Context) -> Deployment:
         body["project"] = project
     if _has_reserved_names(body):
         body["literal_labels"] = True
-    if given["owner"] and (given["folders"] or given["read_only_folders"]):
-        raise CommandError("--copy-folders cannot fill another user's volumes. Deploy as that user, without --owner.")
+    if given["owner"] and (
+        given["contents"]
+        or any(Path(each.partition("=")[2]).exists() for each in (*given["folders"], *given["read_only_folders"]))
+    ):
+        raise CommandError(
+            "Local directories cannot be deployed for another user. Deploy as that user, without --owner."
+        )
     compose_volumes.use_named_volumes(body, given["named_volumes"], project, given["owner"])
     _set_secret_access(body, given["secret_access"])
+    if given["segments"]:
+        body.setdefault("networking", {})["segments"] = list(given["segments"])
+    if given["isolated"] is not None:
+        body.setdefault("networking", {})["isolated"] = given["isolated"]
     return Deployment(
         context=context,
         name=name,
         project=project,
         body=body,
+        archives=compose_volumes.add_contents(body, given["contents"]),
         is_whole=given["anew"] or FILE_COMMAND in context.meta,
         awaited=context.meta.get(AWAITED, ""),
         depends_on=context.meta.get(DEPENDS_ON, ()),

@@ -30,7 +30,7 @@ SERVICE_KEYS: Mapping[str, Keys] = {
     "deploy.resources.reservations": Keys("cpus memory devices"),
     "deploy.resources.reservations.devices": Keys("capabilities count driver", "options"),
     "deploy.restart_policy": Keys("condition", "delay max_attempts window"),
-    "deploy.update_config": Keys("parallelism", "delay failure_action max_failure_ratio monitor order"),
+    "deploy.update_config": Keys("parallelism order", "delay failure_action max_failure_ratio monitor"),
     "env_file": Keys("path required format"),
     "gpus": Keys("capabilities count driver", "options"),
     "healthcheck": Keys("test disable interval timeout start_period retries", "start_interval"),
@@ -47,7 +47,7 @@ SERVICE_KEYS: Mapping[str, Keys] = {
 """The tables inside a service, by path. A path also covers the items of a list, and `*` stands for any name."""
 TOP_LEVEL_KEYS: Mapping[str, Keys] = {
     "configs": Keys("file content environment external name", "labels"),
-    "networks": Keys("driver", "attachable driver_opts enable_ipv4 enable_ipv6 external internal ipam labels name"),
+    "networks": Keys("driver external name", "attachable driver_opts enable_ipv4 enable_ipv6 internal ipam labels"),
     "secrets": Keys("file environment external name", "labels"),
     "volumes": Keys("driver external name", "labels"),
 }

@@ -89,16 +89,16 @@ def disposable_volumes(file: ComposeFile, project: str) -> Iterator[str]:
                 yield f"{project}_{_private_volume_name(service, mount.target)}"
     for key in keys:
         declared = declaration("volumes", key, file)
-        if not _is_external(declared):
+        if not is_external(declared):
             yield str(declared.get("name") or f"{project}_{key}")
 
 
-def _is_external(declared: Table) -> bool:
+def is_external(declared: Table) -> bool:
     external = declared.get("external") or "false"
     return isinstance(external, dict) or parse_bool(external)
 
 
-def _external_name(key: str, declared: Table) -> str:
+def resource_name(key: str, declared: Table) -> str:
     external = declared.get("external")
     older_name = external.get("name") if isinstance(external, dict) else None  # Compose 2 had `external: {name: x}`
     return str(older_name or declared.get("name") or key)
@@ -129,15 +129,15 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     declared = declaration("volumes", key, file)
     if (declared.get("driver") or "local") != "local":
         raise ComposeFieldError(f"volumes.{key}.driver: {declared['driver']!r} is not supported. Use local.")
-    is_external = _is_external(declared)
-    if is_external or declared.get("name"):
-        name = _external_name(key, declared)
+    external = is_external(declared)
+    if external or declared.get("name"):
+        name = resource_name(key, declared)
         if _VOLUME_NAME.fullmatch(name) is None:
             raise ComposeFieldError(
                 f"volumes.{key}.name: {name!r} is not valid. Use up to 100 letters, digits, periods, underscores or "
                 "hyphens."
             )
-        yield "named-volume", f"{key}={name}{':external' if is_external else ''}"
+        yield "named-volume", f"{key}={name}{':external' if external else ''}"
     subpath = os.path.normpath(str(mount.settings.get("subpath") or "."))
     if subpath.split("/")[0] in ("", "..") or ":" in subpath or (slash and subpath != "."):
         raise ComposeFieldError(
@@ -147,7 +147,10 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
 
 
 def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
-    """Yield the options for a local path. A small file becomes a config, and anything else is copied into a volume."""
+    """Yield the options for a local path.
+
+    A small file becomes a config, and a read-only part of the project is uploaded. Anything else becomes a volume.
+    """
     source, target, local_path = mount.source, mount.target, _local_path(mount, file)
     if source.endswith(".sock") or local_path.is_socket():
         raise ComposeFieldError(f"Cannot mount the local socket {source}, because the service can run on any node. "
@@ -158,7 +161,13 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
         file.ignored += [] if mount.read_only else [f"write access to {target}"]
         yield "config", f"{target}=@{local_path}"
         return
-    if not file.copy_directories:
+    in_project = not source.startswith(("/", "~"))
+    if in_project and _is_content(mount, file):
+        yield "content", f"{target}={local_path}"
+        return
+    if in_project and not file.copy_directories and _is_empty(local_path):
+        file.warnings.append(f"{source} is missing or empty, so {target} is a volume on the cluster.")
+    elif not file.copy_directories:
         kind = f"file larger than {SECRET_BYTES_MAX >> 10} KiB" if local_path.is_file() else "directory"
         raise ComposeFieldError(f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "
                     "Add its contents to the image, or use --copy-folders to copy it into a volume.")  # fmt: skip
@@ -168,6 +177,21 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
         yield from (("volume", f"{name}/{local_path.name}:{mount.destination}"), ("volume-file", target))
     else:
         yield "volume", f"{name}:{mount.destination}"
+
+
+def _is_content(mount: Mount, file: ComposeFile) -> bool:
+    """Return whether a local path never changes in the cluster, and needs no mount points inside it."""
+    targets = (_mount(each).target for each in file.services[file.service].get("volumes", ()))
+    is_nested = any(each.startswith(f"{mount.target}/") for each in targets)
+    is_unwritten = _copy(mount, file)[0] == "read-only-folder"
+    return is_unwritten and not is_nested and _local_path(mount, file).exists() and file.is_upgraded()
+
+
+def _is_empty(path: Path) -> bool:
+    """Return whether there is nothing to copy. Docker would create a missing directory."""
+    return not path.exists() or (
+        path.is_dir() and all(each.name in (".gitkeep", ".gitignore") for each in path.iterdir())
+    )
 
 
 def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
@@ -339,10 +363,10 @@ def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -
     declared = declaration(section, name, file)
     given = [key for key in keys if declared.get(key) is not None]
     expected = f"Declare it in the top-level `{section}` with exactly one of {', '.join(f'`{key}`' for key in keys)}."
-    if _is_external(declared):
+    if is_external(declared):
         if given:
             raise ComposeFieldError(f"{name}: It is external, so it cannot also have `{given[0]}`.")
-        return "external", _external_name(name, declared)
+        return "external", resource_name(name, declared)
     if len(given) != 1:
         raise ComposeFieldError(f"{name}: {expected}")
     return given[0], str(declared[given[0]])

@@ -12,6 +12,7 @@ import shlex
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, NamedTuple, cast
@@ -21,7 +22,8 @@ from node.base.notation.signal_names import is_systemd_halt_signal
 from node.base.plain_text import printable
 from node.cli.compose.document import FILES_MAX, VARIABLES, read_documents
 from node.cli.compose.keys import check_field
-from node.cli.compose.mounts import configs, declaration, secrets, tmpfs, volumes
+from node.cli.compose.mounts import configs, secrets, tmpfs, volumes
+from node.cli.compose.networks import networks
 from node.cli.compose.shared import one_of, shared_fields
 from node.cli.compose.values import (
     COMPLETED,
@@ -39,6 +41,7 @@ from node.cli.compose.values import (
 )
 from node.cli.options import project
 from node.cli.options.environment import read_lines, read_variables
+from node.cli.previous_release import is_upgraded
 from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.text_encoding import BadText
@@ -106,6 +109,8 @@ def load_project(paths: Sequence[str], in_project: str) -> LoadedProject:
     path, *overrides = paths
     document, declared = read_documents(path, overrides)
     variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
+    if profiles := project.selected(project.PROFILES):
+        variables[PROFILES] = ",".join(profiles)
     variables[project.VARIABLE] = in_project or _project(path, document.get("name"), variables)
     shared = {key: shared_fields(path, key, each, variables) for key, each in declared.items()}
     return LoadedProject(document, declared, shared, variables)
@@ -137,6 +142,7 @@ def read_compose(
         raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(original_names)}.")
     service = services[original_names[chosen]]
     file = ComposeFile(Path(path).parent, document, services, variables, str(original_names[chosen]), copy_directories)
+    file.is_upgraded = cache(is_upgraded)
     file.declared.update(fields if isinstance(fields := entry[original_names[chosen]], dict) else {})
     options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
     options["alias"] = _aliases(services, str(original_names[chosen]))
@@ -179,9 +185,15 @@ def _dependency_condition(service: Any, name: str) -> str:
 def _variables(paths: list[str]) -> dict[str, str | None]:
     """Return the process environment merged with the variable files.
 
-    The environment takes precedence, followed by earlier files.
+    The environment takes precedence, followed by earlier files. The files of --env-file replace the first one.
     """
     known: dict[str, str | None] = dict(os.environ)
+    named = project.selected(project.ENV_FILES) or list(
+        filter(None, os.environ.get("COMPOSE_ENV_FILES", "").split(","))
+    )
+    for path in named:
+        known = {**known, **_read_variables(Path(path), known), **os.environ}
+    paths = paths[1:] if named else paths
     for path in paths:
         known = {**(_read_variables(Path(path), known) if Path(path).is_file() else {}), **known}
     return known
@@ -212,7 +224,8 @@ def enabled_services(path: str, services: Table, variables: Mapping[str, str | N
               file=sys.stderr)  # fmt: skip
     if len(disabled) == len(services):
         raise CommandError(
-            f"{path}: No service is enabled, because all services have profiles. Select profiles with {PROFILES}."
+            f"{path}: No service is enabled, because all services have profiles. "
+            f"Select them with --profile or {PROFILES}."
         )
     enabled = {name: each for name, each in services.items() if name not in disabled}
     _check_dependencies(path, enabled, disabled)
@@ -277,7 +290,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         if str(options.get("stop-signal")).upper().removeprefix("SIG") in ("KILL", "9"):
             options |= {"stop-signal": None, "stop-grace": "0s"}
         field_name = "networks"
-        _check_networks(file)
+        options |= networks(file)
         field_name = "image"
         options[field_name] = options.get(field_name) or _built_image(path, service, file)
         field_name = "entrypoint"
@@ -417,9 +430,12 @@ def _published(entry: Any) -> Iterator[str]:
     if match is None:
         raise ComposeFieldError(f"{text!r} is not valid. Use HOST:PORT, such as 8080:80.")
     address, host, host_end, first, last, protocol = match.groups()
-    if address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - only compares the address
+    if address in ("127.0.0.1", "[::1]", "localhost"):
+        local = ":loopback"
+    elif address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - only compares the address
         raise ComposeFieldError(
-            f"{text!r} binds only to {address}, but ports are published on all nodes and addresses. Remove the address."
+            f"{text!r} binds only to {address}, but the service can run on any node. Use 127.0.0.1 for each node's "
+            "loopback address, or no address to publish the port on all addresses."
         )
     count = int(last or first) - int(first) + 1
     if not 1 <= count <= PORTS_MAX or (host_end and int(host_end) - int(host) + 1 != count):
@@ -475,10 +491,14 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
     if placement.get("max_replicas_per_node") not in (None, "0", "1"):
         file.ignored.append("deploy.placement.max_replicas_per_node above 1")
     at_once = update.get("parallelism")
+    stop_first = one_of(update.get("order") or "start-first", ("start-first", "stop-first")) == "stop-first"
+    if stop_first and not file.is_upgraded():
+        stop_first, file.ignored = False, [*file.ignored, "deploy.update_config.order (until the cluster is upgraded)"]
     file.ignored += [f"the spread over {label}" for label in spread[1:]]
     return {
         "replicas": declared.get("replicas"),
         "at-once": at_once if at_once != "0" else None,
+        "stop-first": stop_first or None,
         "constraint": rules,
         "per-node": "1" if is_global else placement.get("max_replicas_per_node"),
         "global": is_global or None,
@@ -541,24 +561,6 @@ def _extra_hosts(value: Any, _: ComposeFile) -> Table:
     return {"add-host": list_of(value)}
 
 
-def _networks(value: Any, file: ComposeFile) -> Table:
-    """Report networks other than `default` as ignored. Aliases are handled by `_aliases`."""
-    file.ignored += ["networks"] if set(value if isinstance(value, dict) else list_of(value)) - {"default"} else []
-    return {}
-
-
-def _check_networks(file: ComposeFile) -> None:
-    """Check the declarations of a service's networks. All services share one network, so no setting applies."""
-    for name in file.services[file.service].get("networks") or ["default"]:
-        declared = declaration("networks", name, file)
-        if (declared.get("driver") or "bridge") not in ("bridge", "overlay"):
-            raise ComposeFieldError(
-                f"networks.{name}.driver: {declared['driver']!r} is not supported. Use bridge or overlay."
-            )
-        if parse_bool(declared.get("internal") or "false"):
-            file.warnings.append(f"the network {name} is declared internal, but the service is not isolated by it.")
-
-
 def _may_complete(service: Table) -> bool:
     """Return whether a service's restart policy leaves an instance stopped after it has succeeded."""
     policy = (service.get("deploy") or {}).get("restart_policy")
@@ -592,7 +594,7 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "depends_on": lambda _value, _: {},  # used when the whole file is deployed
     "read_only": lambda value, _: {"read-only-root": parse_bool(value)},
     "extra_hosts": _extra_hosts,
-    "networks": _networks,
+    "networks": lambda _value, _: {},  # translated even if it is missing
     "hostname": _hostname,
     "pids_limit": lambda value, _: {"pids": None if int(value) <= 0 else value},
     "cpu_shares": lambda value, _: {"cpu-weight": str(max(1, int(value) * 100 // 1024))},  # 1024 shares equal one core

@@ -8,11 +8,21 @@ import zlib
 from collections.abc import Mapping
 from pathlib import Path
 
+import click
+
 from node.command_support.exit_codes import CommandError
 
 VARIABLE = "COMPOSE_PROJECT_NAME"
+ENV_FILES, PROFILES = "compose_env_files", "compose_profiles"
+"""The keys of the click context under which --env-file and --profile are stored."""
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]*", re.ASCII)
 _INVALID_CHARACTER = re.compile(r"[^a-z0-9_-]", re.ASCII)
+
+
+def selected(key: str) -> list[str]:
+    """Return the values of --env-file or --profile, which apply to every file that the command reads."""
+    context = click.get_current_context(silent=True)
+    return list(context.meta.get(key, ())) if context is not None else []
 
 
 def checked_project(name: str) -> str:

@@ -147,7 +147,7 @@ class AllocationRunner:
         if self._services.network is not None:
             self._services.network.recover(wanted.keys() | self._removing)
         self._services.grants.keep_only(wanted)
-        await self._services.work.keep_only({name: each.spec.files.uploads for name, each in wanted.items()})
+        await self._services.work.keep_only({name: each.spec.files.archives for name, each in wanted.items()})
         await self._services.limiter.keep_only(wanted.keys() | self._removing)
         await self._services.devices.keep_only(wanted.keys() | self._removing)
         for allocation in wanted.values():
@@ -439,7 +439,7 @@ class AllocationRunner:
     async def _set_up(self, live: _LiveContainer) -> None:
         services = self._services
         image = await self._image(live)
-        if live.allocation.spec.files.has_work_directory:
+        if live.allocation.spec.files.has_work_directory or live.allocation.spec.files.contents:
             await self._fill_work_directory(live, image)
         job = live.allocation.spec
         if services.hooks is not None and services.hooks.apply_to(job):
@@ -493,7 +493,7 @@ class AllocationRunner:
         )
         spec = services.limiter.announce_cores(await services.host.add(spec, allocation), allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
-        spec = services.work.add(spec) if allocation.spec.files.has_work_directory else spec
+        spec = services.work.add(spec, allocation.spec.files)
         spec = without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
         return await services.host.isolate(spec, allocation, services.devices.assignable())
 

@@ -32,6 +32,7 @@ from node.containers.files.exchange import FileExchange
 from node.containers.files.layers import LayerCache, LayerKey
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.peers.rpc import Peers
+from scheduler.model.spec.files import Content, Files
 from scheduler.model.spec.transfers import WORK_TARGET, Input, is_pattern
 from scheduler.model.task import Allocation, Result
 
@@ -58,6 +59,7 @@ class WorkDirectories:
         self._cache = cache
         self._mounted = mounted
         self._layers: dict[str, tuple[Path, ...]] = {}
+        self._contents: dict[str, list[VolumeMount]] = {}
 
     async def fill(self, allocation: Allocation, ids: tuple[int, int], host_ids: tuple[int, int]) -> None:
         """Create a task's work directory with its uploads and inputs. Raises NodeError, MountError or OSError.
@@ -69,6 +71,10 @@ class WorkDirectories:
         for each in requested.inputs:
             inputs += await self._artifacts_of(owner, each)
         await self.remove(name)  # left by an agent that exited during this setup
+        if requested.contents:
+            self._contents[name] = [await self._content_mount(name, owner, each) for each in requested.contents]
+        if not requested.has_work_directory:
+            return
         shared_count = await self._count_shared(owner, requested.uploads)
         # An overlay cannot be idmapped, so its files need the owner that they have on the host.
         file_ids = (host_ids if shared_count else ids) if self._mounted else None
@@ -82,6 +88,19 @@ class WorkDirectories:
             await self._extract(LayerKey(owner, digest, file_ids), directory, below)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
+
+    async def _content_mount(self, container: str, owner: str, content: Content) -> VolumeMount:
+        """Extract an upload unless the node has done so, and return its read-only mount. It belongs to root."""
+        key = LayerKey(owner, content.digest, (0, 0))
+
+        async def extract_readable(directory: Path) -> None:
+            directory.parent.mkdir(mode=0o700, exist_ok=True)
+            _create(directory, key.ids)
+            await self._extract(key, directory)
+
+        path = await self._cache.acquire(container, key, extract_readable)
+        root, folder = VolumeRoot("content", path.parent, writable=False), str(Path(path.name, content.file))
+        return VolumeMount(root, "", folder, content.target, False, bool(content.file))
 
     async def _count_shared(self, owner: str, uploads: tuple[str, ...]) -> int:
         """Return how many of the first uploads become layers. Small ones are included, because later uploads win."""
@@ -120,8 +139,12 @@ class WorkDirectories:
             return msgspec.msgpack.decode(response, type=Archives)
         raise NodeError(f"cannot get the artifacts of job {source.job}: {reason}")
 
-    def add(self, spec: ContainerSpec) -> ContainerSpec:
-        """Return the spec of a container that starts in its work directory."""
+    def add(self, spec: ContainerSpec, requested: Files) -> ContainerSpec:
+        """Return a container's spec with its mounted uploads, and its work directory if it has one."""
+        if contents := self._contents.get(spec.name):
+            spec = replace(spec, files=replace(spec.files, volumes=(*spec.files.volumes, *contents)))
+        if not requested.has_work_directory:
+            return spec
         path, files = str(visible_path(self._root.absolute() / spec.name)), spec.files
         if self._mounted:
             root = VolumeRoot("work", self._root, writable=True, shares_root_limit=True)
@@ -161,6 +184,7 @@ class WorkDirectories:
             except (OSError, RecursionError, MountError) as error:
                 log.warning("cannot remove a work directory", container=name, why=str(error))
         self._layers.pop(name, None)
+        self._contents.pop(name, None)
         await self._cache.release(name)
 
     async def keep_only(self, uploads: Mapping[str, Collection[str]]) -> None:

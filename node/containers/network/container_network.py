@@ -128,6 +128,7 @@ class ContainerNetwork:
         # Cluster updates arrive on another thread, possibly while all rules are being reloaded.
         self._rules_lock = threading.Lock()
         self._remotes: set[rules.RemoteContainer] = set()
+        self._separated = known_cluster.read_separation(directory)
         self._saved_cluster, self._routes, self._addresses = known_cluster.read(directory)
         self.service_addresses = ServiceAddresses(ip_network(settings.services))
         self._saved_until_s = time.monotonic() + SAVED_STATE_TTL_S
@@ -378,6 +379,18 @@ class ContainerNetwork:
         except OSError as error:
             log.warning("cannot save service routes or delete stale UDP flows", why=str(error))
 
+    def update_separation(self, pairs: frozenset[tuple[str, str]]) -> None:
+        """Block exactly these (source, destination) pairs of one owner's containers. Raises NetworkError on failure."""
+        if pairs == self._separated:
+            return
+        with self._rules_lock:
+            self._rule_loader.run(rules.separation_changed(self._context.table, self._separated, pairs))
+            self._separated = pairs
+        try:
+            known_cluster.write_separation(self._directory, pairs)
+        except OSError as error:
+            log.warning("cannot save the separation of networks", why=str(error))
+
     def _redirect_udp(self, ports: Mapping[int, Set[Backend]]) -> None:
         """Make clients that were already sending to these newly published UDP ports reach the ports' backends."""
         try:
@@ -459,7 +472,8 @@ class ContainerNetwork:
             containers = [*self._records.attachments.values()]
             self.load_count += 1
             services = self._routes, self._addresses
-            self._rule_loader.run(rules.all_rules(self._context, containers, self._remotes, *services))
+            text = rules.all_rules(self._context, containers, self._remotes, *services)
+            self._rule_loader.run(f"{text}\n{rules.separation_changed(self.table, frozenset(), self._separated)}")
         self._redirect_udp(udp_backends(services[0]) | _udp_ports(containers))
 
     def _attach(
@@ -516,7 +530,7 @@ class ContainerNetwork:
         member = allocation.spec.service
         if member is None or self._settings.routed:
             return ()
-        return tuple(dict.fromkeys(replace_fields(each, host_port=0) for each in member.publish))
+        return tuple(dict.fromkeys(replace_fields(each, host_port=0) for each in member.publish if not each.loopback))
 
     def _class(self, requested: Networking) -> str:
         if requested.traffic_class and requested.traffic_class not in self._settings.classes:

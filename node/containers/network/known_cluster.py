@@ -17,7 +17,7 @@ from node.containers.network.pools import PortKey
 from node.containers.network.services.service_addresses import AddressRoutes
 from node.containers.network.services.service_ports import Routes, ServiceRoute
 
-FILE, ROUTES_FILE, ADDRESSES_FILE = "cluster", "services", "addresses"
+FILE, ROUTES_FILE, ADDRESSES_FILE, SEPARATION_FILE = "cluster", "services", "addresses", "separation"
 """These files share a directory with the containers' records, whose names end in .json."""
 T = TypeVar("T")
 
@@ -55,6 +55,15 @@ def write_services(directory: Path, routes: Routes, addresses: AddressRoutes) ->
     """Save the port routes and address routes, each atomically and without syncing. Raises OSError on failure."""
     _replace(directory, ROUTES_FILE, msgspec.json.encode(list(routes.items())))
     _replace(directory, ADDRESSES_FILE, msgspec.json.encode(addresses))
+
+
+def read_separation(directory: Path) -> frozenset[tuple[str, str]]:
+    return _load(directory / SEPARATION_FILE, frozenset[tuple[str, str]]) or frozenset()
+
+
+def write_separation(directory: Path, pairs: frozenset[tuple[str, str]]) -> None:
+    """Save the pairs of addresses that Compose networks keep apart. Raises OSError on failure."""
+    _replace(directory, SEPARATION_FILE, msgspec.json.encode(pairs))
 
 
 def _replace(directory: Path, name: str, content: bytes) -> None:

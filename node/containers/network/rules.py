@@ -146,6 +146,16 @@ def services_changed(
     )
 
 
+def separation_changed(table: str, before: frozenset[tuple[str, str]], after: frozenset[tuple[str, str]]) -> str:
+    """Return a script that updates the pairs of addresses between which Compose networks allow no connection."""
+    return "\n".join(
+        f"{action} element {family} {table} separated{6 if ':' in source else 4} {{ {source} . {destination} }}"
+        for action, pairs in (("delete", before - after), ("add", after - before))
+        for source, destination in sorted(pairs)
+        for family in FAMILIES
+    )
+
+
 def cluster_changed(context: RuleContext) -> str:
     members = {"pools4": context.pools4, "pools6": context.pools6, "hosts4": context.hosts4, "hosts6": context.hosts6}
     lines = [f"flush set inet {context.table} {name}" for name in members]
@@ -163,6 +173,8 @@ OWNERS = """
   map owner6 { type ipv6_addr : mark; }
   set peers4 { type mark . ipv4_addr; }
   set peers6 { type mark . ipv6_addr; }
+  set separated4 { type ipv4_addr . ipv4_addr; }
+  set separated6 { type ipv6_addr . ipv6_addr; }
   set open4 { type ipv4_addr; }
   set open6 { type ipv6_addr; }"""
 BRIDGE = """
@@ -190,6 +202,8 @@ BRIDGE = """
     ether type arp accept
     meta mark PUBLISHED accept
     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+    ip saddr . ip daddr @separated4 drop
+    ip6 saddr . ip6 daddr @separated6 drop
     meta mark set ip saddr map @owner4 meta mark . ip daddr @peers4 meta mark set 0 accept
     meta mark set ip6 saddr map @owner6 meta mark . ip6 daddr @peers6 meta mark set 0 accept
     ip daddr @open4 meta l4proto { tcp, icmp } accept
@@ -232,6 +246,11 @@ INET = """
     ct status dnat ct reply ip saddr @pools4 meta mark set FORWARDED_MARK
     ct status dnat ct reply ip6 saddr @hosts6 meta mark set FORWARDED_MARK
     ct status dnat ct reply ip6 saddr @pools6 meta mark set FORWARDED_MARK
+  }
+  chain separate {
+    type filter hook prerouting priority -110; policy accept;
+    ct state new ip saddr . ip daddr @separated4 drop
+    ct state new ip6 saddr . ip6 daddr @separated6 drop
   }
   chain arrive {
     type nat hook prerouting priority -100; policy accept;

@@ -24,6 +24,8 @@ class Deploy(Part, frozen=True):
     """The paths at which each instance has a private volume, which survives its restarts."""
     image_volumes: tuple[str, ...] = ()
     """The image's `VOLUME` paths that are treated like `volumes`. Each deployment sets this field again."""
+    stop_first: bool = False
+    """Whether an update stops each instance before its replacement starts."""
 
     @property
     def private_paths(self) -> list[str]:

@@ -109,6 +109,14 @@ class Config(Part, frozen=True):
         return f"Config(target={self.target!r})"
 
 
+class Content(Part, frozen=True):
+    """An uploaded archive that is mounted read-only at `target`. `file` selects one file of it."""
+
+    digest: str
+    target: str
+    file: str = ""
+
+
 class Files(Part, frozen=True):
     """A task's volumes, tmpfs mounts, scratch space, secrets, config files and root file system."""
 
@@ -131,6 +139,12 @@ class Files(Part, frozen=True):
     inputs: tuple[Input, ...] = ()
     external_volumes: tuple[str, ...] = ()
     """The names of the user volumes that must exist already, because the job never creates them."""
+    contents: tuple[Content, ...] = ()
+
+    @property
+    def archives(self) -> tuple[str, ...]:
+        """The digests of all uploads that the task needs."""
+        return (*self.uploads, *(each.digest for each in self.contents))
 
     @property
     def has_work_directory(self) -> bool:
@@ -191,6 +205,11 @@ def check(files: Files) -> None:
             target,
             "Use the target of a volume that includes the path of a file, such as data/app.db.",
         )
+    count = len(files.contents)
+    require(count <= SECRETS_MAX, "files.contents", count, f"A job can mount at most {SECRETS_MAX} uploads.")
+    for content in files.contents:
+        require(transfers.DIGEST.fullmatch(content.digest), "files.contents", content.digest, transfers.DIGEST_EXPECTED)
+        _check_subdirectory(content.file)
     count = len(files.external_volumes)
     require(count <= MOUNTS_MAX, "files.external_volumes", count, f"A job can mount at most {MOUNTS_MAX} volumes.")
     for each in files.tmpfs:
@@ -226,6 +245,8 @@ def check(files: Files) -> None:
 def needs(files: Files) -> Iterator[Need]:
     for volume in files.volumes:
         yield ("volumes" if volume.read_only else "volumes-writable"), volume.name
+    if files.contents:
+        yield "files", "volume-files"
     if files.is_nested:
         yield "files", "nested"
     if files.root_volume:
@@ -278,6 +299,7 @@ def _targets(files: Files) -> list[tuple[str, str]]:
     targets += [("files.volumes.target", each.target) for each in files.volumes if each.target != ROOT_TARGET]
     targets += [("files.tmpfs.target", each.target) for each in files.tmpfs]
     targets += [("files.scratch.target", files.scratch.target)] if files.scratch else []
+    targets += [("files.contents.target", each.target) for each in files.contents]
     return targets + [("files.configs.target", each.target) for each in files.configs]
 
 

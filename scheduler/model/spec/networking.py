@@ -22,6 +22,7 @@ SHARED = "shared"
 """The `JobSpec.network` mode in which a gang's tasks on the same node share a network namespace."""
 PORTS_MAX = 32
 NETWORKS_MAX = 4
+SEGMENTS_MAX = 32
 HOSTS_MAX = 64
 SYSCTLS_MAX = 32
 HOST_GATEWAY = "host-gateway"
@@ -52,6 +53,12 @@ class Publish(Part, frozen=True):
     protocol: Protocol = Protocol.TCP
     local: bool = False
     """For a service, whether only nodes that run an instance publish the port. This preserves the client addresses."""
+    loopback: bool = False
+    """For a service, whether the port is published only on the nodes' loopback addresses."""
+
+    @property
+    def text(self) -> str:
+        return f"{self.host_port}:{self.port}/{self.protocol.value}{':local' * self.local}{':loopback' * self.loopback}"
 
 
 class Networking(Part, frozen=True):
@@ -71,9 +78,17 @@ class Networking(Part, frozen=True):
     """Additional entries for /etc/hosts, as NAME=ADDRESS."""
     sysctls: tuple[str, ...] = ()
     """Kernel parameters, as NAME=VALUE."""
+    segments: tuple[str, ...] = ()
+    """The Compose networks that the task belongs to (see scheduler/services/segments.py)."""
+    isolated: bool | None = None
+    """Whether the task is separated from its owner's other projects. With None, the cluster's policy decides."""
 
 
 def check(networking: Networking) -> None:
+    count = len(networking.segments)
+    require(count <= SEGMENTS_MAX, "networking.segments", count, f"A task can join at most {SEGMENTS_MAX} networks.")
+    for name in networking.segments:
+        require(_HOST.fullmatch(name), "networking.segments", name, "Use letters, digits, '_', '.' or '-'.")
     _check_published(networking.publish)
     for field in ("rate_in", "rate_out"):
         rate = getattr(networking, field)
@@ -145,6 +160,8 @@ def _is_host(text: str) -> bool:
 def _check_published(ports: tuple[Publish, ...]) -> None:
     require(len(ports) <= PORTS_MAX, "networking.publish", len(ports), f"A job can publish at most {PORTS_MAX} ports.")
     for each in ports:
+        is_valid = not each.loopback or each.protocol is Protocol.TCP
+        require(is_valid, "networking.publish", each.text, "Only TCP ports can be published on loopback.")
         require(1 <= each.port <= 65_535, "networking.publish.port", each.port, "Use a port from 1 to 65535.")
         require(
             0 <= each.host_port <= 65_535,

@@ -159,12 +159,12 @@ def test_compose_service_is_deployed_as_specified(fofoca: Callable[..., Any], ag
         (COMPOSE, "services.db.privileged: This field is not supported"),
         ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "circular dependency"),
         ("services: {web: {image: x, privileged: true}}", "services.web.privileged: This field is not supported"),
-        ("services: {web: {image: x, volumes: ['./html:/srv']}}", "./html: it is a local directory"),
+        ("services: {web: {image: x, volumes: ['/usr:/srv']}}", "/usr: it is a local directory"),
         (
             "services: {web: {image: x, configs: [a]}}\nconfigs: {a: {external: true, content: a}}",
             "configs: a: It is external",
         ),
-        ("services: {web: {image: x, ports: ['127.0.0.1:80:80']}}", "binds only to 127.0.0.1"),
+        ("services: {web: {image: x, ports: ['10.0.0.1:80:80']}}", "binds only to 10.0.0.1"),
         ("services: {web: {image: 'x:${NOWHERE:?say it}'}}", "services.web.image: The variable NOWHERE is not set"),
         ("services: {web: {image: 'x:${NOWHERE'}}", "services.web.image: 'x:${NOWHERE' is not valid"),
         (

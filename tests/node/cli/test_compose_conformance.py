@@ -19,7 +19,6 @@ DOCS = Path(__file__).parents[3] / "docs/guides/services.md"
 DIFFERS = {
     "values that are no texts": "Numbers in `environment`",
     "a volume that is not declared": "An undeclared volume",
-    "a port of the machine alone": "A port bound to `127.0.0.1`",
     "the network of another service": "`network_mode: service:NAME`",
     "more rights": "`privileged`, `devices`, `gpus: all`",
     "a device": "`privileged`, `devices`, `gpus: all`",

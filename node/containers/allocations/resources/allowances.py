@@ -96,7 +96,11 @@ class Allowances(msgspec.Struct, frozen=True):
                 f"this node does not allow these capabilities: {', '.join(forbidden)} (security.capabilities)"
             )
         return Privileges(
-            requested_capabilities, self.seccomp.get(requested.seccomp), requested.masked_paths, self.selinux_context
+            requested_capabilities,
+            self.seccomp.get(requested.seccomp),
+            requested.masked_paths,
+            self.selinux_context,
+            set_user_id=bool(allocation.spec.files.root_volume) and allocation.spec.user is None,
         )
 
     def labels(self, features: frozenset[Feature], *, has_user_volume_quota: bool = False) -> dict[str, str]:

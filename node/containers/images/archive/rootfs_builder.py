@@ -414,8 +414,8 @@ def _capability_on_disk(capability: bytes) -> bytes:
     """Return a file capability without its "effective" flag, the lowest bit of its first byte.
 
     With that flag, the kernel refuses to execute a program if the container lacks one of its capabilities. Debian's
-    `ping` has CAP_NET_RAW but works without it. The flag grants nothing here, because containers run with
-    no_new_privs. The image's listing keeps the original value, so digests and exports do not change.
+    `ping` has CAP_NET_RAW but works without it. The flag grants nothing under no_new_privs, which only system
+    containers lack. The image's listing keeps the original value, so digests and exports do not change.
     """
     return bytes([capability[0] & ~1]) + capability[1:]
 

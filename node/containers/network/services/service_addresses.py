@@ -94,7 +94,7 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
     container_ports: dict[PortKey, set[Backend]] = {}
     published: dict[PortKey, set[Backend]] = {}
     for node, instance in served if not routed else ():
-        for port in instance.ports:
+        for port in (each for each in instance.ports if node == me or not each.loopback):
             targets = (
                 [(each, port.container_port) for each in instance.addresses]
                 if node == me

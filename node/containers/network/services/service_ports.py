@@ -58,6 +58,12 @@ def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> 
     return {key: _route(backends, me) for key, backends in by_port.items()}
 
 
+def loopback_ports(served: Mapping[str, Sequence[tuple[str, Instance]]]) -> set[PortKey]:
+    """Return the ports that the kernel must not publish, because the agent serves them on loopback only."""
+    ports = (port for instances in served.values() for _, each in instances for port in each.ports)
+    return {(each.protocol, each.port) for each in ports if each.loopback}
+
+
 def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
     """Return the backends of each published UDP port."""
     return {port: {*route.four, *route.six} for (protocol, port), route in routes.items() if protocol == "udp"}

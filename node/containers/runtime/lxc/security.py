@@ -29,7 +29,7 @@ def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Lin
     yield "lxc.seccomp.allow_nesting", 1  # otherwise LXC silently skips its filter if one exists
     capabilities = spec.privileges.capabilities if spec.session is None else LAUNCHER_CAPABILITIES
     yield "lxc.cap.keep", " ".join(capabilities) or "none"
-    yield "lxc.no_new_privs", 1
+    yield "lxc.no_new_privs", int(not spec.privileges.set_user_id)
     for path in paths.masked_files:
         yield "lxc.mount.entry", f"/dev/null {path[1:]} none bind,optional 0 0"
     for path in paths.masked_directories:

@@ -1,0 +1,23 @@
+"""Decide which of one owner's tasks cannot connect to each other, by the rules of Docker's networks.
+
+An owner's tasks reach each other by default. A project's services that list networks (segments) must share one, and an
+isolated project is reached from outside only through a shared segment or a published port.
+"""
+
+from __future__ import annotations
+
+from scheduler.model.job import JobSpec
+
+
+def is_restricted(spec: JobSpec) -> bool:
+    return bool(spec.networking.segments or spec.networking.isolated)
+
+
+def are_separated(first: JobSpec, second: JobSpec) -> bool:
+    one, other = first.networking, second.networking
+    if not set(one.segments).isdisjoint(other.segments):
+        return False
+    if first.project and first.project == second.project:
+        # A service without segments may have been deployed before its project had networks.
+        return bool(one.segments and other.segments)
+    return bool(one.isolated or other.isolated)
