@@ -13,8 +13,10 @@ from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
 
 def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
     """Return the allocation of one task of an admission request."""
-    restarts = dict(request.restarts).get(id_.index)
-    return Allocation(id_, home, request.owner, request.spec, request.gang_nodes, request.timeline, restarts)
+    restarts, checkpoint = dict(request.restarts).get(id_.index), dict(request.checkpoints).get(id_.index, "")
+    return Allocation(
+        id_, home, request.owner, request.spec, request.gang_nodes, request.timeline, restarts, checkpoint
+    )
 
 
 @dataclass(slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
@@ -23,6 +23,17 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
     if element is not None or (job.spec.array is None and job.spec.gang is None):
         return [(digest, source.directory) for index, digest in _produced(job) if element in (None, index)]
     return [(digest, f"{source.directory or job.spec.name}/{index}") for index, digest in _produced(job)]
+
+
+def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:
+    """Return the (index, digest) of the artifacts from which each of these tasks resumes, if the job requests that."""
+    latest = {
+        index: each.result.artifacts
+        for index in (indices if job.spec.files.resume else ())
+        for each in job.task(index).previous
+        if each.result is not None and each.result.artifacts
+    }
+    return tuple(latest.items())
 
 
 def _produced(job: Job) -> Iterator[tuple[int, str]]:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
+from scheduler.home.artifacts import checkpoints_of
 from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
@@ -121,6 +122,7 @@ class Attempts(Component):
         return Admit(
             job.id, job.record.owner, _as_sent(spec), tasks, boot_epoch,
             epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id), restarts,
+            checkpoints_of(job, [index for index, _ in tasks]),
         )  # fmt: skip
 
     def _response_deadline_s(self, fx: Effects) -> float:

@@ -70,6 +70,8 @@ class Admit(Item, frozen=True, tag="admit"):
     """The timeline that issued the job ID (see scheduler/model/timeline.py)."""
     restarts: Tasks = ()
     """The (index, `Allocation.restarts`) pairs of the tasks that had earlier attempts."""
+    checkpoints: tuple[tuple[int, Text], ...] = ()
+    """The (index, `Allocation.checkpoint`) pairs of the tasks that resume."""
 
 
 class Reserved(Item, frozen=True, tag="reserved"):

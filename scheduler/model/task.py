@@ -40,6 +40,8 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The timeline that issued the job ID. Empty if the home did not report it."""
     restarts: int | None = None
     """The number of earlier attempts that were not refused. None means all of them."""
+    checkpoint: str = ""
+    """The digest of the earlier attempt's artifacts from which this attempt resumes, if any."""
 
     @property
     def single(self) -> bool:

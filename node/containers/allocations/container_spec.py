@@ -25,8 +25,9 @@ from scheduler.model.job import JobSpec
 from scheduler.model.migrations import upgrade
 from scheduler.model.previous_release import encodable
 from scheduler.model.resources import Resources
+from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.limits import cpu_limit_milli_min
-from scheduler.model.spec.networking import HOST_GATEWAY
+from scheduler.model.spec.networking import HOST_GATEWAY, HOST_NETWORK
 from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
 from scheduler.model.task import Allocation, Result
 from scheduler.overcommit.relief import kernel_score
@@ -52,6 +53,9 @@ user controls PATH.
 
 NO_MPI_BINDING = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
 """Disables Open MPI's default binding, which would bind the tasks of every job to the same first cores of a node."""
+
+TORCH_PORT, TORCH_PORTS = 29_500, 499
+"""PyTorch's default port, and the number of ports over which the gangs on a host's network are spread."""
 
 ALLOCATION = "allocation"
 LEASE_EXPIRED = "its lease expired without a response from its home node"
@@ -280,6 +284,23 @@ def _gang_environment(allocation: Allocation) -> dict[str, str]:
         "FOFOCA_TASKS_PER_NODE": str(gang.tasks_per_node),
         "FOFOCA_PEERS": ",".join(f"job{job}-{rank}" for rank in range(gang.size)),
         "FOFOCA_NODES": ",".join(allocation.gang_nodes),
+        # A batch script starts its own ranks, which would all inherit those of the script.
+        **({} if allocation.spec.has_leader else _torch_environment(allocation, gang)),
+    }
+
+
+def _torch_environment(allocation: Allocation, gang: Gang) -> dict[str, str]:
+    """Return the variables with which torchrun starts a process, so that `init_process_group` needs no launcher."""
+    job, rank, nodes = allocation.id.job, allocation.id.index, allocation.gang_nodes
+    shares_ports = allocation.spec.network == HOST_NETWORK and bool(nodes)
+    return {
+        "RANK": str(rank),
+        "LOCAL_RANK": str(rank % gang.tasks_per_node),
+        "GROUP_RANK": str(rank // gang.tasks_per_node),
+        "WORLD_SIZE": str(gang.size),
+        "LOCAL_WORLD_SIZE": str(gang.tasks_per_node),
+        "MASTER_ADDR": nodes[0] if shares_ports else f"job{job}-0",
+        "MASTER_PORT": str(TORCH_PORT + (job % TORCH_PORTS if shares_ports else 0)),
     }
 
 

@@ -253,7 +253,7 @@ class AllocationRunner:
         id = live.allocation.id
         try:
             ended = result(await self._run_to_exit(live), live.allocation.spec)
-            if live.allocation.spec.files.artifacts and (ended.success or _failed_by_itself(live, ended)):
+            if live.allocation.spec.files.artifacts and _has_artifacts(live, ended):
                 ended = await self._collect_artifacts(live, ended)
         except NoCommand as error:
             ended = Result(exit_code=NOT_FOUND, error=str(error))
@@ -611,8 +611,10 @@ class AllocationRunner:
             log.exception("cannot store a container's output", container=name, why=str(error))
 
 
-def _failed_by_itself(live: _LiveContainer, ended: Result) -> bool:
-    return ended.exit_code is not None and live.stop_grace_s is None
+def _has_artifacts(live: _LiveContainer, ended: Result) -> bool:
+    """Return whether to store an attempt's artifacts. Those of a stopped attempt matter only as a checkpoint."""
+    is_wanted = live.stop_grace_s is None or live.allocation.spec.files.resume
+    return ended.success or (ended.exit_code is not None and is_wanted)
 
 
 def _was_seen_running(container: RecoveredContainer | None) -> bool:

@@ -68,6 +68,7 @@ class WorkDirectories:
         inputs: Archives = []
         for each in requested.inputs:
             inputs += await self._artifacts_of(owner, each)
+        inputs += [(allocation.checkpoint, "")] if allocation.checkpoint else []
         await self.remove(name)  # left by an agent that exited during this setup
         shared_count = await self._count_shared(owner, requested.uploads)
         # An overlay cannot be idmapped, so its files need the owner that they have on the host.

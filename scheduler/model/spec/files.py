@@ -131,6 +131,8 @@ class Files(Part, frozen=True):
     inputs: tuple[Input, ...] = ()
     external_volumes: tuple[str, ...] = ()
     """The names of the user volumes that must exist already, because the job never creates them."""
+    resume: bool = False
+    """Whether an attempt starts with the artifacts of the latest earlier attempt that stored any."""
 
     @property
     def has_work_directory(self) -> bool:
@@ -221,6 +223,7 @@ def check(files: Files) -> None:
     _check_contents("files.configs", files.configs)
     _check_targets(files)
     transfers.check(files.uploads, files.artifacts, files.inputs)
+    require(files.artifacts or not files.resume, "files.resume", True, "Declare the checkpoint with --artifact.")
 
 
 def needs(files: Files) -> Iterator[Need]:
