@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         NoAgent,
         NotFound,
         OutcomeUnknown,
+        OutOfMemory,
         PermissionDenied,
         PythonMismatch,
         RemoteError,
@@ -38,8 +39,10 @@ if TYPE_CHECKING:
         Unavailable,
         WaitTimeout,
     )
-    from fofoca.functions.executor import Executor, Results
-    from fofoca.functions.future import Future
+    from fofoca.functions.executor import Executor
+    from fofoca.functions.future import Future, as_completed
+    from fofoca.functions.map_results import Results
+    from fofoca.functions.pickling import Stored
     from fofoca.job_options import JobOptions
     from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
     from fofoca.workflows import WorkflowError
@@ -68,6 +71,7 @@ __all__ = [
     "NoAgent",
     "Node",
     "NotFound",
+    "OutOfMemory",
     "OutcomeUnknown",
     "PermissionDenied",
     "PythonMismatch",
@@ -75,14 +79,20 @@ __all__ = [
     "Resources",
     "Results",
     "Service",
+    "Stored",
     "SubmissionUnknown",
     "Task",
     "Unavailable",
     "Volume",
     "WaitTimeout",
     "WorkflowError",
+    "as_completed",
 ]
-_MODULES = ("errors", "results", "job_options", "archives", "workflows", "client", "functions.executor", "async_client")
+__version__ = "0.1.0"
+_MODULES = (
+    "errors", "results", "job_options", "archives", "workflows", "client", "functions.future", "functions.executor",
+    "async_client",
+)  # fmt: skip
 """The modules that define the public names, the cheapest to import first."""
 
 if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.

@@ -12,11 +12,11 @@ import io
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 from fofoca.errors import ClientError
 
@@ -64,14 +64,14 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
     return _measure(partial(_pack, [(source.resolve(), name)], skip_special=False))
 
 
-def pack_bytes(files: Mapping[str, bytes]) -> Archive:
+def pack_bytes(files: Mapping[str, bytes | memoryview]) -> Archive:
     """Pack files that exist only in memory, given as their content by relative path."""
     import tarfile
 
     def chunks() -> Iterator[bytes]:
         for name, content in sorted(files.items()):
             yield _header(name, tarfile.REGTYPE, 0o644, len(content))
-            yield from (content[start : start + CHUNK_BYTES] for start in range(0, len(content), CHUNK_BYTES))
+            yield from (bytes(content[start : start + CHUNK_BYTES]) for start in range(0, len(content), CHUNK_BYTES))
             yield _padding(len(content))
         yield _END
 
@@ -255,6 +255,32 @@ def read_files(chunks: Iterable[bytes], digest: str = "") -> dict[str, bytes]:
 
     with _members(chunks, digest) as members:
         return {name: b"".join(member.content) for name, member in members if member.kind is EntryKind.FILE}
+
+
+def spool(chunks: Iterable[bytes]) -> IO[bytes]:
+    """Return a temporary file with this content. It is in memory only if it is small. The caller closes it."""
+    import tempfile
+
+    file = tempfile.SpooledTemporaryFile(CHUNK_BYTES)  # noqa: SIM115
+    try:
+        for chunk in chunks:
+            file.write(chunk)
+    except BaseException:
+        file.close()
+        raise
+    file.seek(0)
+    return file
+
+
+def spool_files(chunks: Iterable[bytes], digest: str, prefix: str) -> dict[str, IO[bytes]]:
+    """Return a temporary file for each file of an archive whose path starts with `prefix`. The caller closes them."""
+    with ExitStack() as opened:
+        with _members(chunks, digest) as members:
+            files = {
+                name: opened.enter_context(spool(each.content)) for name, each in members if name.startswith(prefix)
+            }
+        opened.pop_all()
+    return files
 
 
 def extract(

@@ -11,6 +11,7 @@ from typing import Any, Self, SupportsInt, Unpack
 import anyio
 import anyio.to_thread
 
+from fofoca import environments
 from fofoca.client import connect, job_number
 from fofoca.errors import ClientError
 from fofoca.failover import RETRY_S
@@ -18,6 +19,7 @@ from fofoca.files import Progress
 from fofoca.job_body import Command
 from fofoca.job_options import JobOptions
 from fofoca.operations import LogPosition, Stream, event_position
+from fofoca.requirements import Pip
 from fofoca.results import Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.steps import Operation, Result, Send, Sleep, Step
 from fofoca.transport.async_agents import AsyncAgents
@@ -84,9 +86,9 @@ class AsyncClient:
         """See `Client.whoami`."""
         return await self._run(self._operations.whoami())
 
-    async def submit(self, command: Command = (), **options: Unpack[JobOptions]) -> AsyncJob:
+    async def submit(self, command: Command = (), *, pip: Pip | None = None, **options: Unpack[JobOptions]) -> AsyncJob:
         """See `Client.submit`."""
-        return AsyncJob(self, await self._run(self._operations.submit(command, options)))
+        return AsyncJob(self, await self._run(environments.submit(self._operations, command, options, pip)))
 
     async def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, AsyncJob]:
         """See `Client.submit_workflow`."""

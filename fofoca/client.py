@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self, SupportsInt, Unpack
 
+from fofoca import environments
 from fofoca.discovery import Selection, select_agents, uses_lab
 from fofoca.errors import ClientError, InvalidArgument
 from fofoca.failover import RETRY_S, Failover
@@ -17,6 +18,7 @@ from fofoca.job_body import Command
 from fofoca.job_options import JobOptions
 from fofoca.local_lab import read_lab
 from fofoca.operations import LogPosition, Operations, Stream, event_position
+from fofoca.requirements import Pip
 from fofoca.results import Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.steps import Operation, Result, Send, Sleep, Step
 
@@ -110,13 +112,15 @@ class Client:
         """Return the authenticated user and the node that responded."""
         return self._run(self._operations.whoami())
 
-    def submit(self, command: Command = (), **options: Unpack[JobOptions]) -> Job:
+    def submit(self, command: Command = (), *, pip: Pip | None = None, **options: Unpack[JobOptions]) -> Job:
         """Submit a job, after uploading its files. A string is run with `sh -c`.
+
+        `pip` names Python packages for the command, as in `Executor`. The call waits until they are installed.
 
         A lost response never causes a second job. Raises SubmissionUnknown if the node that received the request
         stays unreachable.
         """
-        return Job(self, self._run(self._operations.submit(command, options)))
+        return Job(self, self._run(environments.submit(self._operations, command, options, pip)))
 
     def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, Job]:
         """Submit all steps of a workflow or none, and return their jobs by name.

@@ -18,6 +18,7 @@ ClientError
 ├── RemoteError           a function raised an exception that cannot be pickled
 └── JobFailed             a job finished without succeeding
     ├── DependencyFailed  a call did not run, because a future among its arguments failed
+    ├── OutOfMemory       a call was killed at its memory limit
     └── PythonMismatch    the task's Python version differs from the client's
 """
 
@@ -143,6 +144,10 @@ class JobFailed(ClientError):
 
 class DependencyFailed(JobFailed):
     """A call did not run, because a future among its arguments did not succeed. `job_id` is that future's job."""
+
+
+class OutOfMemory(JobFailed):
+    """A call was killed, because its task reached its memory limit."""
 
 
 class PythonMismatch(JobFailed):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from fofoca.api import target
-from fofoca.archives import Archive, ArchiveError, extract, pack_path, read_files
+from fofoca.archives import Archive, ArchiveError, extract, pack_path, spool_files
 from fofoca.errors import AgentUnreachable, ClientError
 from fofoca.transport.agents import Agents
 
@@ -94,7 +94,7 @@ def download(
     has_many, paths = bool(job["asked"].get("array") or job["asked"].get("nodes")), list[Path]()
     for index, digest in digests.items():
         name, below = (f"{job['id']}.{index}", str(index)) if has_many else (str(job["id"]), "")
-        chunks = _fetch(agents, digest, job["owner"], progress, name)
+        chunks = fetch(agents, digest, job["owner"], progress, name)
         try:
             paths += [Path(directory, each) for each in extract(chunks, directory, digest, below=below)]
         except OSError as error:
@@ -108,13 +108,13 @@ def unsuccessful_tasks(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {state}" for state, count in counts.items() if count and state != "succeeded")
 
 
-def read_artifacts(agents: Agents, digest: str, owner: str | None = None) -> dict[str, bytes]:
-    """Return the files of one task's artifacts in memory. `digest` is the `artifacts` field of the task's result."""
-    return read_files(_fetch(agents, digest, owner), digest)
+def spool_artifacts(agents: Agents, digest: str, prefix: str) -> dict[str, IO[bytes]]:
+    """Download the files of a task's artifacts whose path starts with `prefix`. The caller closes them."""
+    return spool_files(fetch(agents, digest), digest, prefix)
 
 
-def _fetch(
-    agents: Agents, digest: str, owner: str | None, progress: Progress | None = None, name: str = ""
+def fetch(
+    agents: Agents, digest: str, owner: str | None = None, progress: Progress | None = None, name: str = ""
 ) -> Iterator[bytes]:
     """Yield an archive's content. After a broken connection, continue at the same offset through any node."""
     offset, attempt = 0, 1

@@ -61,6 +61,7 @@ class JobOptions(TypedDict, total=False):
     open: bool
     upload: Sequence[str | PathLike[str]]
     artifact: Sequence[str]
+    resume: bool
     volume: Sequence[Any]
     volume_file: Sequence[str]
     tmpfs: Sequence[Any]
@@ -184,6 +185,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "open": ("networking.open", "flag", False),
     "upload": ("files.uploads", "text", True),
     "artifact": ("files.artifacts", "text", True),
+    "resume": ("files.resume", "flag", False),
     "volume": ("files.volumes", "volume", True),
     "volume_file": ("files.volume_files", "text", True),
     "tmpfs": ("files.tmpfs", "tmpfs", True),

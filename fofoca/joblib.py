@@ -22,7 +22,7 @@ _JOBLIB_OPTIONS = frozenset({"context", "max_nbytes", "mmap_mode", "prefer", "re
 
 
 class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    """Runs each of joblib's batches as a job. The keyword arguments are those of `Executor`."""
+    """Runs each of joblib's batches as a call. The keyword arguments are those of `Executor`."""
 
     MIN_IDEAL_BATCH_DURATION, MAX_IDEAL_BATCH_DURATION = 5.0, 30.0  # seconds, well above the cost of a job
     default_n_jobs = -1
@@ -40,6 +40,8 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         own = {name: value for name, value in options.items() if name not in _JOBLIB_OPTIONS}
         if own != self._configured:
             self._executor, self._configured = Executor(**{**self._options, **own}), own
+        if {**self._options, **own}.get("keep_warm"):  # The cost of a call is then close to that of a local one.
+            self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = 0.2, 2.0
         self.parallel = parallel
         return self.effective_n_jobs(n_jobs)
 

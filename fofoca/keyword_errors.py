@@ -9,6 +9,8 @@ from fofoca.job_options import FIELDS
 from fofoca.steps import Operation, Result
 
 _OTHER_KEYWORDS = ("failed", "gpus")
+_FIRST_FIELDS = {"life.warn_s": "life.warn_signal", "life.warn_alone": "life.warn_signal"}
+"""The field under which `FIELDS` lists an option, for its other fields."""
 _OPTION = re.compile(r"`fofoca [^`]*`|`--([a-z-]+) ([^`]+)`|--([a-z-]+)")
 
 
@@ -30,7 +32,7 @@ def naming_keywords(operation: Operation[Result]) -> Operation[Result]:
         return (yield from operation)
     except ApiProblem as problem:
         text, field = str(problem), str(problem.document.get("field", ""))
-        path = field.partition("[")[0]
+        path = _FIRST_FIELDS.get(field, field.partition("[")[0])
         keywords = [name for name, (own, *_) in FIELDS.items() if path == own or path.startswith(f"{own}.")]
         if len(keywords) == 1 and text.startswith(f"{field}: "):
             text = keywords[0] + text.removeprefix(field)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import sys
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from fofoca import files
 from fofoca.api import QueryValue
@@ -39,6 +41,17 @@ JOBS_PER_PAGE = 1_000
 
 LocalPath = str | os.PathLike[str]
 Stream = Literal["both", "stdout", "stderr"]
+
+
+class Origin(NamedTuple):
+    """A line of the user's code, with the global variables of its module."""
+
+    file: str
+    line: int
+    namespace: dict[str, Any]
+
+
+_origin: ContextVar[Origin | None] = ContextVar("origin", default=None)
 
 
 @dataclass
@@ -301,9 +314,26 @@ def event_position(job: int | None, kinds: Iterable[str], since: float | None) -
     return EventPosition({"job": job, "kind": kind or None, "since": since})
 
 
+def find_caller() -> Origin:
+    """Return the location of the first caller outside this package."""
+    frame = sys._getframe()
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("fofoca."):
+        frame = frame.f_back
+    return Origin(frame.f_code.co_filename, frame.f_lineno, frame.f_globals)
+
+
+@contextmanager
+def warnings_from(origin: Origin | None) -> Iterator[None]:
+    """Attribute the warnings of a background thread to the code that has caused its work."""
+    token = _origin.set(origin)
+    try:
+        yield
+    finally:
+        _origin.reset(token)
+
+
 def warn_caller(text: str) -> None:
     """Issue a warning at the first caller outside this package, so that filters and the location apply to it."""
-    frame, level = sys._getframe(), 1
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("fofoca."):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(text, ClusterWarning, stacklevel=level)
+    file, line, namespace = _origin.get() or find_caller()
+    module, registry = namespace.get("__name__", "<string>"), namespace.setdefault("__warningregistry__", {})
+    warnings.warn_explicit(text, ClusterWarning, file, line, module, registry)

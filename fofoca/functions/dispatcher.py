@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -25,7 +26,9 @@ from fofoca.errors import AgentUnreachable, ClientError
 from fofoca.functions import payload, worker
 from fofoca.functions.future import Future, can_resolve, is_passed_by_job, resolve
 from fofoca.functions.payload import Outcome
+from fofoca.functions.pickling import OBJECTS_MAX
 from fofoca.functions.watcher import Receiver
+from fofoca.operations import Origin, warnings_from
 
 SHARED_JOB_S = worker.BUDGET_S / 2
 """The expected total duration of the calls that share a job."""
@@ -51,6 +54,9 @@ class Call:
     key: Hashable
     data: bytes
     needs: list[Future[Any]]
+    uploads: Collection[str] = ()
+    """The digests of the objects to which `data` refers."""
+    origin: Origin | None = None
     queued_at: float = 0.0
     is_urgent: bool = False
     shipment: Shipment | None = None
@@ -62,7 +68,9 @@ class Cluster(Protocol):
     def capacity(self) -> int:
         """Return the number of jobs that fit in the cluster."""
 
-    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Job: ...
+    def submit_calls(
+        self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes, uploads: Collection[str]
+    ) -> Job: ...
 
     def watch(self, job: Job, receiver: Receiver) -> None: ...
 
@@ -110,11 +118,12 @@ class Dispatcher:
         self._backlog_bytes = 0
         self._active: Counter[Hashable] = Counter()
         """The number of unfinished jobs of each function."""
+        self._shipments: set[Shipment] = set()
         self._undecided: dict[Shipment, None] = {}
         """The shared jobs that may still return calls."""
         self._expected_s: dict[Hashable, float] = {}
         self._capacity = 0
-        self._is_running = False
+        self._is_running = self._is_stopped = False
         self._is_idle = True
         """Whether nothing has changed since the last step that found no work."""
 
@@ -132,6 +141,15 @@ class Dispatcher:
         """Wait until the first call has been submitted. As in a process pool, a free worker takes it at once."""
         with self._changed:
             self._changed.wait_for(lambda: self._is_idle or self._active.total() > 1)
+
+    def stop(self) -> set[int]:
+        """Cancel the waiting calls, and submit none in future. Return the IDs of the unfinished jobs."""
+        with self._changed:
+            self._is_stopped = True
+            self._changed.wait_for(lambda: all(each.job is not None for each in self._shipments))
+            jobs = {each.job.id for each in self._shipments if each.job is not None}
+        self._drop_waiting()
+        return jobs
 
     def _wake(self) -> None:
         if self._is_idle:
@@ -192,6 +210,9 @@ class Dispatcher:
 
     def step(self) -> bool:
         """Check for slow calls and submit at most one job. Return False if there was nothing to submit."""
+        if self._is_stopped or is_exiting_after_interrupt():
+            self._drop_waiting()
+            return False
         self._check_slow_calls()
         if not self._capacity and self._active.total() >= PROBES:
             try:
@@ -199,12 +220,13 @@ class Dispatcher:
             except ClientError as error:  # The submission that follows reports a persistent error to the future.
                 log.debug("Cannot determine the cluster's capacity: %s", error)
         with self._changed:
-            if not (calls := self._next_calls()):
+            if self._is_stopped or not (calls := self._next_calls()):
                 self._is_idle = True
                 self._changed.notify_all()
                 return False
             shipment = Shipment(self, calls, os.urandom(16) if len(calls) > 1 else b"")
             self._active[calls[0].key] += 1
+            self._shipments.add(shipment)
             if len(calls) > 1:
                 self._undecided[shipment] = None
             for call in calls:
@@ -212,6 +234,16 @@ class Dispatcher:
                 call.shipment = shipment
         self._send(shipment)
         return True
+
+    def _drop_waiting(self) -> None:
+        with self._changed:
+            waiting = list(self._backlog)
+            for call in waiting:
+                self._take(call)
+            self._undecided.clear()
+            self._is_idle = True
+        for call in waiting:
+            call.future._finish(None)
 
     def _next_calls(self) -> list[Call]:
         now, active = self.clock(), self._active.total()
@@ -238,11 +270,12 @@ class Dispatcher:
     def _companions(self, first: Call) -> Iterator[Call]:
         """Yield a call and the waiting calls that can share its job."""
         yield first
-        size = len(first.data)
+        size, uploads = len(first.data), set(first.uploads)
         for call in self._backlog:
             if call is not first and call.key == first.key and _can_share(call):
                 size += len(call.data)
-                if size > SHARED_BYTES_MAX:
+                uploads.update(call.uploads)
+                if size > SHARED_BYTES_MAX or len(uploads) > max(OBJECTS_MAX, len(first.uploads)):
                     return
                 yield call
 
@@ -250,7 +283,9 @@ class Dispatcher:
         calls = shipment.calls
         try:
             resolved = [(call.data, resolve(call.needs)) for call in calls]
-            job = self._cluster.submit_calls(calls[0].name, resolved, shipment.secret)
+            uploads = dict.fromkeys(digest for call in calls for digest in call.uploads)
+            with warnings_from(calls[0].origin):
+                job = self._cluster.submit_calls(calls[0].name, resolved, shipment.secret, uploads)
         except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
             self._fail(shipment, error)
             return
@@ -298,6 +333,7 @@ class Dispatcher:
             if not is_final and shipment not in self._undecided:
                 return
             self._undecided.pop(shipment, None)
+            self._shipments -= {shipment} if is_final else set()
             self._active -= Counter({key: int(is_final)})
             measured = [each.seconds for each in outcomes if each is not None and each.seconds is not None]
             if measured or not is_final:
@@ -322,6 +358,11 @@ class Dispatcher:
                 self._wake()
         for future, outcome in finished:
             future._finish(outcome)
+
+
+def is_exiting_after_interrupt() -> bool:
+    """Return whether Ctrl-C has ended the program. An interactive session only remembers its last exception."""
+    return isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1")
 
 
 def _can_share(call: Call) -> bool:

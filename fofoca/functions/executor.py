@@ -2,61 +2,61 @@
 
 from __future__ import annotations
 
+import atexit
 import concurrent.futures
+import os
 import re
 import threading
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+import weakref
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, ParamSpec, SupportsInt, TypeVar, Unpack
+from types import TracebackType
+from typing import Any, Literal, NamedTuple, SupportsInt, TypeVar, Unpack, overload
 
-from fofoca.archives import Archive
 from fofoca.client import Client, Job
-from fofoca.errors import InvalidArgument, InvalidRequest
-from fofoca.files import upload_archive
-from fofoca.functions import payload, worker
-from fofoca.functions.dispatcher import Call, Dispatcher
+from fofoca.errors import ClientError, InvalidArgument
+from fofoca.functions import payload, pickling
+from fofoca.functions.dispatcher import Call, Dispatcher, is_exiting_after_interrupt, log
 from fofoca.functions.future import Future, can_resolve, has_own_job, resolve
-from fofoca.functions.payload import Outcome
-from fofoca.functions.upload_changes import UploadChanges
-from fofoca.functions.watcher import Receiver, Watcher
-from fofoca.job_body import job_body, job_name, merged
+from fofoca.functions.jobs import Jobs
+from fofoca.functions.map_results import Batch
+from fofoca.functions.map_results import Results as Results
+from fofoca.functions.payload import MapShape, Outcome
+from fofoca.functions.pickling import Stored
+from fofoca.functions.warm_pool import WarmCall, WarmPool
+from fofoca.job_body import job_body, job_name
 from fofoca.job_options import JobOptions
-from fofoca.operations import LogPosition, warn_caller
+from fofoca.operations import find_caller, warn_caller
+from fofoca.quantities import parse_duration
+from fofoca.requirements import Pip, read_requirements
 
 Value = TypeVar("Value")
-Arguments = ParamSpec("Arguments")
 
 BATCHES_PER_SLOT = 2
 """More batches would balance uneven calls better, but each batch costs a container and an interpreter."""
 BATCHES_MAX = 10_000
-CPU_MILLI_DEFAULT, MEMORY_BYTES_DEFAULT = 1_000, 256 << 20
 RESERVED_OPTIONS = ("array", "nodes", "tasks_per_node", "kind", "reuse", "dependency", "kill_on_invalid_dep")
 PER_CALL_OPTIONS = ("retries", "time", "artifact", "artifacts", "hold", "begin", "fields")
 """The options whose meaning would change if calls shared a job."""
+COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume")
+"""The options that need a job for each call, which warm workers lack."""
+
+_executors: weakref.WeakSet[Executor] = weakref.WeakSet()
 
 
-class _BatchReceiver:
-    """Passes the whole outcome of one batch of `map` to a future, as its value."""
+class _Pickled(NamedTuple):
+    """A call of `submit`, without the futures among its arguments."""
 
-    def __init__(self, future: Future[Outcome]) -> None:
-        self._future = future
-
-    def mark_started(self) -> None:
-        self._future._is_started = True
-
-    def deliver(self, outcomes: list[Outcome]) -> None:
-        with suppress(concurrent.futures.InvalidStateError):  # The future was cancelled in the meantime.
-            self._future.set_result(outcomes[0])
-
-    def fail(self, error: BaseException | None) -> None:
-        self._future._mark_cancelled() if error is None else self.deliver([Outcome([], error)])
+    name: str
+    key: Hashable
+    data: bytes
+    uploads: list[str]
 
 
 class _CallReceiver:
-    """Passes the outcome of one call to the future from `attach`."""
+    """Passes the outcome of one call to its future."""
 
     def __init__(self, future: Future[Any]) -> None:
         self._future = future
@@ -76,90 +76,20 @@ class _CallReceiver:
         self._future._finish(None if error is None else Outcome([], error))
 
 
-class _Jobs:
-    """Creates and watches the jobs of one executor. `body` has the fields that all of them share."""
-
-    def __init__(self, client: Client, body: dict[str, Any]) -> None:
-        self._client, self._body = client, body
-        self._operations, self._run = client._operations, client._run
-        self.watcher = Watcher(self._operations)
-
-    @cached_property
-    def user_uploads(self) -> list[str]:
-        """The digests of the user's files. They are read once, at the first call."""
-        return list(self._run(self._operations.upload(self._body)).get("files", {}).get("uploads", ()))
-
-    @cached_property
-    def _upload_changes(self) -> UploadChanges:
-        return UploadChanges(self._body.get("files", {}).get("uploads", ()))
-
-    def prepare_uploads(self, *, throttle: bool) -> None:
-        """Upload the user's files at the first call. At a later call, warn once if they have changed."""
-        _ = self.user_uploads
-        if path := self._upload_changes.first_change(throttle=throttle):
-            warn_caller(
-                f"{path} has changed since this Executor uploaded its files, and its calls still receive the earlier "
-                "files. Create a new Executor to upload them again."
-            )
-
-    @cached_property
-    def _runtime(self) -> str:
-        return self._upload(payload.runtime_archive())
-
-    def _upload(self, archive: Archive) -> str:
-        return self._run(self._operations.cluster.transfer(partial(upload_archive, archive=archive)))
-
-    def capacity(self) -> int:
-        cpu: int = self._body.get("cpu_milli", CPU_MILLI_DEFAULT)
-        memory: int = self._body.get("memory_bytes") or MEMORY_BYTES_DEFAULT
-        sizes = (node.allocatable for node in self._client.nodes() if node.state == "alive" and node.accepting)
-        return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
-
-    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Job:
-        return self.submit(
-            name, payload.calls_archive(calls, secret), [each for _, needs in calls for each in needs], {}
-        )
-
-    def submit(self, name: str, archive: Archive, needs: list[int | bytes], fields: Mapping[str, Any]) -> Job:
-        files: dict[str, Any] = {
-            "uploads": [*self.user_uploads, self._runtime, self._upload(archive)],
-            "artifacts": [*self._body.get("files", {}).get("artifacts", ()), worker.RESULT],
-        }
-        body = {"name": name, **self._body, **fields}
-        if jobs := dict.fromkeys(each for each in needs if isinstance(each, int)):
-            files["inputs"] = [{"job": each, "directory": f"{worker.NEEDS}/{each}"} for each in jobs]
-            after = [{"kind": "afterok", "job": each} for each in jobs]
-            body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
-        return self._client.job(self._submit_body(merged(body, {"files": files})))
-
-    def _submit_body(self, body: dict[str, Any]) -> int:
-        try:
-            return self._run(self._operations.submit_body(body))
-        except InvalidRequest as problem:
-            if "image" in body or problem.document.get("field") != "image":
-                raise
-        # The nodes run containers, which get the nodes' file system only on request.
-        job_id = self._run(self._operations.submit_body({**body, "image": "host"}))
-        self._body = {**self._body, "image": "host"}
-        return job_id
-
-    def watch(self, job: Job, receiver: Receiver) -> None:
-        self.watcher.watch(job.id, {0: receiver})
-
-    def stderr_reader(self, job: Job) -> Callable[[], bytes]:
-        position = LogPosition(0, "stderr")
-        return lambda: self._run(self._operations.next_output(job.id, position, False))
-
-
 class Executor(concurrent.futures.Executor):
     """Runs Python functions on a cluster. The keyword arguments are the options of each job.
 
     `client` defaults to `Client()`. `python` is the interpreter in the task, which must have the client's minor
-    version. `parallelism` is the number of tasks that `map`, Dask and joblib run at once. By default it is the number
-    of tasks that fit in the cluster.
+    version. `parallelism` is the number of tasks that `map`, Dask and joblib run at once, and the number of warm
+    workers. By default it is the number of tasks that fit in the cluster.
 
-    Without an `image`, functions run on the nodes' own file system. The files in `upload` are read once, at the
-    first call. A later call issues a ClusterWarning if it detects that they have changed.
+    `pip` is a list of packages, a requirements file or a pyproject.toml, which the cluster installs once.
+    `initializer(*initargs)` runs in each process before its first call. With `keep_warm`, such as "5m", calls run on
+    workers that stay alive for that long after their last call.
+
+    Without an `image`, functions run on the nodes' own file system if the user may use it, and otherwise in the
+    cluster's Python image. The files in `upload` are read once, at the first call. A later call issues a
+    ClusterWarning if it detects that they have changed.
     """
 
     def __init__(
@@ -168,23 +98,33 @@ class Executor(concurrent.futures.Executor):
         *,
         python: str = "",
         parallelism: int | None = None,
+        pip: Pip | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        keep_warm: float | str | None = None,
         **options: Unpack[JobOptions],
     ) -> None:
-        _check_arguments(client, options)
-        for name in options.keys() & RESERVED_OPTIONS:
-            raise InvalidArgument("option", name, "The Executor sets this option itself. Use Client.submit instead.")
-        if parallelism is not None and parallelism < 1:
-            raise InvalidArgument("parallelism", parallelism, "Use a number of at least 1.")
+        _check_arguments(client, parallelism, initializer, options)
+        keep_s = _keep_warm_s(keep_warm, options)
         self.client = client or Client()
-        body = job_body(payload.command(python, options.get("image") not in (None, "host")), options)
-        if options.get("name") is None:
-            del body["name"]
         self._parallelism = parallelism
-        self._jobs = _Jobs(self.client, body)
+        requirements = None if pip is None else read_requirements(pip).with_installed_versions()
+        setup = None if initializer is None else (initializer, tuple(initargs))
+        self._jobs = Jobs(self.client, job_body((), options), python, requirements, setup)
         self._dispatcher = Dispatcher(self._jobs, may_share=not any(map(options.get, PER_CALL_OPTIONS)))
+        self._warm = WarmPool(self._jobs, keep_s, lambda: self.parallelism) if keep_s else None
         self._lock = threading.Lock()
-        self._unfinished: dict[Future[Any], None] = {}
+        self._unfinished: dict[Future[Any], bool] = {}
+        """The unfinished futures, each with whether this executor has submitted its call."""
         self._is_shut_down = False
+        self._pid = os.getpid()
+        _executors.add(self)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Wait for all calls. After Ctrl-C, cancel them instead."""
+        self._interrupt() if isinstance(error, KeyboardInterrupt) else self.shutdown()
 
     @cached_property
     def parallelism(self) -> int:
@@ -196,24 +136,62 @@ class Executor(concurrent.futures.Executor):
         """The attribute that Dask reads."""
         return self.parallelism
 
-    def submit(
-        self, fn: Callable[Arguments, Value], /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> Future[Value]:
+    def put(self, value: Value) -> Stored[Value]:
+        """Store a value in the cluster, and return a handle to pass as an argument instead of the value.
+
+        The value is pickled only once. The calls of one process receive the same object, so they must not modify it.
+        """
+        self._require_open()
+        return pickling.put(value, self._jobs.references())
+
+    def submit(self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
         """Pickle a call and return its future. A background thread submits it, and short calls can share a job.
 
         A future anywhere in the arguments is a dependency, and the function receives its value. If that call does not
-        succeed, the returned future raises DependencyFailed. The first call blocks while it uploads the user's files.
+        succeed, the returned future raises DependencyFailed. This method blocks while it uploads large arguments. The
+        first call also uploads the user's files, and waits for the packages of `pip`.
         """
         self._require_open()
-        needs: dict[Future[Any], int] = {}
-        data = payload.dumps((fn, args, kwargs), needs, Future)
+        needs, references = dict[Future[Any], int](), self._jobs.references()
+        data = pickling.small(pickling.dumps((fn, args, kwargs), needs, Future, references), references)
         with self._lock:
             is_busy = not all(each.done() for each in reversed(self._unfinished))
-        self._jobs.prepare_uploads(throttle=is_busy)
-        future = self._track(Future[Value]())
-        self._dispatcher.add(Call(future, _name_of(fn), _key_of(fn), data, list(needs)))
+        self._jobs.prepare_uploads(references.modules, throttle=is_busy)
+        return self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.uploads)), list(needs))
+
+    def _submit(self, call: _Pickled, needs: list[Future[Any]]) -> Future[Any]:
+        self._require_open()
+        future = self._track(Future[Any]())
+        future._repeat = partial(self._submit, call)
+        future._needs = needs
+        if self._warm is not None:
+            self._warm.add(WarmCall(future, _CallReceiver(future), [call.data], needs, call.uploads, find_caller()))
+        else:
+            self._dispatcher.add(Call(future, call.name, call.key, call.data, needs, call.uploads, find_caller()))
         return future
 
+    def rerun(self, future: Future[Value]) -> Future[Value]:
+        """Repeat a call of `submit` that failed or was cancelled, with the calls that it needs, and return its future.
+
+        Calls that have succeeded or are unfinished are not repeated, and neither are those that an earlier `rerun` has
+        repeated with success. The executor that submitted the calls must still be open.
+        """
+        pending, seen, repeated = [_latest(future)], set[Future[Any]](), set[Future[Any]]()
+        while pending:  # A chain of calls can be longer than the recursion limit.
+            current = pending[-1]
+            if current._repetition is not None or not _has_failed(current):
+                pending.pop()
+            elif current._repeat is None:
+                raise InvalidArgument("future", current.id, "It is from `attach`. Use future.job.rerun() instead.")
+            elif current not in seen:
+                seen.add(current)
+                pending += (each for each in map(_latest, current._needs) if each not in repeated)
+            else:
+                current._repetition = current._repeat([_latest(each) for each in current._needs])
+                repeated.add(current._repetition)
+        return _latest(future)
+
+    @overload
     def map(
         self,
         fn: Callable[..., Value],
@@ -221,11 +199,34 @@ class Executor(concurrent.futures.Executor):
         timeout: float | None = None,
         chunksize: int | None = None,
         buffersize: int | None = None,
-    ) -> Results[Value]:
+        return_exceptions: Literal[False] = False,
+    ) -> Results[Value]: ...
+
+    @overload
+    def map(
+        self,
+        fn: Callable[..., Value],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int | None = None,
+        buffersize: int | None = None,
+        return_exceptions: bool,
+    ) -> Results[Value | BaseException]: ...
+
+    def map(
+        self,
+        fn: Callable[..., Any],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int | None = None,
+        buffersize: int | None = None,
+        return_exceptions: bool = False,
+    ) -> Results[Any]:
         """Call a function for each item, and return an iterator over the values in order.
 
         The calls are submitted at once as one array job. Each task runs `chunksize` calls. By default there are two
-        tasks for each that can run at once.
+        tasks for each that can run at once. With `return_exceptions`, all calls run, and the iterator yields the
+        exception of a failed call instead of raising it.
 
         With `buffersize`, the iterables are read lazily and may be infinite. Each array job then has at most that many
         tasks, and the next is submitted when all values of the previous one have been taken.
@@ -235,36 +236,46 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("chunksize must be >= 1.")
         self._require_open()
         items = zip(*iterables, strict=False)
-        if buffersize is None:
-            return self._map(fn, items, deadline, chunksize)
-        if buffersize < 1:
+        if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
 
-        def submit_next() -> Results[Value]:
-            results = self._map(fn, islice(items, buffersize * (chunksize or 1)), deadline, chunksize)
-            results._submit_next = submit_next if results.job is not None else None
+        def submit_next() -> Results[Any]:
+            count = None if buffersize is None else buffersize * (chunksize or 1)
+            job, batches = self._map(fn, islice(items, count), chunksize, return_exceptions)
+            results = Results[Any](job, batches, deadline, return_exceptions=return_exceptions)
+            results._submit_next = submit_next if batches and buffersize else None
             return results
 
         return submit_next()
 
     def _map(
-        self, fn: Callable[..., Value], items: Iterable[tuple[Any, ...]], deadline: float | None, chunksize: int | None
-    ) -> Results[Value]:
+        self, fn: Callable[..., Any], items: Iterable[tuple[Any, ...]], chunksize: int | None, keep_going: bool
+    ) -> tuple[Job | None, list[Batch]]:
         no_keywords: dict[str, Any] = {}
         calls = [(args, no_keywords) for args in items]
         if not calls:
-            return Results(None, [], deadline)
+            return None, []
         self._require_open()
         size = chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
-        batches = [calls[start : start + size] for start in range(0, len(calls), size)]
-        limit = "" if self._parallelism is None else f"%{self._parallelism}"
-        needs: dict[Future[Any], int] = {}
-        sections = [payload.dumps(each, needs, Future) for each in (fn, *batches)]
-        self._jobs.prepare_uploads(throttle=False)
+        shape = MapShape(os.urandom(8).hex(), len(calls), size)
+        needs, references = dict[Future[Any], int](), self._jobs.references()
+        chunks = (calls[start : start + size] for start in range(0, len(calls), size))
+        function, *sections = (pickling.dumps(each, needs, Future, references) for each in (fn, *chunks))
+        self._jobs.prepare_uploads(references.modules, throttle=False)
+        uploads, sizes = list(references.uploads), shape.batch_sizes()
+        if self._warm is not None:
+            batches, origin = [Batch(self._track(Future()), each) for each in sizes], find_caller()
+            for batch, section in zip(batches, sections, strict=True):
+                self._warm.add(
+                    WarmCall(batch.future, batch, [function, section], [*needs], uploads, origin, keep_going)
+                )
+            return None, batches
         resolved = _resolve_blocking(list(needs))
-        archive, fields = payload.batches_archive(resolved, sections), {"array": f"0-{len(batches) - 1}{limit}"}
-        job = self._jobs.submit(_name_of(fn), archive, resolved, fields)
-        return Results(job, self._watch_batches(job, range(len(batches))), deadline)
+        archive = payload.batches_archive(resolved, [function, *sections], keep_going)
+        limit = "" if self._parallelism is None else f"%{self._parallelism}"
+        fields = {"array": f"0-{len(sizes) - 1}{limit}", "argv": self._jobs.command(shape)}
+        job = self._jobs.submit(_name_of(fn), archive, resolved, uploads, fields)
+        return job, list(self._watch_batches(job, dict(enumerate(sizes)), is_own=True).values())
 
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""
@@ -272,23 +283,39 @@ class Executor(concurrent.futures.Executor):
         if not (match := re.fullmatch(r"([0-9]+)(?::([0-9]+))?", text.strip())):
             raise InvalidArgument("call", call_id, "Pass the `id` of a call's future, such as '12001' or '12001:7'.")
         job = self._existing(int(match[1]), is_map=False)
-        future = self._track(Future[Any](job, int(match[2]) if match[2] else None))
+        future = self._track(Future[Any](job, int(match[2]) if match[2] else None), is_own=False)
         self._jobs.watch(job, _CallReceiver(future))
         return future
 
-    def attach_map(self, job_id: SupportsInt) -> Results[Any]:
+    def attach_map(self, job_id: SupportsInt, *, return_exceptions: bool = False) -> Results[Any]:
         """Return the iterator of a `map` that any process submitted earlier. Closing it does not cancel the job.
 
-        For a job from `rerun(failed=True)`, the iterator has only the values of the repeated batches.
+        For a job from `rerun(failed=True)`, the values of the other batches come from the earlier jobs.
         """
         job = self._existing(job_id, is_map=True)
-        indices = [task.index for task in job.tasks()]
-        return Results(job, self._watch_batches(job, indices), None, owns_job=False)
+        status = job.status()
+        shape = MapShape.of(status.raw["asked"]["command"])
+        sizes = dict(enumerate(shape.batch_sizes())) if shape else {task.index: 0 for task in job.tasks()}
+        sources = {job: [task.index for task in job.tasks()]}
+        if missing := sizes.keys() - set(sources[job]):
+            for other in sorted(self.client.jobs(name=status.name, owner=status.owner), key=lambda each: -each.id):
+                if missing and other.id < job.id and MapShape.of(other.raw["asked"].get("command", ())) == shape:
+                    earlier = self.client.job(other.id)
+                    sources[earlier] = [task.index for task in earlier.tasks() if task.index in missing]
+                    missing -= set(sources[earlier])
+        if missing:
+            warn_caller(f"{len(missing)} batches of job {job.id} are omitted, because their job is no longer stored.")
+        batches: dict[int, Batch] = {}
+        for source, indices in sources.items():
+            batches |= self._watch_batches(source, {index: sizes[index] for index in indices}, is_own=False)
+        ordered = [batches[index] for index in sorted(batches)]
+        return Results(job, ordered, None, owns_job=False, return_exceptions=return_exceptions)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls. All calls are submitted before this process exits, and their jobs continue.
 
-        With `cancel_futures`, the calls that have not been placed on a node are cancelled.
+        With `cancel_futures`, the calls that have not been placed on a node are cancelled. Ctrl-C during the wait
+        cancels all calls.
         """
         with self._lock:
             self._is_shut_down = True
@@ -300,8 +327,42 @@ class Executor(concurrent.futures.Executor):
                 job = future._job
                 if not future.done() and (job is None or (job.id not in started and _is_waiting(job))):
                     future.cancel()
-        if wait:
-            concurrent.futures.wait(unfinished)
+        try:
+            if wait:
+                concurrent.futures.wait(unfinished)
+            if self._warm is not None:
+                self._warm.close(wait=wait)
+        except KeyboardInterrupt:
+            self._interrupt()
+            raise
+
+    def _interrupt(self) -> None:
+        """Cancel all calls that this executor has submitted, including running ones and those in shared jobs."""
+        with self._lock:
+            self._is_shut_down = True
+            own = [future for future, is_own in self._unfinished.items() if is_own]
+        jobs = self._dispatcher.stop() | {each._job.id for each in own if each._job and not each._is_warm}
+        try:
+            for future in reversed(own):
+                future.cancel() if future._is_warm else future._mark_cancelled()
+            for job_id in sorted(jobs, reverse=True):  # Dependent jobs come first.
+                self.client.job(job_id).cancel()
+                jobs.remove(job_id)
+            if self._warm is not None:
+                self._warm.close(wait=True)
+        except ClientError as error:
+            log.warning("Cannot cancel the calls. %s", error)
+        finally:
+            if jobs:
+                log.warning("These jobs continue: %s", " ".join(map(str, sorted(jobs))))
+
+    def _at_exit(self) -> None:
+        if self._pid != os.getpid():  # A forked child does not own the calls.
+            return
+        if is_exiting_after_interrupt():
+            self._interrupt()
+        elif self._warm is not None:  # Its calls would be lost with this process.
+            self.shutdown()
 
     def _require_open(self) -> None:
         if self._is_shut_down:
@@ -320,14 +381,14 @@ class Executor(concurrent.futures.Executor):
             raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
         return job
 
-    def _watch_batches(self, job: Job, indices: Sequence[int]) -> list[Future[Outcome]]:
-        futures = {index: self._track(Future[Outcome](job)) for index in indices}
-        self._jobs.watcher.watch(job.id, {index: _BatchReceiver(each) for index, each in futures.items()})
-        return list(futures.values())
+    def _watch_batches(self, job: Job, sizes: Mapping[int, int], *, is_own: bool) -> dict[int, Batch]:
+        batches = {index: Batch(self._track(Future(job), is_own=is_own), size) for index, size in sizes.items()}
+        self._jobs.watcher.watch(job.id, dict(batches))
+        return batches
 
-    def _track(self, future: Future[Value]) -> Future[Value]:
+    def _track(self, future: Future[Value], *, is_own: bool = True) -> Future[Value]:
         with self._lock:
-            self._unfinished[future] = None
+            self._unfinished[future] = is_own
         future.add_done_callback(self._forget)
         return future
 
@@ -336,14 +397,47 @@ class Executor(concurrent.futures.Executor):
             del self._unfinished[future]
 
 
-def _check_arguments(client: object, options: Mapping[str, object]) -> None:
-    """Reject an AsyncClient, and the worker count that the standard executors take."""
+@atexit.register
+def _at_exit() -> None:
+    for executor in list(_executors):
+        executor._at_exit()
+
+
+def _latest(future: Future[Value]) -> Future[Value]:
+    while future._repetition is not None:
+        future = future._repetition
+    return future
+
+
+def _has_failed(future: Future[Any]) -> bool:
+    return future.done() and (future.cancelled() or future.exception() is not None)
+
+
+def _keep_warm_s(keep_warm: float | str | None, options: Mapping[str, object]) -> float:
+    if keep_warm is None or keep_warm in (0, "0"):
+        return 0.0
+    if isinstance(keep_warm, bool):
+        raise InvalidArgument("keep_warm", keep_warm, 'Use the time for which idle workers stay alive, such as "5m".')
+    for name in filter(options.get, COLD_OPTIONS):
+        raise InvalidArgument("option", name, "It needs a job for each call, so do not combine it with keep_warm.")
+    return parse_duration(f"{keep_warm:.6f}" if isinstance(keep_warm, float) else str(keep_warm), "keep_warm")
+
+
+def _check_arguments(
+    client: object, parallelism: int | None, initializer: object, options: Mapping[str, object]
+) -> None:
     if client is not None and not isinstance(client, Client):
         expected = "Pass a fofoca.Client, also in asynchronous code. To limit the tasks of `map`, use parallelism=."
         raise InvalidArgument("client", client, expected)
     if "max_workers" in options:
         expected = "Use parallelism= to limit the tasks of `map`. The cluster's capacity limits `submit`."
         raise InvalidArgument("option", "max_workers", expected)
+    for name in options.keys() & RESERVED_OPTIONS:
+        raise InvalidArgument("option", name, "The Executor sets this option itself. Use Client.submit instead.")
+    if parallelism is not None and parallelism < 1:
+        raise InvalidArgument("parallelism", parallelism, "Use a number of at least 1.")
+    if initializer is not None and not callable(initializer):
+        raise InvalidArgument("initializer", initializer, "Pass a function, and its arguments in initargs=.")
 
 
 def _name_of(function: Callable[..., Any]) -> str:
@@ -373,54 +467,3 @@ def _resolve_blocking(needs: list[Future[Any]]) -> list[int | bytes]:
     while not can_resolve(needs):
         concurrent.futures.wait([each for each in needs if not each.done()], return_when="FIRST_COMPLETED")
     return resolve(needs)
-
-
-class Results(Iterator[Value]):
-    """The iterator that `Executor.map` returns. `job` is the array job, or None if there were no calls.
-
-    As with the standard executors, an exception, a timeout or `close` cancels the remaining calls.
-    """
-
-    def __init__(
-        self, job: Job | None, batches: list[Future[Outcome]], deadline: float | None, *, owns_job: bool = True
-    ) -> None:
-        self.job = job
-        self._batches = batches[::-1]
-        self._deadline = deadline
-        self._owns_job = owns_job
-        self._values: list[Value] = []
-        self._error: BaseException | None = None
-        self._submit_next: Callable[[], Results[Value]] | None = None
-
-    def __next__(self) -> Value:
-        while not self._values:
-            try:
-                if self._error is None and self._batches:
-                    timeout = None if self._deadline is None else self._deadline - time.monotonic()
-                    values, self._error, *_ = self._batches[-1].result(timeout)
-                    self._values = values[::-1]
-                    self._batches.pop()
-                    continue
-                if self._error is None and self._submit_next is not None:
-                    following = self._submit_next()
-                    self.job, self._submit_next = following.job or self.job, following._submit_next
-                    self._batches, following._batches = following._batches, []
-                    continue
-            except BaseException:
-                self.close()
-                raise
-            error = self._error
-            self.close()
-            if isinstance(error, StopIteration):  # It would silently truncate the results.
-                raise RuntimeError("the function raised StopIteration") from error  # noqa: TRY004
-            raise error or StopIteration
-        return self._values.pop()
-
-    def close(self) -> None:
-        """Cancel the calls that have not finished."""
-        batches, self._batches, self._values, self._error = self._batches, [], [], None
-        self._submit_next = None
-        if self._owns_job and self.job is not None and not all(batch.done() for batch in batches):
-            self.job.cancel()
-        for batch in batches:
-            batch._mark_cancelled()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import concurrent.futures
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from fofoca.client import Job
-from fofoca.errors import DependencyFailed
-from fofoca.functions import payload
+from fofoca.errors import DependencyFailed, InvalidArgument
+from fofoca.functions import pickling
 from fofoca.functions.payload import Outcome
 
 Value = TypeVar("Value")
@@ -29,6 +29,12 @@ class Future(concurrent.futures.Future[Value]):
         self._stored = threading.Event()
         """Set when the call's job can no longer change, or when the call has failed without a job."""
         self._is_started = False
+        self._is_warm = False
+        """Whether the call runs on a warm worker, so that the cluster stores neither the call nor its result."""
+        self._repeat: Callable[[list[Future[Any]]], Future[Value]] | None = None
+        """Submits the call again, with replacements for `_needs`. Both are dropped when the call succeeds."""
+        self._needs: list[Future[Any]] = []
+        self._repetition: Future[Value] | None = None
         self._small_result = b""
         self._hurry: Callable[[], None] = _do_nothing
         """Makes the dispatcher submit the call without delay."""
@@ -57,6 +63,10 @@ class Future(concurrent.futures.Future[Value]):
     @property
     def id(self) -> str:
         """The argument for `Executor.attach`, such as "12001" or "12001:7". This blocks like `job`."""
+        if self._is_warm:
+            raise InvalidArgument(
+                "keep_warm", True, "The cluster does not store the calls of warm workers, so they have no ID."
+            )
         job_id = self.job.id
         return str(job_id) if self._position is None else f"{job_id}:{self._position}"
 
@@ -95,8 +105,13 @@ class Future(concurrent.futures.Future[Value]):
             elif outcome.error is not None:
                 self.set_exception(outcome.error)
             else:
-                self._small_result = outcome.small_values
+                self._small_result, self._repeat, self._needs = outcome.small_values, None, []
                 self.set_result(outcome.values[0])
+
+
+def as_completed(futures: Iterable[Future[Value]], timeout: float | None = None) -> Iterator[Future[Value]]:
+    """Like `concurrent.futures.as_completed`, but type checkers accept `id` and `job` of the yielded futures."""
+    return cast("Iterator[Future[Value]]", concurrent.futures.as_completed(futures, timeout))
 
 
 def _do_nothing() -> None:
@@ -105,7 +120,7 @@ def _do_nothing() -> None:
 
 def has_own_job(future: Future[Any]) -> bool:
     """Return whether the cluster has stored the call as a job of its own, on which other jobs can depend."""
-    return future._stored.is_set() and future._job is not None and future._position is None
+    return future._stored.is_set() and future._job is not None and future._position is None and not future._is_warm
 
 
 def can_resolve(needs: list[Future[Any]]) -> bool:
@@ -125,13 +140,25 @@ def resolve(needs: list[Future[Any]]) -> list[int | bytes]:
     spare = DEPENDENCIES_MAX - (len(needs) - len(finished))
     resolved: list[int | bytes] = []
     for future in needs:
-        if future in finished and (future.cancelled() or future.exception() is not None):
-            job_id, state = future._job.id if future._job else 0, "cancelled" if future.cancelled() else "failed"
-            cause = None if future.cancelled() else future.exception()
-            raise DependencyFailed(job_id, state, "Its future is an argument of the call.") from cause
+        if future in finished:
+            _require_success(future)
         if future not in finished or (is_passed_by_job(future) and spare > 0):
             spare -= future in finished
             resolved.append(future.job.id)
         else:
-            resolved.append(future._small_result or payload.dumps([future.result()]))
+            resolved += resolve_values([future])
     return resolved
+
+
+def resolve_values(needs: list[Future[Any]]) -> list[bytes]:
+    """Return the pickled value of each finished future. Raises DependencyFailed."""
+    for future in needs:
+        _require_success(future)
+    return [future._small_result or pickling.dumps([future.result()]) for future in needs]
+
+
+def _require_success(future: Future[Any]) -> None:
+    if future.cancelled() or future.exception() is not None:
+        job_id, state = future._job.id if future._job else 0, "cancelled" if future.cancelled() else "failed"
+        cause = None if future.cancelled() else future.exception()
+        raise DependencyFailed(job_id, state, "Its future is an argument of the call.") from cause

@@ -4,31 +4,32 @@ from __future__ import annotations
 
 import binascii
 import io
+import linecache
 import marshal
 import pickle
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib.util import MAGIC_NUMBER
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import cloudpickle
 
 from fofoca.archives import Archive, pack_bytes
 from fofoca.errors import RemoteError, RemoteTraceback
 from fofoca.functions import worker
+from fofoca.functions.pickling import sent_sources
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 WORKER = f"{worker.DIRECTORY}/worker.py"
 _TITLE = "# Python function"
 """The start of the command, which identifies such a job even where the command is truncated."""
 _LAUNCHER = f"""\
-{_TITLE}
 for name in "$1" "$2" "$3"; do
-    python=$(command -v "$name") && [ -x "$python" ] && shift 3 && exec "$python" {WORKER} "$@"
+    python=$(command -v "$name") && [ -x "$python" ] && shift 3 && exec "$python" -u {WORKER} "$@"
 done
 echo "Cannot find $1. Pass an image that contains Python $4 to the Executor." >&2
 exit 127"""
@@ -48,12 +49,37 @@ class Outcome(NamedTuple):
     """The pickled values, if they are small enough to be sent along with a dependent call."""
 
 
-def command(python: str, has_image: bool) -> list[str]:
-    """Return the command of a task. Without an image, it prefers the client's interpreter and sees its modules."""
+class MapShape(NamedTuple):
+    """The identity and the size of a `map`. Its command contains them, so that they survive a rerun."""
+
+    token: str
+    calls: int
+    chunksize: int
+
+    def __str__(self) -> str:
+        return f"(map {self.token} of {self.calls} calls in batches of {self.chunksize})"
+
+    @classmethod
+    def of(cls, argv: Sequence[str]) -> MapShape | None:
+        """Return the shape in a job's command, or None if an earlier release has submitted the job."""
+        match = re.search(r"\(map (\w+) of (\d+) calls in batches of (\d+)\)", " ".join(argv))
+        return match and cls(match[1], int(match[2]), int(match[3]))
+
+    def batch_sizes(self) -> list[int]:
+        return [min(self.chunksize, self.calls - start) for start in range(0, self.calls, self.chunksize)]
+
+
+def interpreters(python: str, has_image: bool) -> list[str]:
+    """Return three names for a task's interpreter. Without an image, the client's own is preferred."""
     versioned = f"python{PYTHON_VERSION}"
-    interpreters = [python] * 3 if python else [versioned if has_image else sys.executable, versioned, "python3"]
+    return [python] * 3 if python else [versioned if has_image else sys.executable, versioned, "python3"]
+
+
+def command(python: str, has_image: bool, shape: MapShape | None = None) -> list[str]:
+    """Return the command of a task. Without an image, the task sees the client's modules."""
     paths = [] if has_image else [str(Path(each).absolute()) for each in sys.path if Path(each).is_dir()]
-    return ["sh", "-c", _LAUNCHER, "sh", *interpreters, PYTHON_VERSION, *paths]
+    script = f"{_TITLE} {shape or ''}\n{_LAUNCHER}"
+    return ["sh", "-c", script, "sh", *interpreters(python, has_image), PYTHON_VERSION, *paths]
 
 
 def is_command(argv: Sequence[str]) -> bool:
@@ -71,28 +97,16 @@ def runtime_archive() -> Archive:
     return pack_bytes(contents)
 
 
-def dumps(value: Any, needs: dict[Any, int] | None = None, kind: type | tuple[()] = ()) -> bytes:
-    """Pickle a value. Each instance of `kind` is added to `needs`, and replaced with its position there."""
-    buffer = io.BytesIO()
-    _Pickler(buffer, {} if needs is None else needs, kind).dump(value)
-    return buffer.getvalue()
-
-
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    def __init__(self, file: io.BytesIO, needs: dict[Any, int], kind: type | tuple[()]) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self._needs, self._kind = needs, kind
-
-    def persistent_id(self, value: Any) -> int | None:
-        return self._needs.setdefault(value, len(self._needs)) if isinstance(value, self._kind) else None
-
-
-def batches_archive(needs: list[int | bytes], function_and_batches: Sequence[bytes]) -> Archive:
+def batches_archive(
+    needs: list[int | bytes], function_and_batches: Sequence[bytes], keep_going: bool = False
+) -> Archive:
     """Return the input of a `map` job."""
     sections = [pickle.dumps(needs), *function_and_batches]
     offsets = accumulate(map(len, sections), initial=worker.OFFSET_BYTES * (len(sections) + 1))
     table = b"".join(offset.to_bytes(worker.OFFSET_BYTES, "big") for offset in offsets)
-    return pack_bytes({worker.BATCHES: b"".join((table, *sections))})
+    return pack_bytes(
+        {worker.BATCHES: b"".join((table, *sections)), **({worker.KEEP_GOING: b""} if keep_going else {})}
+    )
 
 
 def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Archive:
@@ -100,12 +114,16 @@ def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]], secret: byte
     return pack_bytes({worker.CALLS: pickle.dumps((secret, list(calls)), pickle.HIGHEST_PROTOCOL)})
 
 
-def decode_results(data: bytes) -> tuple[list[Outcome], bool]:
-    """Return the outcomes in a task's result file, and whether the worker wrote the file to its end."""
-    file, outcomes = io.BytesIO(data), list[Outcome]()
+def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) -> tuple[list[Outcome], bool]:
+    """Return the outcomes in a task's result file, and whether the worker wrote the file to its end.
+
+    `large` has the files of the large values by name.
+    """
+    file, outcomes, versions = io.BytesIO(data), list[Outcome](), dict[str, str]()
     try:
         while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
-            outcomes.append(_decode_record(*record))
+            versions.update(*record[4:5])  # The records of earlier releases have no versions.
+            outcomes.append(_decode_record(record, large or {}, versions))
     except (EOFError, pickle.UnpicklingError):
         return outcomes, False
     return outcomes, True
@@ -120,16 +138,48 @@ def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | N
     return None
 
 
-def _decode_record(values: bytes, exception: bytes, traceback: str, seconds: float | None) -> Outcome:
-    error: BaseException | None = None
-    if traceback:
-        try:
-            error = pickle.loads(exception)  # noqa: S301
-        except Exception:  # noqa: BLE001 (the exception's class may be missing here, or may not support pickling)
-            error = RemoteError(f"The call raised an exception that cannot be pickled: {traceback.splitlines()[-1]}")
-        assert error is not None
-        error.__cause__ = RemoteTraceback(f'\n"""\n{traceback}"""')
+def _decode_record(record: Sequence[Any], large: Mapping[str, IO[bytes]], versions: Mapping[str, str]) -> Outcome:
+    values, exception, traceback, seconds = record[:4]
+    error = _decode_exception(exception, traceback) if traceback else None
+    if isinstance(values, str) and values not in large:
+        return Outcome([], RemoteError(f"The result is lost, because a later call deleted {values}."), seconds)
     try:
+        if isinstance(values, str):
+            return Outcome(pickle.load(large[values]), error, seconds)  # noqa: S301
         return Outcome(pickle.loads(values), error, seconds, values if len(values) <= SMALL_BYTES else b"")  # noqa: S301
     except Exception as failure:  # noqa: BLE001 (unpickling can raise anything, and only this record is affected)
+        failure.add_note(f"The function returned, but this process cannot unpickle its result. {_compare(versions)}")
         return Outcome([], failure, seconds)
+
+
+def _compare(remote: Mapping[str, str]) -> str:
+    local = worker.module_versions()
+    differences = [
+        f"{name} is {version} in the task and {local[name]} here"
+        for name, version in remote.items()
+        if local.get(name, version) != version
+    ]
+    advice = "Install the same packages on both sides. pip= uses this process's versions by default."
+    return f"The versions differ: {', '.join(differences)}. {advice}" if differences else advice
+
+
+def _decode_exception(exception: bytes, traceback: str) -> BaseException:
+    error: BaseException
+    try:
+        error = pickle.loads(exception)  # noqa: S301
+    except Exception:  # noqa: BLE001 (the exception's class may be missing here, or may not support pickling)
+        error = RemoteError(f"The call raised an exception that cannot be pickled: {traceback.splitlines()[-1]}")
+    if isinstance(error, ModuleNotFoundError):
+        error.add_note("The task lacks this module. Add its package to pip=, or its files to upload=, of the Executor.")
+    error.__cause__ = RemoteTraceback(f'\n"""\n{_with_source_lines(traceback)}"""')
+    return error
+
+
+def _with_source_lines(traceback: str) -> str:
+    """Add the lines of the main script or notebook, whose files the task does not have."""
+
+    def complete(frame: re.Match[str]) -> str:
+        line = linecache.getline(frame[1], int(frame[2])).strip() if frame[1] in sent_sources else ""
+        return f"{frame[0]}    {line}\n" if line else frame[0]
+
+    return re.sub(r'(?m)^  File "(.+)", line (\d+), in .+\n(?!    )', complete, traceback)

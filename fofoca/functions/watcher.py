@@ -10,13 +10,14 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
 from fofoca import files
 from fofoca.client import run_blocking
-from fofoca.errors import ClientError, DependencyFailed, JobFailed, PythonMismatch
+from fofoca.errors import ClientError, DependencyFailed, JobFailed, OutOfMemory, PythonMismatch
 from fofoca.functions import worker
 from fofoca.functions.payload import Outcome, decode_results
 from fofoca.operations import EventPosition, Operations
@@ -144,24 +145,37 @@ class Watcher:
                 if needed.is_finished and needed.state != "succeeded":
                     return DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result.")
             return None
-        output = (task.raw.get("result") or {}).get("last_lines", "").strip()
-        reason = f"The call left no result ({task.reason or f'exit code {task.exit_code}'}). {output}"
-        crash = JobFailed(job.id, task.state, reason)
-        if task.artifacts:
-            read = partial(files.read_artifacts, digest=task.artifacts)
-            if (data := (yield from self._operations.cluster.transfer(read)).get(worker.RESULT)) is not None:
-                outcomes, is_complete = decode_results(data)
-                if is_complete and task.state == "failed" and task.exit_code == 0:
-                    # The calls returned, but the node failed the task, for example because an artifact is missing.
-                    failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
-                    return [each._replace(error=each.error or failure) for each in outcomes]
-                return outcomes if is_complete else [*outcomes, Outcome([], crash)]
-        if task.exit_code == worker.VERSION_MISMATCH:
-            advice = (
-                "Pickled functions run only on the same version. Pass a matching image= or python= to the Executor."
-            )
-            return PythonMismatch(job.id, task.state, f"{output} {advice}")
-        return crash
+        crash = crash_of(job, task)
+        if not task.artifacts:
+            return crash
+        read = partial(files.spool_artifacts, digest=task.artifacts, prefix=worker.RESULT)
+        with ExitStack() as opened:
+            stored = yield from self._operations.cluster.transfer(read)
+            for file in stored.values():
+                opened.enter_context(file)
+            if worker.RESULT not in stored:
+                return crash
+            outcomes, is_complete = decode_results(stored[worker.RESULT].read(), stored)
+        if is_complete and task.state == "failed" and task.exit_code == 0:
+            # The calls returned, but the node failed the task, for example because an artifact is missing.
+            failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
+            return [each._replace(error=each.error or failure) for each in outcomes]
+        return outcomes if is_complete else [*outcomes, Outcome([], crash)]
+
+
+def crash_of(job: JobStatus, task: Task) -> JobFailed:
+    """Return the exception for a task that finished without the result of a call."""
+    result = task.raw.get("result") or {}
+    output = result.get("last_lines", "").strip()
+    if task.exit_code == worker.VERSION_MISMATCH:
+        advice = "Pickled functions run only on the same version. Pass a matching image= or python= to the Executor."
+        return PythonMismatch(job.id, task.state, f"{output} {advice}")
+    reason = f"The call left no result ({task.reason or f'exit code {task.exit_code}'})."
+    if result.get("oom_killed"):
+        peak_mib, request_mib = result.get("memory_peak_bytes", 0) >> 20, job.raw["asked"]["memory_bytes"] >> 20
+        advice = f"It used {peak_mib} MiB and requested {request_mib} MiB. Pass a larger memory= to the Executor."
+        return OutOfMemory(job.id, task.state, f"{reason} {advice} {output}")
+    return JobFailed(job.id, task.state, f"{reason} {output}")
 
 
 def _start(function: Callable[[], None]) -> None:

@@ -27,7 +27,7 @@ MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME
 """Options that set more than one field."""
 
 
-def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) -> Any:
+def submit_job(command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), **query: int) -> Any:
     """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
     body = build_submission(command, options)
     if options.get("upload"):
@@ -35,6 +35,8 @@ def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) 
     if body.get("image") == "host" and not options["image"] and (runtime := connect.lab_runtime()):
         script.adapt_to_lab(body, runtime, strict=options["strict"])
     with errors_with_option_names():
+        if pip:
+            body = _with_packages(body, pip, has_image=bool(options["image"]))
         try:
             return connect.agents().submit_job(body, **query, strict=1 if options["strict"] else None).json()
         except ApiProblem as problem:
@@ -44,6 +46,19 @@ def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) 
                     reason = f"To submit it as a workflow, run `fofoca submit --file {command[0]}`."
                 raise CommandError(f"Cannot run {command[0]}. {reason}") from None
             raise
+
+
+def _with_packages(body: dict[str, Any], pip: tuple[str, ...], *, has_image: bool) -> dict[str, Any]:
+    """Build the environment of --pip, and return the body of a job that uses it."""
+    from fofoca.client import run_blocking
+    from fofoca.environments import with_packages
+    from fofoca.failover import Failover
+    from fofoca.operations import Operations
+
+    operations = Operations(Failover(connect.agents()))
+    # A lab's default image has no Python.
+    body = {name: value for name, value in body.items() if has_image or name != "image"}
+    return run_blocking(operations.cluster, with_packages(operations, body, pip))
 
 
 def upload_files(body: dict[str, Any], base: Path, uploaded: dict[str, str]) -> None:

@@ -267,6 +267,10 @@ class Policy(Setting, frozen=True, tag="policy"):
     """Whether a job may use more CPU and memory than it requests and is charged for."""
     stop_grace_max_s: float | None = None
     service_stop_grace_max_s: float | None = None
+    python_image: str = ""
+    """The image of Python jobs that specify none. It defaults to `python:{version}`, as in `python:3.11`."""
+    python_index: str = ""
+    """The URL of the package index from which `pip=` and `--pip` install."""
 
 
 AnySetting = (
@@ -362,6 +366,8 @@ def check_setting(name: str, value: AnySetting | None) -> None:
     for field in ("freeze", "resize"):
         require(getattr(value, field, "") != Allowed.UNLIMITED, field, "unlimited", "Use everyone or operators.")
     _check_accounting(value)
+    if isinstance(value, Policy):
+        _check_python(value)
     match value:
         case Partition():
             require(
@@ -386,6 +392,13 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             require(
                 short_name == "default", "name", short_name, f"There is only one {kind} setting. Use {kind}/default."
             )
+
+
+def _check_python(policy: Policy) -> None:
+    image, index = policy.python_image, policy.python_index
+    require(re.fullmatch(r"[!-~]{0,256}", image), "python_image", image, "Use an image name, such as python:{version}.")
+    expected = "Use an http, https or file URL of at most 1,000 characters. All users can read it."
+    require(re.fullmatch(r"((https?|file)://[!-~]{1,990})?", index), "python_index", index, expected)
 
 
 def _check_names(users: tuple[str, ...], accounts: tuple[str, ...]) -> None:

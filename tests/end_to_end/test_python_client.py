@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import importlib
 import itertools
 import json
 import os
 import re
 import stat
+import subprocess
 import sys
 import threading
 import time
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -47,6 +50,21 @@ def pool(client: library.Client) -> Iterator[library.Executor]:
 @pytest.fixture(autouse=True)
 def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+
+
+def publish_wheel(index: Path, name: str, version: str, needs: str) -> None:
+    """Add a wheel to a package index in a directory."""
+    project, info = index / name.replace("_", "-"), f"{name}-{version}.dist-info"
+    project.mkdir(parents=True, exist_ok=True)
+    with zipfile.ZipFile(project / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{name}.py", f"__version__ = {version!r}\n")
+        requirement = f"Requires-Dist: {needs}\n" if needs else ""
+        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{requirement}")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{info}/RECORD", "")
+    (project / "index.html").write_text(
+        "".join(f'<a href="{each.name}">{each.name}</a>' for each in project.glob("*.whl"))
+    )
 
 
 @pytest.mark.filterwarnings("ignore::fofoca.errors.ClusterWarning")  # This lab ignores images.
@@ -169,14 +187,126 @@ def test_new_executor_attaches_by_job_id(pool: library.Executor) -> None:
             other.attach(sweep.id)
 
 
-def test_rerun_of_failed_batches_can_be_attached(pool: library.Executor, tmp_path: Path) -> None:
+def test_rerun_of_failed_batches_gives_the_whole_map(pool: library.Executor, tmp_path: Path) -> None:
     file = tmp_path / "input"
     job = pool.map(lambda n: file.read_text() if n == 1 else "", range(2), chunksize=1).job
     assert job.wait(TIMEOUT_S).state == "failed"
+    assert [type(each) for each in pool.attach_map(job, return_exceptions=True)] == [str, FileNotFoundError]
     file.write_text("found")
     again = job.rerun(failed=True)
-    assert list(pool.attach_map(again)) == ["found"]
+    assert list(pool.attach_map(again)) == ["", "found"]
     assert again.logs() == "".join(again.follow()) == ""  # The default is the first task, whose index is 1.
+
+
+def test_rerun_of_a_future_repeats_only_its_failed_calls(pool: library.Executor, tmp_path: Path) -> None:
+    file = tmp_path / "input"
+    kept, failing = pool.submit(os.urandom, 8), pool.submit(file.read_bytes)
+    last = pool.submit(b"".join, [kept, pool.submit(bytes, failing), failing])
+    assert isinstance(last.exception(TIMEOUT_S), library.DependencyFailed)
+    assert isinstance(pool.rerun(last).exception(TIMEOUT_S), library.DependencyFailed)
+    file.write_bytes(b"x")
+    assert pool.rerun(last).result(TIMEOUT_S) == kept.result() + b"xx"
+    assert pool.rerun(kept) is kept
+
+
+def test_map_can_return_exceptions(pool: library.Executor) -> None:
+    def risky(number: int) -> float:
+        return os._exit(3) if number == 4 else 6 / number
+
+    values = pool.map(risky, [1, 0, 2, 3, 4, 6], chunksize=3, return_exceptions=True, timeout=TIMEOUT_S)
+    shown = [type(each) if isinstance(each, Exception) else each for each in values]
+    assert shown == [6, ZeroDivisionError, 3, 2, library.JobFailed, library.JobFailed]
+
+
+def test_large_argument_is_stored_once_and_large_result_reaches_dependents(
+    client: library.Client, pool: library.Executor
+) -> None:
+    data = os.urandom(3 << 20)
+    before = {each["digest"] for each in client.request("GET", "/v1/files")}
+    stored = pool.put({"data": data})
+    futures = [pool.submit(lambda data, n: data[n], data, n) for n in range(2)]
+    values = pool.map(lambda stored, n: stored["data"][n], [stored] * 2, range(2), chunksize=2, timeout=TIMEOUT_S)
+    assert [each.result(TIMEOUT_S) for each in futures] == list(values) == list(data[:2])
+    new = [each["size_bytes"] for each in client.request("GET", "/v1/files") if each["digest"] not in before]
+    assert len(data) < sum(new) < 2 * len(data)
+    doubled = pool.submit(lambda data: data * 2, data)
+    assert (pool.submit(len, doubled).result(TIMEOUT_S), doubled.result(TIMEOUT_S)) == (2 * len(data), data * 2)
+
+
+def test_own_modules_are_sent_with_their_imports(client: library.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("project/own_package").mkdir(parents=True)
+    Path("project/own_package/__init__.py").write_text("def read():\n    import own_data\n    return own_data.VALUE\n")
+    Path("project/own_data.py").write_text("VALUE = 7\n")
+    monkeypatch.syspath_prepend("project")
+    with library.Executor(client, cpu=0.1, hold=True) as pool:
+        future = pool.submit(importlib.import_module("own_package").read)
+        Path("project").rename("elsewhere")
+        future.job.release()
+        assert future.result(TIMEOUT_S) == 7
+
+
+def test_output_survives_a_kill_and_threads_follow_the_request(pool: library.Executor) -> None:
+    def die() -> None:
+        print(os.environ["OMP_NUM_THREADS"], end="")
+        os.kill(os.getpid(), 9)
+
+    future = pool.submit(die)
+    assert isinstance(future.exception(TIMEOUT_S), library.JobFailed)
+    assert future.job.logs(stream="stdout") == "1"
+
+
+@pytest.mark.parametrize("opening", ["with fofoca.Executor(cpu=0.1) as pool:", "if pool := fofoca.Executor(cpu=0.1):"])
+def test_one_interrupt_cancels_running_and_waiting_calls(client: library.Client, opening: str) -> None:
+    script = f"import fofoca, time\n{opening}\n calls = [pool.submit(time.sleep, 999) for _ in range(30)]\n"
+    script += " print(calls[0].job.id)\n raise KeyboardInterrupt"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=TIMEOUT_S, check=False)
+    assert client.job(int(done.stdout)).wait(TIMEOUT_S).state == "cancelled"
+    eventually("no call is left", lambda: not client.jobs(name="sleep", state="pending,running"))
+
+
+def test_pip_builds_once_with_the_clients_versions_from_the_operators_index(
+    client: library.Client, fofoca: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def versions() -> list[str]:
+        return [importlib.import_module(name).__version__ for name in ("demo_app", "demo_core")]
+
+    for name, version, needs in (("demo_app", "1", "demo_core"), ("demo_core", "1", ""), ("demo_core", "2", "")):
+        publish_wheel(tmp_path / "index", name, version, needs)
+    fofoca.ok("settings", "set", "policy/default", f"python_index={(tmp_path / 'index').as_uri()}")
+    with monkeypatch.context() as patch:
+        for wheel in tmp_path.glob("index/*/*-1-*.whl"):
+            patch.syspath_prepend(wheel)
+        pools = [library.Executor(client, cpu=0.1, pip=["demo-app"]) for _ in range(2)]
+    assert [each.submit(versions).result(TIMEOUT_S) for each in pools] == [["1", "1"]] * 2
+    assert len([each for each in client.jobs() if each.name.startswith("pip-")]) == 1
+    with pytest.raises(library.JobFailed, match=r"cannot install the packages: .*demo-missing"):
+        library.Executor(client, cpu=0.1, pip=["demo-missing"]).submit(abs, 1)
+    Path("requirements.txt").write_text("demo-app  # unpinned\n")
+    options = (
+        "--cpu",
+        "0.1",
+        "--pip",
+        "requirements.txt",
+        "--env",
+        f"PATH={Path(sys.executable).parent}:/usr/bin:/bin",
+    )
+    submitted = fofoca.ok("submit", *options, "--", "python3", "-c", "import demo_core; print(demo_core.__version__)")
+    assert "demo-core==2" in submitted.err
+    job = client.job(int(submitted.out))
+    assert (job.wait(TIMEOUT_S).state, job.logs()) == ("succeeded", "2\n")
+
+
+def test_keep_warm_is_refused_without_containers(client: library.Client) -> None:
+    with library.Executor(client, cpu=0.1, keep_warm="1m") as pool:
+        assert "runs plain processes" in str(pool.submit(abs, 1).exception(TIMEOUT_S))
+
+
+def test_retry_resumes_from_the_latest_artifacts(client: library.Client) -> None:
+    command = (
+        "test $FOFOCA_ATTEMPT = 2 && rm log && exit 1; echo $FOFOCA_ATTEMPT >> log; cat log; test $(wc -l < log) = 2"
+    )
+    job = client.submit(command, cpu=0.1, artifacts=["log"], retries=2, resume=True, restart_backoff="10ms")
+    assert (job.wait(TIMEOUT_S).state, job.logs()) == ("succeeded", "1\n3\n")
 
 
 def test_command_job_cannot_be_attached(client: library.Client, pool: library.Executor) -> None:

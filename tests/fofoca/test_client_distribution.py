@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import fofoca
 from node.base.version import RELEASE
 
 ROOT = Path(__file__).parents[2]
@@ -33,4 +34,6 @@ def test_client_wheel_contains_only_portable_client(tmp_path: Path) -> None:
     wheel = tmp_path / f"fofoca_client-{RELEASE}-py3-none-any.whl"
     names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     assert names == {"fofoca/py.typed", *(str(path.relative_to(ROOT)) for path in (ROOT / "fofoca").rglob("*.py"))}
+    licence = zipfile.ZipFile(wheel).read(f"fofoca_client-{RELEASE}.dist-info/licenses/LICENSE")
+    assert (licence, fofoca.__version__) == ((ROOT / "LICENSE").read_bytes(), RELEASE)
     subprocess.run([sys.executable, "-I", "-c", IMPORT_EVERYTHING, str(wheel)], check=True)

@@ -13,7 +13,7 @@ import pytest
 
 import fofoca
 from fofoca.archives import extract
-from fofoca.functions import payload, worker
+from fofoca.functions import payload, pickling, worker
 from fofoca.functions.dispatcher import HOLD_S, PROBE_S, PROBES, Call, Dispatcher
 from fofoca.functions.future import Future
 from fofoca.functions.payload import Outcome
@@ -52,7 +52,9 @@ class Harness(Dispatcher):
     def capacity(self) -> int:
         return CAPACITY
 
-    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Any:
+    def submit_calls(
+        self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes, uploads: object
+    ) -> Any:
         self.jobs.append(RecordedJob(len(self.jobs) + 1, calls, secret))
         return self.jobs[-1]
 
@@ -143,7 +145,7 @@ def test_dependency_is_job_or_value() -> None:
     assert len(harness.jobs) == 4
     harness.jobs[2].finish()
     harness.advance(0)
-    assert harness.jobs[-1].needs == [[4, payload.dumps([2])]]
+    assert harness.jobs[-1].needs == [[4, pickling.dumps([2])]]
 
 
 def test_cancelled_dependency_fails_call_without_job() -> None:
@@ -169,7 +171,7 @@ def test_unreachable_cluster_fails_all_waiting_calls_at_once(monkeypatch: pytest
 
 
 def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: float) -> subprocess.Popen[bytes]:
-    archive = payload.calls_archive([(payload.dumps((call[0], call[1:], {})), []) for call in calls], b"secret")
+    archive = payload.calls_archive([(pickling.dumps((call[0], call[1:], {})), []) for call in calls], b"secret")
     extract(archive.chunks(), directory)
     code = f"import runpy; main = runpy.run_path({worker.__file__!r})['main']; main.__globals__['BUDGET_S'] = "
     command = [sys.executable, "-c", f"{code}{budget_s}; main()", payload.PYTHON_VERSION]
@@ -200,7 +202,7 @@ def test_calls_of_a_batch_do_not_share_modified_arguments(tmp_path: Path, extra:
         return settings["calls"]
 
     settings = {"calls": 0, "extra": extra}
-    sections = [payload.dumps(count), payload.dumps([((settings,), {}) for _ in range(3)])]
+    sections = [pickling.dumps(count), pickling.dumps([((settings,), {}) for _ in range(3)])]
     for archive in (payload.runtime_archive(), payload.batches_archive([], sections)):
         extract(archive.chunks(), tmp_path)
     subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=tmp_path, check=True)

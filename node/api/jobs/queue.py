@@ -36,8 +36,8 @@ async def show(context: RequestContext) -> Any:
     async def handle_locally() -> QueueDocument:
         principal, machine, now = context.principal, context.services.jobs.machine, trio.current_time()
         shown = [_row(each) for each in machine.waiting(now, None if principal.operator else principal.name, count)]
-        waiting = machine.queue_length(now).known
-        return QueueDocument(leader=context.services.node, waiting=waiting, jobs=shown)
+        length, node = machine.queue_length(now), context.services.node
+        return QueueDocument(leader=node, waiting=length.known, waiting_for_capacity=length.waiting, jobs=shown)
 
     result = await at_leader(context, handle_locally)
     if context.forwarded or not context.flag("asked") or (isinstance(result, Response) and result.status_code != 200):

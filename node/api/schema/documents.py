@@ -301,10 +301,14 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The queue leader's queue: the total number of pending jobs, and the jobs that the caller may see."""
+    """The queue leader's queue: the total number of pending jobs, and the jobs that the caller may see.
+
+    `waiting_for_capacity` omits the jobs that exceed a quota or the size of the cluster.
+    """
 
     leader: str
     waiting: int
+    waiting_for_capacity: int = 0
     jobs: list[WaitingDocument]
 
 

@@ -15,6 +15,13 @@ from node.command_support import connect
 @click.command(cls=job.JobCommand)
 @job.options
 @click.option("--file", "workflow", metavar="FILE", type=click.Path(), help="Submit the workflow in this TOML file.")
+@click.option(
+    "--pip",
+    multiple=True,
+    metavar="PACKAGE|FILE",
+    help="Install a Python package, a requirements file or a pyproject.toml's dependencies for the command. "
+    "The cluster builds this environment once.",
+)
 @click.option("--test-only", is_flag=True, help="Show where and when the job would start, without submitting it.")
 @click.option("--json", "as_json", is_flag=True, help='Print {"id", "home"} instead of only the ID.')
 @click.option("--every", metavar="TIMES", help="Run the job on a schedule: 10m, day@03:00 or '0 3 * * *'.")
@@ -31,6 +38,7 @@ from node.command_support import connect
 def submit(
     command: tuple[str, ...],
     workflow: str | None,
+    pip: tuple[str, ...],
     as_json: bool,
     test_only: bool,
     every: str | None,
@@ -51,10 +59,13 @@ def submit(
     fofoca submit --array 0-99 --gpus 1 --time 1h --image train -- ./train
     fofoca submit job.sh ARGUMENT...
     fofoca submit --upload data.csv --artifact out.txt -- ./analyze
+    fofoca submit --pip requirements.txt --upload train.py -- python3 train.py
     fofoca submit --file pipeline.toml
     fofoca submit --every day@03:00 --name backup --image backup -- backup
     """
     times = {"every": every, "timezone": timezone, "overlap": overlap, "missed": missed}
+    if pip and (workflow is not None or every is not None):
+        raise click.UsageError("--pip cannot be combined with --file or --every. Use an image with the packages.")
     if workflow is not None:
         others = {"a command": command, "--name": given["name"], "--test-only": test_only, "--export": given["export"]}
         _submit_workflow(workflow, given, others | {f"--{name}": value for name, value in times.items()}, as_json)
@@ -71,7 +82,7 @@ def submit(
         forecast = job_body.submit_job(command, given, test_only=1)
         output.print_json(forecast) if as_json else print(forecast_text(forecast))
         return
-    accepted = job_body.submit_job(command, given)
+    accepted = job_body.submit_job(command, given, pip=pip)
     output.print_warnings(accepted)
     if as_json:
         output.print_json(accepted)

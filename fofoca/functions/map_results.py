@@ -1,0 +1,122 @@
+"""The iterator over the values of a `map`."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+from fofoca.client import Job
+from fofoca.functions.future import Future
+from fofoca.functions.payload import Outcome
+
+Value = TypeVar("Value")
+
+
+class Batch(NamedTuple):
+    """One batch of a `map`, which is also its `Receiver`. `size` is the number of calls, or 0 if it is unknown."""
+
+    future: Future[list[Outcome]]
+    size: int
+
+    def mark_started(self) -> None:
+        self.future._is_started = True
+
+    def deliver(self, outcomes: list[Outcome]) -> None:
+        self.future._release()
+        with suppress(concurrent.futures.InvalidStateError):  # The future was cancelled in the meantime.
+            self.future.set_result(outcomes)
+
+    def fail(self, error: BaseException | None) -> None:
+        self.future._mark_cancelled() if error is None else self.deliver([Outcome([], error)])
+
+
+def _until_error(outcomes: list[Outcome]) -> tuple[list[Any], BaseException | None]:
+    values: list[Any] = []
+    for outcome in outcomes:
+        values += outcome.values
+        if outcome.error is not None:
+            return values, outcome.error
+    return values, None
+
+
+def _with_errors(outcomes: list[Outcome], size: int) -> list[Any]:
+    """Return a value or an exception for each call. The exception that stopped a batch stands for its later calls."""
+    values: list[Any] = []
+    for outcome in outcomes:
+        values += outcome.values
+        if outcome.error is not None and outcome.values and len(values) == size:
+            return [outcome.error] * size  # All calls returned, but the task failed.
+        if outcome.error is not None:
+            values.append(outcome.error)
+    return (values + values[-1:] * (size - len(values)))[: size or None]
+
+
+class Results(Iterator[Value]):
+    """The iterator that `Executor.map` returns.
+
+    `job` is the array job. It is None if there were no calls, or if they run on warm workers. As with the standard
+    executors, an exception, a timeout or `close` cancels the remaining calls.
+    """
+
+    def __init__(
+        self,
+        job: Job | None,
+        batches: list[Batch],
+        deadline: float | None,
+        *,
+        owns_job: bool = True,
+        return_exceptions: bool = False,
+    ) -> None:
+        self.job: Job | Any = job  # With `Any`, type checkers do not demand a test for None.
+        self._batches = batches[::-1]
+        self._deadline = deadline
+        self._owns_job = owns_job
+        self._returns_exceptions = return_exceptions
+        self._values: list[Value] = []
+        self._error: BaseException | None = None
+        self._submit_next: Callable[[], Results[Value]] | None = None
+
+    def __next__(self) -> Value:
+        while not self._values:
+            try:
+                if self._error is None and self._batches:
+                    self._take_batch()
+                    continue
+                if self._error is None and self._submit_next is not None:
+                    following = self._submit_next()
+                    self.job, self._submit_next = following.job or self.job, following._submit_next
+                    self._batches, following._batches = following._batches, []
+                    continue
+            except BaseException:
+                self.close()
+                raise
+            error = self._error
+            self.close()
+            if isinstance(error, StopIteration):  # It would silently truncate the results.
+                raise RuntimeError("the function raised StopIteration") from error  # noqa: TRY004
+            raise error or StopIteration
+        return self._values.pop()
+
+    def _take_batch(self) -> None:
+        future, size = self._batches[-1]
+        try:
+            outcomes = future.result(None if self._deadline is None else self._deadline - time.monotonic())
+        except concurrent.futures.CancelledError as error:
+            outcomes = [Outcome([], error)]
+        values, self._error = (
+            (_with_errors(outcomes, size), None) if self._returns_exceptions else _until_error(outcomes)
+        )
+        self._values = values[::-1]
+        self._batches.pop()
+
+    def close(self) -> None:
+        """Cancel the calls that have not finished."""
+        batches, self._batches, self._values, self._error = self._batches, [], [], None
+        self._submit_next = None
+        if self._owns_job and self.job is not None and not all(batch.future.done() for batch in batches):
+            self.job.cancel()
+        for batch in batches:
+            batch.future.cancel() if batch.future._is_warm else batch.future._mark_cancelled()

@@ -1,0 +1,141 @@
+"""Pickle calls. Large objects are stored separately by content, and the pickle only refers to them."""
+
+from __future__ import annotations
+
+import dis
+import io
+import pickle
+import random
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import lru_cache
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Generic, TypeVar
+
+import cloudpickle
+
+Value_co = TypeVar("Value_co", covariant=True)
+
+LARGE_BYTES = 128 << 10
+OBJECTS_MAX = 32
+"""The number of objects after which further ones stay in the pickle, because a job has at most 64 uploads."""
+
+sent_sources: set[str] = set()
+"""The files whose code was sent by value."""
+
+
+@dataclass(frozen=True, eq=False)
+class Stored(Generic[Value_co]):
+    """A value that `Executor.put` has stored in the cluster. A call receives the value instead of this handle."""
+
+    _name: str
+    _uploads: tuple[str, ...] = field(repr=False)
+    _modules: frozenset[str] = field(repr=False)
+
+
+@dataclass
+class References:
+    """Collects the objects and modules to which pickles refer. `store` returns an object's name and digest."""
+
+    store: Callable[[memoryview], tuple[str, str]]
+    uploads: dict[str, None] = field(default_factory=dict)
+    modules: set[str] = field(default_factory=set)
+
+    def add(self, content: bytes | memoryview) -> str:
+        name, digest = self.store(memoryview(content))
+        self.uploads[digest] = None
+        return name
+
+
+def dumps(
+    value: Any, needs: dict[Any, int] | None = None, kind: type | tuple[()] = (), references: References | None = None
+) -> bytes:
+    """Pickle a value. Each instance of `kind` is added to `needs`, and replaced with its position there."""
+    buffer = io.BytesIO()
+    _Pickler(buffer, {} if needs is None else needs, kind, references).dump(value)
+    return buffer.getvalue()
+
+
+def small(data: bytes, references: References) -> bytes:
+    """Return an equivalent pickle that is small, so that the client can retain it."""
+    return data if len(data) < LARGE_BYTES else dumps(_Indirect(references.add(data)), references=references)
+
+
+def put(value: Value_co, references: References) -> Stored[Value_co]:  # type: ignore[misc]
+    """Store a value, and return its handle."""
+    name = references.add(dumps(value, references=references))
+    return Stored(name, tuple(references.uploads), frozenset(references.modules))
+
+
+@dataclass
+class _Indirect:
+    name: str
+
+
+_BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer"}
+_SPECIAL = frozenset({*_BUFFERS, Stored, _Indirect})
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(
+        self, file: io.BytesIO, needs: dict[Any, int], kind: type | tuple[()], references: References | None
+    ) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self._needs, self._kind, self._references = needs, kind, references
+        self._large: dict[int, tuple[object, tuple[str, str, int]]] = {}
+        """The stored buffers by identity. pickle does not memoize them, and this prevents the reuse of an identity."""
+
+    def persistent_id(self, value: Any) -> object:
+        if isinstance(value, self._kind):
+            return self._needs.setdefault(value, len(self._needs))
+        if type(value) not in _SPECIAL or (references := self._references) is None:
+            return None
+        if isinstance(value, _Indirect):
+            return "pickle", value.name, 0
+        if isinstance(value, Stored):
+            references.uploads |= dict.fromkeys(value._uploads)
+            references.modules |= value._modules
+            return "stored", value._name, 0
+        if id(value) not in self._large:
+            view = memoryview(value)
+            if view.nbytes < LARGE_BYTES or not view.contiguous or len(references.uploads) >= OBJECTS_MAX:
+                return None
+            kind = "read-only" if view.readonly and not isinstance(value, bytes) else _BUFFERS[type(value)]
+            self._large[id(value)] = value, (kind, references.add(pickle.PickleBuffer(view).raw()), len(self._large))
+        return self._large[id(value)][1]
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, MethodType | BuiltinMethodType) and value.__self__ is random.random.__self__:  # type: ignore[attr-defined]
+            return getattr, (random, value.__name__)  # A copy of the generator would repeat its numbers in each task.
+        if isinstance(value, CodeType):
+            return self._reduce_code(value)
+        reduced = super().reducer_override(value)
+        if self._references is not None and reduced is NotImplemented:
+            self._references.modules.update(_defining_module(value))
+        return reduced
+
+    def _reduce_code(self, code: CodeType) -> Any:
+        """Record the imports of a function, and restore the file name that cloudpickle removes."""
+        if self._references is not None:
+            self._references.modules.update(_imports(code))
+        sent_sources.add(code.co_filename)
+        function, arguments = self.dispatch_table[CodeType](code)
+        is_placeholder = (isinstance(each, str) and each == "<dynamic-code>" for each in arguments)
+        return function, tuple(
+            code.co_filename if flag else each for each, flag in zip(arguments, is_placeholder, strict=True)
+        )
+
+
+def _defining_module(value: object) -> list[str]:
+    """Return the module that the task must import to unpickle a value that is sent by name, if there is one."""
+    if isinstance(value, ModuleType):
+        return [value.__name__]
+    # Other callables, such as those of `functools.cache`, are also pickled by name.
+    name = getattr(value, "__module__", None) if isinstance(value, FunctionType | type) or callable(value) else None
+    return [name] if isinstance(name, str) and name in sys.modules else []
+
+
+@lru_cache(maxsize=1024)
+def _imports(code: CodeType) -> tuple[str, ...]:
+    return tuple(each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME")

@@ -1,0 +1,147 @@
+"""Read the packages of `pip=` from a list, a requirements file or a pyproject.toml."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from fofoca.errors import InvalidArgument
+
+Pip = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
+"""A requirement, a requirements file, a pyproject.toml or a wheel, or a list of them."""
+
+FILE_BYTES_MAX, WHEEL_BYTES_MAX = 4 << 20, 256 << 20
+FILES_MAX = 100
+_DISTRIBUTIONS = (".whl", ".tar.gz", ".zip")
+_FILES = (".txt", ".in", ".toml", ".lock")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+_REQUIREMENT = re.compile(rf"{_NAME.pattern}\s*(\[[^]]*]\s*)?($|[<>(;@]|[=!~]=|--hash)|[a-z+]+://|--?[a-z]")
+_INCLUDE = re.compile(r"(?:-([rc])|--(r)equirement[\s=]|--(c)onstraint[\s=])\s*(.+)")
+
+
+@dataclass
+class Requirements:
+    """The input of an environment's build."""
+
+    lines: list[str] = field(default_factory=list)
+    constraints: list[str] = field(default_factory=list)
+    distributions: dict[str, bytes] = field(default_factory=dict)
+    """The content of local wheels and source archives by file name."""
+    preferences: list[str] = field(default_factory=list)
+    """The versions to use where the other fields and the index allow them."""
+
+    def with_installed_versions(self) -> Requirements:
+        """Prefer this process's versions of the packages and their dependencies, so that pickles match."""
+        from importlib import metadata
+
+        versions: dict[str, str] = {}
+        pending = [each.removeprefix("./").partition("-")[0] if each.startswith("./") else each for each in self.lines]
+        seen = set[str]()
+        while pending:
+            if (line := pending.pop()) in seen or not (name := _NAME.match(line)):
+                continue
+            seen.add(line)
+            try:
+                installed = metadata.distribution(name[0])
+            except metadata.PackageNotFoundError:  # The newest version is as good as any other.
+                continue
+            versions[installed.name.lower()] = installed.version
+            pending += (
+                each for each in installed.requires or () if "[" in line or "extra" not in each.partition(";")[2]
+            )
+        return replace(self, preferences=[f"{name}=={version}" for name, version in sorted(versions.items())])
+
+
+def read_requirements(pip: Pip) -> Requirements:
+    """Read the value of `pip=`. Raises InvalidArgument."""
+    items = [pip] if isinstance(pip, str | os.PathLike) else pip
+    if not isinstance(items, Iterable) or not all(isinstance(each, str | os.PathLike) for each in items):
+        raise InvalidArgument(
+            "pip", pip, "Use a list of packages, or the path of a requirements file or pyproject.toml."
+        )
+    reader = _Reader()
+    for text in (os.fspath(each) for each in items):
+        if text.endswith(_FILES) and not re.search(r"^-|://", text):
+            reader.read_file(Path(text), reader.result.lines)
+        else:
+            reader.add(text.strip(), Path(), reader.result.lines, "pip")
+    return reader.result
+
+
+class _Reader:
+    def __init__(self) -> None:
+        self.result = Requirements()
+        self._files = 0
+
+    def read_file(self, path: Path, target: list[str]) -> None:
+        self._files += 1
+        if self._files > FILES_MAX:
+            raise InvalidArgument("pip", str(path), f"More than {FILES_MAX} files are included. Check for a cycle.")
+        text = _decode(path, _read(path, FILE_BYTES_MAX))
+        if path.suffix == ".toml":
+            for line in _dependencies(path, text):
+                self.add(line.strip(), path.parent, target, str(path))
+            return
+        joined = ""
+        for number, line in enumerate([*text.splitlines(), ""], 1):
+            joined += re.sub(r"(^|\s)#.*", "", line).rstrip()
+            if joined.endswith("\\"):
+                joined = joined[:-1]
+            elif joined.strip():
+                self.add(" ".join(joined.split()), path.parent, target, f"{path}, line {number}")
+                joined = ""
+
+    def add(self, line: str, base: Path, target: list[str], source: str) -> None:
+        if include := _INCLUDE.fullmatch(line):
+            self.read_file(base / include[4], self.result.constraints if "c" in include.groups()[:3] else target)
+        elif line.endswith(_DISTRIBUTIONS) and "://" not in line:
+            self.result.distributions[Path(line).name] = _read(base / line, WHEEL_BYTES_MAX)
+            target.append(f"./{Path(line).name}")
+        elif re.match(r"-e\s|--editable|[.~/]", line):
+            expected = (
+                "The cluster cannot install a local directory. Pass its pyproject.toml for its dependencies, or a "
+                "wheel. The Executor sends your own modules automatically."
+            )
+            raise InvalidArgument(source, line, expected)
+        elif _REQUIREMENT.match(line) and line.isprintable():
+            target.append(line)
+        else:
+            raise InvalidArgument(source, line, "Use one requirement, such as numpy or numpy>=2.1.")
+
+
+def _read(path: Path, bytes_max: int) -> bytes:
+    try:
+        with path.open("rb") as file:
+            content = file.read(bytes_max + 1)
+    except OSError as error:
+        raise InvalidArgument("pip", str(path), f"The file cannot be read: {error.strerror}.") from None
+    if len(content) > bytes_max:
+        raise InvalidArgument("pip", str(path), f"The file must not exceed {bytes_max >> 20} MiB.")
+    return content
+
+
+def _decode(path: Path, content: bytes) -> str:
+    """Decode a file. `pip freeze >` writes UTF-16 in PowerShell. A comment may have any other encoding."""
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+    if "\0" in text:
+        raise InvalidArgument("pip", str(path), "The file is not text. Save it as UTF-8.")
+    return text
+
+
+def _dependencies(path: Path, text: str) -> list[str]:
+    import tomllib
+
+    try:
+        project = tomllib.loads(text).get("project")
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise InvalidArgument("pip", str(path), f"The file is not valid TOML: {error}.") from None
+    listed = project.get("dependencies") if isinstance(project, dict) else None
+    if not isinstance(listed, list) or not all(isinstance(each, str) for each in listed):
+        expected = "The file needs a list `dependencies` in [project]. Otherwise export a requirements file."
+        raise InvalidArgument("pip", str(path), expected)
+    return listed
