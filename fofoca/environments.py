@@ -105,7 +105,8 @@ def build(
     source = yield Blocking(partial(pack_bytes, _source_files(requirements)))
     job = _build_job(body, interpreters, (yield from _policy(operations)).get("python_index", ""))
     variables = sorted(each for each in job["env"].items() if each[0].startswith(("UV_", "PIP_")))
-    key = json.dumps([source.digest, job["argv"], job.get("image"), job.get("constraints"), variables])
+    image = yield from _image_identity(operations, job.get("image", "host"))
+    key = json.dumps([source.digest, job["argv"], image, job.get("constraints"), variables])
     name = f"pip-{hashlib.sha256(key.encode()).hexdigest()[:24]}"
     owner = (yield from operations.whoami()).user
     earlier = yield from operations.jobs(name=name, owner=owner, state="pending,running,succeeded")
@@ -120,6 +121,13 @@ def build(
         yield from operations.cluster.transfer(partial(upload_archive, archive=source))
         job_id = yield from operations.submit_body(merged(job, {"name": name, "files": {"uploads": [source.digest]}}))
     return (yield from _follow(operations, job_id))
+
+
+def _image_identity(operations: Operations, image: str) -> Operation[list[str]]:
+    """Return the digests behind an image's name where they are known, so that a new image causes a new build."""
+    listed = [] if image == "host" else (yield from operations.request("GET", "/v1/images"))
+    digests = {f"{each['name']}:{each['tag']}": each["digest"] for each in listed}
+    return [digests.get(name) or digests.get(f"{name}:latest", name) for name in image.split(";")]
 
 
 def _source_files(requirements: Requirements) -> dict[str, bytes]:

@@ -1,4 +1,4 @@
-"""Test `exec`, `cp`, `freeze`, `thaw` and `run` through any node of a real lab."""
+"""Test `exec`, `cp`, `freeze`, `thaw`, `run`, shared uploads and warm Python workers in a real lab."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+import fofoca as library
+from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually, stop
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
+TIMEOUT_S = 120
 
 
 @pytest.fixture(scope="module")
@@ -29,6 +33,70 @@ def task(fofoca: CommandLine) -> Iterator[int]:
     eventually("the task runs", lambda: fofoca.ok("job", id, "--json").json["state"] == "running")
     yield id
     fofoca("lab", "down")
+
+
+@pytest.fixture
+def client(fofoca: CommandLine, task: int, monkeypatch: pytest.MonkeyPatch) -> library.Client:
+    for name in [name for name in os.environ if name.startswith("FOFOCA_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("FOFOCA_LAB", fofoca.lab)
+    return library.Client()
+
+
+def test_tasks_share_an_upload_without_seeing_each_others_writes(client: library.Client, tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    for name, content in (("large", bytes(2 << 20)), ("text", b"original")):
+        (tmp_path / "data" / name).write_bytes(content)
+    script = "stat -c %y data/large; cat data/text; mv data moved && echo changed > moved/text && rm moved/large"
+    options: Any = {"cpu": 0.1, "upload": [tmp_path / "data"], "artifacts": ["moved"], "constraint": ["node=n2"]}
+    first, second = (client.submit(script, **options) for _ in range(2))
+    for job in (first, second):
+        job.wait(TIMEOUT_S, check=True)
+    assert first.logs() == second.logs()  # The file has the time of one extraction.
+    assert first.logs().endswith("original")
+    assert [each.read_text() for each in first.download(tmp_path)] == ["changed\n"]
+    if not scratch_unavailable_reason():
+        limited = client.submit("dd if=/dev/zero of=data/large bs=1M count=40", root_size="16M", **options)
+        limited.wait(TIMEOUT_S)
+        assert "No space left" in limited.logs()
+
+
+def test_gang_has_the_variables_of_pytorch(client: library.Client) -> None:
+    job = client.submit('echo $RANK $WORLD_SIZE; test "$MASTER_ADDR" = ${FOFOCA_PEERS%,*}', cpu=0.1, nodes=2)
+    job.wait(TIMEOUT_S, check=True)
+    assert [job.logs(rank) for rank in range(2)] == ["0 2\n", "1 2\n"]
+
+
+def test_warm_worker_retains_its_state_and_receives_large_objects(client: library.Client) -> None:
+    script: dict[str, Any] = {"__name__": "__main__"}
+    exec("seen = None\ndef load(n):\n global seen; seen = [n]\ndef use(n):\n seen.append(n); return seen", script)
+    data, options = os.urandom(3 << 20), {"initializer": script["load"], "initargs": [0], "keep_warm": "5m"}
+    with library.Executor(client, cpu=0.1, parallelism=1, **options) as pool:
+        first = pool.submit(script["use"], 1)
+        assert pool.submit(script["use"], pool.submit(len, first)).result(TIMEOUT_S) == [0, 1, 2]
+        values = pool.map(lambda data, n: data * (1 // n), [pool.put(data)] * 2, [0, 1], return_exceptions=True)
+        assert (type(next(values)), next(values) == data) == (ZeroDivisionError, True)
+    assert first.job.wait(TIMEOUT_S).state == "succeeded"
+
+
+def test_call_of_a_failed_worker_runs_on_another(client: library.Client) -> None:
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="5m") as pool:
+        first = pool.submit(os.getenv, "FOFOCA_JOB_ID").result(TIMEOUT_S)
+        moved = pool.submit(lambda: os._exit(1) if os.getenv("FOFOCA_JOB_ID") == first else "elsewhere")
+        assert moved.result(TIMEOUT_S) == "elsewhere"
+        assert "signal 6" in str(pool.submit(os.abort).exception(TIMEOUT_S))
+        running = pool.submit(time.sleep, 999)
+        eventually("the call runs", running.running)
+        assert (running.cancel(), running.job.wait(TIMEOUT_S).state) == (True, "cancelled")
+
+
+def test_idle_worker_yields_to_a_waiting_job(client: library.Client) -> None:
+    options: Any = {"cpu": 1.5, "constraint": ["node=n1"]}
+    with library.Executor(client, keep_warm="1h", **options) as pool:
+        call = pool.submit(abs, -1)
+        assert call.result(TIMEOUT_S) == 1
+        assert client.submit("true", **options).wait(TIMEOUT_S).state == "succeeded"
+        assert call.job.wait(TIMEOUT_S).state == "succeeded"
 
 
 def test_exec_relays_stdout_stderr_and_exit_code(fofoca: CommandLine, task: int) -> None:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import linecache
 import os
+import pickle
+import random
+import shutil
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -208,3 +214,50 @@ def test_calls_of_a_batch_do_not_share_modified_arguments(tmp_path: Path, extra:
     subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=tmp_path, check=True)
     (outcome,), _ = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
     assert outcome.values == [1, 1, 1]
+
+
+def run_alone(directory: Path, function: Callable[[], Any]) -> Outcome:
+    """Run one call in a worker, as a task does."""
+    for archive in (payload.runtime_archive(), payload.calls_archive([(pickling.dumps((function, (), {})), [])], b"")):
+        extract(archive.chunks(), directory)
+    subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=directory, timeout=120, check=False)
+    (outcome,), is_complete = payload.decode_results((directory / worker.RESULT).read_bytes())
+    assert is_complete
+    return outcome
+
+
+def test_call_may_empty_its_directory_and_leave_a_thread(tmp_path: Path) -> None:
+    def untidy() -> str:
+        threading.Thread(target=time.sleep, args=(999,)).start()
+        shutil.rmtree(".fofoca")
+        return "done"
+
+    assert run_alone(tmp_path, untidy).values == ["done"]
+
+
+def test_function_of_the_main_script_can_be_passed_to_a_process_pool(tmp_path: Path) -> None:
+    script: dict[str, Any] = {"__name__": "__main__"}
+    code = "def square(n): return n * n\ndef main():\n import multiprocessing\n"
+    exec(code + " with multiprocessing.get_context('fork').Pool(1) as pool: return pool.map(square, [3])", script)
+    assert run_alone(tmp_path, script["main"]).values == [[9]]
+
+
+def test_tasks_do_not_copy_the_clients_random_generator(tmp_path: Path) -> None:
+    assert run_alone(tmp_path, random.random).values != run_alone(tmp_path, random.random).values
+
+
+def test_remote_traceback_has_the_source_lines_of_a_notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(linecache.cache, "/cell.py", (0, None, ["lambda: 1 / 0\n"], "/cell.py"))
+    error = run_alone(tmp_path, eval(compile("lambda: 1 / 0", "/cell.py", "eval"), {})).error
+    assert 'File "/cell.py", line 1, in <lambda>\n    lambda: 1 / 0\n' in str(error and error.__cause__)
+
+
+def test_result_that_cannot_be_unpickled_names_both_versions() -> None:
+    record = (b"cpytest\nNoSuchClass\n.", b"", "", 0.0, {"pytest": "0.1"})
+    error = payload.decode_results(pickle.dumps(record))[0][0].error
+    assert f"pytest is 0.1 in the task and {pytest.__version__} here" in ((error and error.__notes__[0]) or "")
+
+
+def test_result_of_an_earlier_release_is_decoded() -> None:
+    record = pickle.dumps((pickle.dumps([7]), b"", "", 0.5)) + pickle.dumps(None)
+    assert payload.decode_results(record) == ([Outcome([7], None, 0.5, pickle.dumps([7]))], True)
