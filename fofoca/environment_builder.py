@@ -22,8 +22,8 @@ def _run(*command: str) -> None:
 def _find_uv() -> str:
     """Return the image's uv, or else install it from the package index."""
     search_path = os.pathsep.join((os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)))
-    if found := shutil.which("uv", path=search_path):
-        return found
+    if path := shutil.which("uv", path=search_path):
+        return path
     options = ("--quiet", "--disable-pip-version-check", "--no-cache-dir", "--only-binary=:all:", "--target=tools")
     if subprocess.call([sys.executable, "-m", "pip", "install", *options, "uv"]):
         sys.exit(

@@ -79,6 +79,7 @@ class JobOptions(TypedDict, total=False):
     cap_drop: Sequence[str]
     mask: Sequence[str]
     sandbox: bool
+    api_access: bool
     restart: str
     restart_backoff: float | str
     restart_backoff_max: float | str
@@ -203,6 +204,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "cap_drop": ("security.capabilities_drop", "capability", True),
     "mask": ("security.masked_paths", "text", True),
     "sandbox": ("security.sandbox", "flag", False),
+    "api_access": ("security.api_access", "flag", False),
     "restart": ("life.restart", "choice", False),
     "restart_backoff": ("life.backoff_s", "time", False),
     "restart_backoff_max": ("life.backoff_max_s", "time", False),

@@ -53,7 +53,9 @@ class Jobs:
         self._python, self._pip, self._initializer = python, pip, initializer
         self._lock = threading.RLock()
         self._modules = LocalModules()
-        self._has_new_modules = False
+        self._has_new_modules = bool(body.get("security", {}).get("api_access"))
+        if self._has_new_modules:
+            self._modules.add_client()
         self.module_uploads: tuple[str, ...] = ()
         self._objects: OrderedDict[str, tuple[str, float]] = OrderedDict()
         """The digest of each object's archive by name, and the time at which the cluster last had it."""

@@ -14,7 +14,7 @@ from fofoca.operations import warn_caller
 
 ENTRIES_MAX, BYTES_MAX = 20_000, 32 << 20
 """The limits on the directory entries of one package, and on the source code of all."""
-_INSTALLED = frozenset({"site-packages", "dist-packages"})
+_INSTALLED = re.compile(r"/(site-packages|dist-packages|\.fofoca/packages|\.fofoca/lib)/")
 _IMPORT = re.compile(rb"(?m)^[ \t]*(?:from[ \t]+(\w+)[\w.]*[ \t]+import\b|import[ \t]+([\w., \t]+))")
 
 
@@ -35,6 +35,10 @@ class LocalModules:
                 self.sources |= sources
                 pending += (each for source in sources.values() for each in _imports(source))
         return len(self.sources) > count
+
+    def add_client(self) -> None:
+        """Add the package `fofoca`. Its blocking client needs no other package than cloudpickle."""
+        self.sources |= self._read("fofoca")
 
     def _read(self, name: str) -> dict[str, bytes]:
         advice = "Pass the files that the tasks need in upload=, or install the package with pip=."
@@ -60,7 +64,7 @@ def _entries(name: str) -> Iterator[tuple[str, Path]]:
     if spec is None or (spec.origin is None and name not in sys.modules):  # Any directory is a namespace package.
         return
     for location in map(Path, spec.submodule_search_locations or ([spec.origin] if spec.origin else [])):
-        if not _INSTALLED.isdisjoint(location.parts):
+        if name != "fofoca" and _INSTALLED.search(location.as_posix()):
             continue
         if location.suffix == ".py":
             yield f"{name}.py", location

@@ -91,7 +91,12 @@ def is_command(argv: Sequence[str]) -> bool:
 def runtime_archive() -> Archive:
     """Return the worker and cloudpickle. The latter is compiled, because each task would otherwise compile it."""
     contents = {WORKER: Path(worker.__file__).read_bytes()}
-    for source in Path(cloudpickle.__file__).parent.glob("*.py"):
+    directory = Path(cloudpickle.__file__).parent
+    # An executor in a task has only the compiled files.
+    contents |= {
+        f"{worker.DIRECTORY}/lib/cloudpickle/{each.name}": each.read_bytes() for each in directory.glob("*.pyc")
+    }
+    for source in directory.glob("*.py"):
         code = compile(source.read_bytes(), f"cloudpickle/{source.name}", "exec", dont_inherit=True)
         contents[f"{worker.DIRECTORY}/lib/cloudpickle/{source.stem}.pyc"] = _PYC_HEADER + marshal.dumps(code)
     return pack_bytes(contents)
@@ -169,7 +174,9 @@ def _decode_exception(exception: bytes, traceback: str) -> BaseException:
         error = pickle.loads(exception)  # noqa: S301
     except Exception:  # noqa: BLE001 (the exception's class may be missing here, or may not support pickling)
         error = RemoteError(f"The call raised an exception that cannot be pickled: {traceback.splitlines()[-1]}")
-    if isinstance(error, ModuleNotFoundError):
+    if isinstance(error, ModuleNotFoundError) and "'fofoca'" in str(error):
+        error.add_note("To submit jobs from a function, pass api_access=True to the Executor.")
+    elif isinstance(error, ModuleNotFoundError):
         error.add_note("The task lacks this module. Add its package to pip=, or its files to upload=, of the Executor.")
     error.__cause__ = RemoteTraceback(f'\n"""\n{_with_source_lines(traceback)}"""')
     return error

@@ -71,7 +71,8 @@ class _Demand:
         if (started := time.monotonic()) < self._expires_at or not self._lock.acquire(blocking=False):
             return
         try:
-            self.closed_nodes = {node.name for node in self._jobs.client.nodes() if node.raw.get("closed_for")}
+            nodes = self._jobs.client.nodes()
+            self.closed_nodes = {each.name for each in nodes if each.raw.get("draining") or each.raw.get("closed_by")}
             queue = self._jobs.client.request("GET", "/v1/queue?count=100")
             # The workers may also use up a limit for which the user's other jobs wait.
             self.has_waiting_jobs = bool(

@@ -132,13 +132,13 @@ class _Unpickler(pickle.Unpickler):
         return value
 
     def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
+        target = super().find_class(module, name)
         if not module.startswith("cloudpickle") or name not in ("_make_function", "_make_skeleton_class"):
-            return found
+            return target
 
         def define(first: object, second: Any, *rest: object) -> object:
             second = _initializer.namespace_for(second) if name == "_make_function" else second
-            self.definitions.append(found(first, second, *rest))
+            self.definitions.append(target(first, second, *rest))
             return self.definitions[-1]
 
         return define

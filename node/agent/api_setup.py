@@ -58,7 +58,11 @@ def services(
         cluster_version=base.version,
         version_monitor=base.version_monitor,
         authenticator=Authenticator(
-            base.gossip.key_ring, base.tokens, partial(_record_first_token_use, base.events), base.suspensions
+            base.gossip.key_ring,
+            base.tokens,
+            partial(_record_first_token_use, base.events),
+            base.suspensions,
+            parts.runner.credentials.owner_of,
         ),
         suspensions=base.suspensions,
         tokens=base.tokens if base.gossip.key_ring is not None else None,
@@ -144,6 +148,7 @@ def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext |
         port=api.port,
         socket_path=config.socket_path,
         users_socket=containers.users_socket,
+        tasks_socket=containers.tasks_socket,
         accounts=containers.accounts,
         connections_max=api.connections_max,
         stall_timeout_s=api.stall_timeout_s,

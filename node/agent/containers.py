@@ -39,6 +39,7 @@ from node.containers.allocations.resources.host_grants import SCRIPT_CALL, HostG
 from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.allocations.services import RunnerServices
+from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.files.exchange import FileExchange
@@ -172,6 +173,7 @@ class NodeContainers:
             network=base.network,
             output=OutputStore(root / "output", OUTPUTS_MAX, OUTPUT_BYTES_MAX),
             work=WorkDirectories(self._directory.work, files, base.peers, layers, mounted=has_mounts),
+            credentials=TaskCredentials(self.tasks_socket, mounted=has_mounts),
             grants=base.grants,
             limiter=self._limiter(base),
             devices=DeviceGrants(DevicePool(root / "devices.json", base.devices.instances), base.runtime.features),
@@ -195,6 +197,11 @@ class NodeContainers:
         """The host user id ranges of each owner's containers. Raises HostError if their file is damaged."""
         first = self._config.runtime.first_user_id
         return UserRanges(self._directory.root / "user_ranges.json", first, OWNERS_MAX)
+
+    @property
+    def tasks_socket(self) -> Path:
+        """The path of the API socket for tasks with `--api-access`."""
+        return self._directory.run / "tasks" / "task.sock"
 
     @property
     def users_socket(self) -> Path | None:

@@ -139,6 +139,8 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(0 <= spec.retries <= RETRIES_MAX, "retries", spec.retries, f"Use a number from 0 to {RETRIES_MAX}.")
     expected = "Only batch jobs can have retries. A service follows its restart policy."
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
+    expected = "Only batch jobs that do not reuse containers can have a credential. Pass a token as a secret instead."
+    _require(not spec.security.api_access or (is_batch and not spec.reuse), "security.api_access", True, expected)
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."

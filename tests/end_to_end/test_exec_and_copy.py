@@ -90,6 +90,25 @@ def test_call_of_a_failed_worker_runs_on_another(client: library.Client) -> None
         assert (running.cancel(), running.job.wait(TIMEOUT_S).state) == (True, "cancelled")
 
 
+def test_task_submits_jobs_with_a_credential_that_ends_with_it(client: library.Client) -> None:
+    def nested() -> tuple[str, str, int]:
+        inner = library.Client()
+        job = inner.submit("true", cpu=0.1, image="busybox")
+        return inner.whoami().role, os.environ["FOFOCA_TOKEN"], job.id
+
+    options: Any = {"cpu": 0.1, "api_access": True, "constraint": ["node=n1"]}
+    with library.Executor(client, **options) as pool:
+        role, token, job_id = pool.submit(nested).result(TIMEOUT_S)
+        other = pool.submit(
+            lambda token: library.Client(token=token).whoami(), client._operations.cluster.agents()._token
+        )
+        assert isinstance(other.exception(TIMEOUT_S), library.PermissionDenied)
+    status = client.job(job_id).wait(TIMEOUT_S)
+    assert (role, status.owner, status.state) == ("user", client.whoami().user, "succeeded")
+    with pytest.raises(library.PermissionDenied, match="no running task"):
+        library.Client(token=token).whoami()
+
+
 def test_idle_worker_yields_to_a_waiting_job(client: library.Client) -> None:
     options: Any = {"cpu": 1.5, "constraint": ["node=n1"]}
     with library.Executor(client, keep_warm="1h", **options) as pool:

@@ -27,6 +27,7 @@ from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.services import RunnerServices
+from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.files.exchange import FileExchange
@@ -88,6 +89,7 @@ class Disk:
             network=self.network(),
             output=OutputStore(self.directory / "output", 100, 1 << 20),
             work=WorkDirectories(self.directory / "work", files, peers, layers, mounted=False),
+            credentials=TaskCredentials(self.directory / "tasks/task.sock", mounted=False),
             grants=Grants(self.allowances, JobSecrets(None), SecretFiles(self.directory / "secrets")),
             limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.update),
             devices=DeviceGrants(DevicePool(self.directory / "devices", DEVICES), handle.features),

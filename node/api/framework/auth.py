@@ -23,13 +23,15 @@ import trio
 from cluster import KeyRing
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import BadToken, InvalidValue, MalformedToken, NotPermitted, RevokedToken, UserSuspended
-from node.base.security.tokens import Claims, Principal, Role, Tokens, check_user_name
+from node.base.security.tokens import TASK_PREFIX, Claims, Principal, Role, Tokens, check_user_name
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from scheduler.model.spec.user import HostUser
 
 ACCOUNT, LOCAL_UID = "account", "uid"
 """The connection state keys for a local caller's account and UID. The account is None if it may not use this node."""
+FROM_TASK = "task"
+"""The connection state key that marks the socket for tasks, which accepts only their tokens."""
 LOCAL_ADMIN = Principal("admin", Role.ADMIN)
 CACHE_ENTRIES_MAX = 1_024
 CACHE_S = 10.0
@@ -49,12 +51,14 @@ class Authenticator:
         register: TokenRegistry | None = None,
         first_seen: Callable[[Claims], None] = lambda claims: None,
         suspensions: Suspensions | None = None,
+        task_owner: Callable[[str], str | None] = lambda token: None,
     ) -> None:
         """`register` records revoked and used tokens. `first_seen` is called the first time each token is used."""
         self._ring = key_ring
         self._register = register
         self._first_seen = first_seen
         self._suspensions = suspensions
+        self._task_owner = task_owner
         self._revision = 0
         self._keys: tuple[bytes, ...] = ()
         self._tokens = Tokens()
@@ -64,6 +68,8 @@ class Authenticator:
 
     def principal(self, headers: Mapping[str, str], state: Mapping[str, object]) -> Principal:
         """Return the caller of a request. `state` holds the connection's local account and UID, if any."""
+        if FROM_TASK in state:
+            return self._verify_task(_bearer(headers))
         if self._ring is None:
             check_local(headers)
             return LOCAL_ADMIN
@@ -77,10 +83,19 @@ class Authenticator:
 
     def verify(self, token: str) -> Principal:
         """Return the principal of a token. Raises BadToken if the token is invalid or the node has no cluster key."""
+        if token.startswith(TASK_PREFIX):
+            return self._verify_task(token)
         if self._ring is None:
             raise MalformedToken("This node has no cluster key, so it cannot verify tokens.")
         self._refresh(self._ring)
         principal = self._verify(token)
+        self.check_not_suspended(principal)
+        return principal
+
+    def _verify_task(self, token: str) -> Principal:
+        if (owner := self._task_owner(token)) is None:
+            raise RevokedToken("The token belongs to no running task of this node. Use the task's own FOFOCA_TOKEN.")
+        principal = Principal(owner, Role.USER)
         self.check_not_suspended(principal)
         return principal
 

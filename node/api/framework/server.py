@@ -7,6 +7,7 @@ node/api/framework/http_server.py handles the requests.
 
 from __future__ import annotations
 
+import os
 import socket
 import ssl
 import struct
@@ -18,11 +19,12 @@ import msgspec
 import trio
 
 from node.api.framework import tls
-from node.api.framework.auth import ACCOUNT, LOCAL_UID
+from node.api.framework.auth import ACCOUNT, FROM_TASK, LOCAL_UID
 from node.api.framework.http_server import HttpServer, Load
 from node.api.framework.rpc import FIRST_LINE
 from node.base import logs
 from node.base.host.accounts import Accounts
+from node.base.host.durable_file import closing_fd
 from node.base.http.connections import ServerConnections
 from node.base.http.streams import BufferedStream
 
@@ -50,6 +52,7 @@ class ListenConfig(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     port: int
     socket_path: Path
+    tasks_socket: Path | None = None
     users_socket: Path | None = None
     """The socket for this host's users, who are identified through `accounts`."""
     accounts: Accounts | None = None
@@ -74,6 +77,7 @@ async def serve(
     socket_inodes = {
         path: path.stat().st_ino for path in (config.socket_path, config.users_socket)[: len(local)] if path
     }
+    local += [] if config.tasks_socket is None else [_open_tasks_socket(config.tasks_socket)]
     server = _Server(load, calls, config)
     slots = [trio.Semaphore(config.connections_max)] * len(tcp)  # shared by all TCP listeners
     slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local]
@@ -95,6 +99,13 @@ async def _open_tcp(host: str, port: int) -> list[trio.SocketListener]:
     except OSError as error:
         reason = error.strerror or error
         raise OSError(error.errno, f"The API cannot listen on {host}:{port}: {reason}.") from None
+
+
+def _open_tasks_socket(path: Path) -> trio.SocketListener:
+    """Listen through the directory's descriptor, because the data directory's path may be too long for a socket."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with closing_fd(os.open(path.parent, os.O_PATH | os.O_CLOEXEC)) as directory:
+        return open_local_socket(Path(f"/proc/self/fd/{directory}/{path.name}"), for_all=True)
 
 
 def is_served(path: Path) -> bool:
@@ -145,6 +156,8 @@ class _Server:
         """Return the UID and account of a local caller from the kernel, or an empty dictionary for a network
         connection.
         """
+        if _is_from_task(connection):
+            return {FROM_TASK: True}
         if self._accounts is None or connection.family != socket.AF_UNIX:
             return {}
         _, uid, _ = PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER.size))
@@ -156,7 +169,7 @@ class _Server:
         try:
             with idle():
                 await stream.receive_more()
-            if stream.buffer.startswith(CALLS):
+            if stream.buffer.startswith(CALLS) and not _is_from_task(socket_stream.socket):
                 await self._calls(stream, idle)
             elif stream.buffer and (http_stream := await self._negotiate_tls(stream)) is not None:
                 state = await self._caller(socket_stream.socket)
@@ -180,6 +193,11 @@ class _Server:
             await stream.transport.send_all(tls.PLAIN_REFUSED)
             return None
         return BufferedStream(stream.transport, await tls.accept_tls(self._tls, stream.transport, bytes(stream.buffer)))
+
+
+def _is_from_task(connection: trio.socket.SocketType) -> bool:
+    """Return whether a connection arrived at the socket for tasks, which alone is bound through a descriptor."""
+    return connection.family == socket.AF_UNIX and connection.getsockname().startswith("/proc/self/fd/")
 
 
 def _address(connection: trio.socket.SocketType) -> tuple[str, int] | None:

@@ -29,6 +29,8 @@ from scheduler.model.spec.user import HostUser
 from scheduler.model.user_names import USER_NAME, USER_NAME_EXPECTED
 
 PREFIX = TOKEN_PREFIX
+TASK_PREFIX = f"{PREFIX}.task."
+"""The start of a task's token, which is not signed (see node/containers/allocations/task_credentials.py)."""
 TOKEN_LENGTH_MAX = 512
 LIFETIME_S_DEFAULT = 365 * 86_400
 LIFETIME_S_MAX = 10 * 365 * 86_400

@@ -105,6 +105,7 @@ class AllocationRunner:
         self._recovered: dict[AllocationId, RecoveredContainer] = {}
         self._images: dict[str, tuple[str, ...]] = {}
         self._removing: set[str] = set()
+        self.credentials = services.credentials
         self.logs = LogReader(services.runtime, services.output, self._running)
         self.conditions = Conditions(post, self._live.__contains__)
         self._health = HealthChecker(services.runtime, self.conditions)
@@ -141,6 +142,8 @@ class AllocationRunner:
         for container in self._containers or ():
             if container.name in wanted:
                 self._recovered[wanted[container.name].id] = container
+                if container.running and container.spec is not None:
+                    self.credentials.adopt(container.spec, wanted[container.name])
             else:
                 log.info("removing a container that has no allocation", container=container.name)
                 self._remove_soon(container.name)
@@ -262,6 +265,7 @@ class AllocationRunner:
         except Exception as bug:
             log.exception("a container failed with an internal error", allocation=str(id))
             ended = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
+        self.credentials.revoke(str(id))
         await live.committed.wait()
         if not ended.success and live.stop_grace_s is None:
             ended = msgspec.structs.replace(ended, last_lines=self._last_lines(str(id)))
@@ -494,6 +498,7 @@ class AllocationRunner:
         spec = services.limiter.announce_cores(await services.host.add(spec, allocation), allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
         spec = services.work.add(spec) if allocation.spec.files.has_work_directory else spec
+        spec = self.credentials.add(spec, allocation)
         spec = without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
         return await services.host.isolate(spec, allocation, services.devices.assignable())
 

@@ -12,6 +12,7 @@ from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.allocations.resources.limiter import Limiter
+from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.images.exchange import ImageExchange
@@ -28,6 +29,7 @@ class RunnerServices:
     network: ContainerNetwork | None
     output: OutputStore
     work: WorkDirectories
+    credentials: TaskCredentials
     grants: Grants
     limiter: Limiter
     devices: DeviceGrants

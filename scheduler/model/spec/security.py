@@ -53,6 +53,8 @@ class Security(Part, frozen=True):
     user: str = ""
     groups: tuple[str, ...] = ()
     sandbox: bool = False
+    api_access: bool = False
+    """Whether each task gets a credential with which it acts as the job's owner, in the role `user`."""
 
 
 def check(security: Security) -> None:
