@@ -61,6 +61,7 @@ class JobOptions(TypedDict, total=False):
     open: bool
     upload: Sequence[str | PathLike[str]]
     artifact: Sequence[str]
+    resume: bool
     volume: Sequence[Any]
     volume_file: Sequence[str]
     tmpfs: Sequence[Any]
@@ -78,6 +79,7 @@ class JobOptions(TypedDict, total=False):
     cap_drop: Sequence[str]
     mask: Sequence[str]
     sandbox: bool
+    api_access: bool
     restart: str
     restart_backoff: float | str
     restart_backoff_max: float | str
@@ -184,6 +186,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "open": ("networking.open", "flag", False),
     "upload": ("files.uploads", "text", True),
     "artifact": ("files.artifacts", "text", True),
+    "resume": ("files.resume", "flag", False),
     "volume": ("files.volumes", "volume", True),
     "volume_file": ("files.volume_files", "text", True),
     "tmpfs": ("files.tmpfs", "tmpfs", True),
@@ -201,6 +204,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "cap_drop": ("security.capabilities_drop", "capability", True),
     "mask": ("security.masked_paths", "text", True),
     "sandbox": ("security.sandbox", "flag", False),
+    "api_access": ("security.api_access", "flag", False),
     "restart": ("life.restart", "choice", False),
     "restart_backoff": ("life.backoff_s", "time", False),
     "restart_backoff_max": ("life.backoff_max_s", "time", False),

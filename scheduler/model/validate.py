@@ -140,6 +140,8 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(0 <= spec.retries <= RETRIES_MAX, "retries", spec.retries, f"Use a number from 0 to {RETRIES_MAX}.")
     expected = "Only batch jobs can have retries. A service follows its restart policy."
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
+    expected = "Only batch jobs that do not reuse containers can have a credential. Pass a token as a secret instead."
+    _require(not spec.security.api_access or (is_batch and not spec.reuse), "security.api_access", True, expected)
     for each in (each for each in spec.networking.publish if each.loopback and is_batch):
         raise InvalidSpec("networking.publish", each.text, "Only a service can publish a port on loopback.")
     if not spec.files.has_work_directory:

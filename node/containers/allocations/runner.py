@@ -105,6 +105,7 @@ class AllocationRunner:
         self._recovered: dict[AllocationId, RecoveredContainer] = {}
         self._images: dict[str, tuple[str, ...]] = {}
         self._removing: set[str] = set()
+        self.credentials = services.credentials
         self.logs = LogReader(services.runtime, services.output, self._running)
         self.conditions = Conditions(post, self._live.__contains__)
         self._health = HealthChecker(services.runtime, self.conditions)
@@ -141,6 +142,8 @@ class AllocationRunner:
         for container in self._containers or ():
             if container.name in wanted:
                 self._recovered[wanted[container.name].id] = container
+                if container.running and container.spec is not None:
+                    self.credentials.adopt(container.spec, wanted[container.name])
             else:
                 log.info("removing a container that has no allocation", container=container.name)
                 self._remove_soon(container.name)
@@ -253,7 +256,7 @@ class AllocationRunner:
         id = live.allocation.id
         try:
             ended = result(await self._run_to_exit(live), live.allocation.spec)
-            if live.allocation.spec.files.artifacts and (ended.success or _failed_by_itself(live, ended)):
+            if live.allocation.spec.files.artifacts and _has_artifacts(live, ended):
                 ended = await self._collect_artifacts(live, ended)
         except NoCommand as error:
             ended = Result(exit_code=NOT_FOUND, error=str(error))
@@ -262,6 +265,7 @@ class AllocationRunner:
         except Exception as bug:
             log.exception("a container failed with an internal error", allocation=str(id))
             ended = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
+        self.credentials.revoke(str(id))
         await live.committed.wait()
         if not ended.success and live.stop_grace_s is None:
             ended = msgspec.structs.replace(ended, last_lines=self._last_lines(str(id)))
@@ -494,6 +498,7 @@ class AllocationRunner:
         spec = services.limiter.announce_cores(await services.host.add(spec, allocation), allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
         spec = services.work.add(spec, allocation.spec.files)
+        spec = self.credentials.add(spec, allocation)
         spec = without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
         return await services.host.isolate(spec, allocation, services.devices.assignable())
 
@@ -611,8 +616,10 @@ class AllocationRunner:
             log.exception("cannot store a container's output", container=name, why=str(error))
 
 
-def _failed_by_itself(live: _LiveContainer, ended: Result) -> bool:
-    return ended.exit_code is not None and live.stop_grace_s is None
+def _has_artifacts(live: _LiveContainer, ended: Result) -> bool:
+    """Return whether to store an attempt's artifacts. Those of a stopped attempt matter only as a checkpoint."""
+    is_wanted = live.stop_grace_s is None or live.allocation.spec.files.resume
+    return ended.success or (ended.exit_code is not None and is_wanted)
 
 
 def _was_seen_running(container: RecoveredContainer | None) -> bool:

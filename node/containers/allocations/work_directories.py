@@ -70,6 +70,7 @@ class WorkDirectories:
         inputs: Archives = []
         for each in requested.inputs:
             inputs += await self._artifacts_of(owner, each)
+        inputs += [(allocation.checkpoint, "")] if allocation.checkpoint else []
         await self.remove(name)  # left by an agent that exited during this setup
         if requested.contents:
             self._contents[name] = [await self._content_mount(name, owner, each) for each in requested.contents]
