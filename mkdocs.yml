@@ -57,6 +57,7 @@ nav:
       - guides/images.md
       - guides/volumes.md
       - guides/system-containers.md
+      - guides/operations.md
       - guides/secrets.md
       - guides/sites.md
       - guides/capacity-planning.md

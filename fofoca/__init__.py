@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from fofoca.functions.map_results import Results
     from fofoca.functions.pickling import Stored
     from fofoca.job_options import JobOptions
-    from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
+    from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
     from fofoca.workflows import WorkflowError
 
 __all__ = [
@@ -84,6 +84,7 @@ __all__ = [
     "Task",
     "Unavailable",
     "Volume",
+    "ClusterOperation",
     "WaitTimeout",
     "WorkflowError",
     "as_completed",

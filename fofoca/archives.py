@@ -64,6 +64,11 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
     return _measure(partial(_pack, [(source.resolve(), name)], skip_special=False))
 
 
+def pack_selection(directory: Path, names: Sequence[str]) -> Archive:
+    """Pack some relative paths of a directory, each with everything below it. Special files are left out."""
+    return _measure(partial(_pack, [(directory / each, each) for each in names], skip_special=True))
+
+
 def pack_bytes(files: Mapping[str, bytes | memoryview]) -> Archive:
     """Pack files that exist only in memory, given as their content by relative path."""
     import tarfile

@@ -6,7 +6,7 @@ import codecs
 import os
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self, SupportsInt, Unpack
+from typing import Any, Literal, Self, SupportsInt, Unpack
 
 import anyio
 import anyio.to_thread
@@ -20,8 +20,8 @@ from fofoca.job_body import Command
 from fofoca.job_options import JobOptions
 from fofoca.operations import LogPosition, Stream, event_position
 from fofoca.requirements import Pip
-from fofoca.results import Event, Identity, JobStatus, Node, Service, Task, Volume
-from fofoca.steps import Operation, Result, Send, Sleep, Step
+from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
+from fofoca.steps import API, Operation, Result, Send, Sleep, Step
 from fofoca.transport.async_agents import AsyncAgents
 
 
@@ -159,6 +159,71 @@ class AsyncClient:
     async def remove_volume(self, name: str, *, force: bool = False) -> None:
         """See `Client.remove_volume`."""
         await self._run(self._operations.remove_volume(name, force=force))
+
+    async def projects(self) -> list[dict[str, Any]]:
+        """See `Client.projects`."""
+        return await self._run(self._operations.documents(API.list_projects()))
+
+    async def deploy_project(
+        self, name: str, services: Sequence[Mapping[str, Any]], *, wait: bool = True, **fields: Any
+    ) -> ClusterOperation:
+        """See `Client.deploy_project`."""
+        return await self._run(
+            self._operations.operate(API.deploy_project(name, {"services": services, **fields}), wait=wait)
+        )
+
+    async def control_project(
+        self, name: str, action: Literal["start", "stop", "rollback", "remove"], *, wait: bool = True, **fields: Any
+    ) -> ClusterOperation:
+        """See `Client.control_project`."""
+        return await self._run(self._operations.operate(API.control_project(name, action, fields), wait=wait))
+
+    async def containers(self) -> list[dict[str, Any]]:
+        """See `Client.containers`."""
+        return await self._run(self._operations.documents(API.list_containers()))
+
+    async def create_container(
+        self, name: str, /, command: Command = (), **options: Unpack[JobOptions]
+    ) -> ClusterOperation:
+        """See `Client.create_container`."""
+        return await self._run(self._operations.create_container(name, command, options))
+
+    async def control_container(
+        self,
+        name: str,
+        action: Literal["start", "stop", "snapshot", "restore", "move", "copy"],
+        *,
+        wait: bool = True,
+        **fields: Any,
+    ) -> ClusterOperation:
+        """See `Client.control_container`."""
+        return await self._run(self._operations.operate(API.control_container(name, action, fields), wait=wait))
+
+    async def remove_container(self, name: str, *, force: bool = False) -> ClusterOperation:
+        """See `Client.remove_container`."""
+        return await self._run(
+            self._operations.operate(API.remove_container(name, force="yes" if force else None), wait=True)
+        )
+
+    async def drain(
+        self, nodes: Sequence[str], *, deadline: float | None = None, wait: bool = True
+    ) -> ClusterOperation:
+        """See `Client.drain`."""
+        return await self._run(
+            self._operations.operate(API.drain_nodes({"nodes": nodes, "deadline_s": deadline}), wait=wait)
+        )
+
+    async def operations(self) -> list[ClusterOperation]:
+        """See `Client.operations`."""
+        return list(map(ClusterOperation.from_json, await self._run(self._operations.documents(API.list_operations()))))
+
+    async def wait_for_operation(self, operation_id: str, timeout: float | None = None) -> ClusterOperation:
+        """See `Client.wait_for_operation`."""
+        return await self._run(self._operations.wait_for_operation(operation_id, timeout))
+
+    async def cancel_operation(self, operation_id: str) -> ClusterOperation:
+        """See `Client.cancel_operation`."""
+        return await self._run(self._operations.operate(API.cancel_operation(operation_id), wait=False))
 
     async def request(self, method: str, path: str, body: Any = None) -> Any:
         """See `Client.request`."""

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self, SupportsInt, Unpack
+from typing import Any, Literal, Self, SupportsInt, Unpack
 
 from fofoca import environments
 from fofoca.discovery import Selection, select_agents, uses_lab
@@ -19,8 +19,8 @@ from fofoca.job_options import JobOptions
 from fofoca.local_lab import read_lab
 from fofoca.operations import LogPosition, Operations, Stream, event_position
 from fofoca.requirements import Pip
-from fofoca.results import Event, Identity, JobStatus, Node, Service, Task, Volume
-from fofoca.steps import Operation, Result, Send, Sleep, Step
+from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
+from fofoca.steps import API, Operation, Result, Send, Sleep, Step
 
 
 def job_number(job_id: SupportsInt) -> int:
@@ -189,6 +189,65 @@ class Client:
     def remove_volume(self, name: str, *, force: bool = False) -> None:
         """Delete a volume and its contents. `force` accepts that waiting or stored workloads mount it."""
         self._run(self._operations.remove_volume(name, force=force))
+
+    def projects(self) -> list[dict[str, Any]]:
+        """List the projects that the user may see, as the HTTP API returns them."""
+        return self._run(self._operations.documents(API.list_projects()))
+
+    def deploy_project(
+        self, name: str, services: Sequence[Mapping[str, Any]], *, wait: bool = True, **fields: Any
+    ) -> ClusterOperation:
+        """Deploy services as one project. The arguments are the fields of `PUT /v1/projects/{name}`."""
+        return self._run(
+            self._operations.operate(API.deploy_project(name, {"services": services, **fields}), wait=wait)
+        )
+
+    def control_project(
+        self, name: str, action: Literal["start", "stop", "rollback", "remove"], *, wait: bool = True, **fields: Any
+    ) -> ClusterOperation:
+        """Start, stop, roll back or remove a project. `fields` are those of the request, such as `version`."""
+        return self._run(self._operations.operate(API.control_project(name, action, fields), wait=wait))
+
+    def containers(self) -> list[dict[str, Any]]:
+        """List the system containers that the user may see, as the HTTP API returns them."""
+        return self._run(self._operations.documents(API.list_containers()))
+
+    def create_container(self, name: str, /, command: Command = (), **options: Unpack[JobOptions]) -> ClusterOperation:
+        """Create a stopped system container."""
+        return self._run(self._operations.create_container(name, command, options))
+
+    def control_container(
+        self,
+        name: str,
+        action: Literal["start", "stop", "snapshot", "restore", "move", "copy"],
+        *,
+        wait: bool = True,
+        **fields: Any,
+    ) -> ClusterOperation:
+        """Change a system container. `fields` are those of the request: `snapshot`, `node` or `to`."""
+        return self._run(self._operations.operate(API.control_container(name, action, fields), wait=wait))
+
+    def remove_container(self, name: str, *, force: bool = False) -> ClusterOperation:
+        """Delete a system container with its files and snapshots. `force` stops it first."""
+        return self._run(
+            self._operations.operate(API.remove_container(name, force="yes" if force else None), wait=True)
+        )
+
+    def drain(self, nodes: Sequence[str], *, deadline: float | None = None, wait: bool = True) -> ClusterOperation:
+        """Drain nodes and move their volumes. Batch tasks are requeued after `deadline` seconds."""
+        return self._run(self._operations.operate(API.drain_nodes({"nodes": nodes, "deadline_s": deadline}), wait=wait))
+
+    def operations(self) -> list[ClusterOperation]:
+        """List running and recent operations."""
+        return list(map(ClusterOperation.from_json, self._run(self._operations.documents(API.list_operations()))))
+
+    def wait_for_operation(self, operation_id: str, timeout: float | None = None) -> ClusterOperation:
+        """Wait until an operation has succeeded. Raises its ApiProblem if it fails, or WaitTimeout."""
+        return self._run(self._operations.wait_for_operation(operation_id, timeout))
+
+    def cancel_operation(self, operation_id: str) -> ClusterOperation:
+        """Cancel an operation. It still starts the workloads that it has stopped."""
+        return self._run(self._operations.operate(API.cancel_operation(operation_id), wait=False))
 
     def request(self, method: str, path: str, body: Any = None) -> Any:
         """Send any request of the HTTP API, and return its JSON or bytes. Only GET and PUT are ever sent twice."""

@@ -80,6 +80,7 @@ class JobOptions(TypedDict, total=False):
     mask: Sequence[str]
     sandbox: bool
     api_access: bool
+    nesting: bool
     restart: str
     restart_backoff: float | str
     restart_backoff_max: float | str
@@ -205,6 +206,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "mask": ("security.masked_paths", "text", True),
     "sandbox": ("security.sandbox", "flag", False),
     "api_access": ("security.api_access", "flag", False),
+    "nesting": ("security.nesting", "flag", False),
     "restart": ("life.restart", "choice", False),
     "restart_backoff": ("life.backoff_s", "time", False),
     "restart_backoff_max": ("life.backoff_max_s", "time", False),

@@ -18,6 +18,7 @@ from fofoca.api import QueryValue
 from fofoca.content_syntax import with_base
 from fofoca.errors import (
     AgentUnreachable,
+    ApiProblem,
     ClusterWarning,
     Conflict,
     InvalidArgument,
@@ -28,7 +29,7 @@ from fofoca.errors import (
 from fofoca.failover import Failover
 from fofoca.job_body import Command, job_body, merged
 from fofoca.keyword_errors import naming_keywords, with_keywords
-from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
+from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
 from fofoca.steps import API, Blocking, Operation, Request
 from fofoca.transport.agents import ApiResponse
 from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, workflow_body
@@ -306,6 +307,30 @@ class Operations:
 
     def remove_volume(self, name: str, *, force: bool = False) -> Operation[None]:
         yield from self._change(API.remove_volume(name, force="yes" if force else None), repeatable=False)
+
+    def documents(self, request: Request) -> Operation[list[dict[str, Any]]]:
+        return list((yield from self._list(request)).json())
+
+    def operate(self, request: Request, *, wait: bool) -> Operation[ClusterOperation]:
+        """Start an operation of the cluster, and by default wait for it."""
+        started = ClusterOperation.from_json((yield from self._change(request, repeatable=False)).json())
+        return (yield from self.wait_for_operation(started.id, None)) if wait else started
+
+    def create_container(self, name: str, command: Command, options: Mapping[str, Any]) -> Operation[ClusterOperation]:
+        request = API.create_container(name, self._body(command, {"name": name, **options}))
+        return (yield from naming_keywords(self.operate(request, wait=True)))
+
+    def wait_for_operation(self, id_: str, timeout: float | None) -> Operation[ClusterOperation]:
+        until = None if timeout is None else self.cluster.clock() + timeout
+        raw = (yield from self._get(API.get_operation(id_))).json()
+        while raw["finished_unix_s"] is None:
+            if self._is_past(until):
+                raise WaitTimeout(f"The {raw['kind']} of {raw['subject']} is still running after {timeout:g} s.")
+            request = API.get_operation(id_, after=1 << 62, wait_s=self._wait_s(until))
+            raw = (yield from self._get(request, until)).json()
+        if raw["error"] is not None:
+            raise ApiProblem.of(raw["error"]["status"], raw["error"])
+        return ClusterOperation.from_json((yield from self._get(API.get_operation(id_))).json())
 
 
 def event_position(job: int | None, kinds: Iterable[str], since: float | None) -> EventPosition:

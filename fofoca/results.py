@@ -129,3 +129,18 @@ class Volume(Document):
     owner: str
     node: str
     size_bytes: int | None = None
+
+
+@dataclass(frozen=True)
+class ClusterOperation:
+    """A change that the cluster completes or undoes, such as the `snapshot` (`kind`) of a container (`subject`)."""
+
+    id: str
+    kind: str
+    subject: str
+    state: str
+    raw: Mapping[str, Any] = field(repr=False, compare=False)
+
+    @classmethod
+    def from_json(cls, raw: Mapping[str, Any]) -> ClusterOperation:
+        return cls(raw["id"], raw["kind"], raw["subject"], raw["state"], raw)

@@ -11,11 +11,14 @@ from typing import Any
 import click
 import msgspec
 
+from node.base.errors import ApiProblem, UnknownImage
+from node.base.plain_text import printable
 from node.cli.commands.service import DeployCommand, deploy
 from node.cli.commands.volume import caller
 from node.cli.compose.outline import DEFAULT_FILES, Outline, find_files
 from node.cli.compose.service import normalize_name
 from node.cli.deployment import Deployment
+from node.cli.image_build import check_build, run_build
 from node.cli.operating import operate
 from node.cli.options.project import ENV_FILES, PROFILES, VARIABLE, checked_project
 from node.command_support import connect
@@ -129,6 +132,23 @@ class Project:
         arguments = [name, *files, f"--project={self.file.project}", *words]
         return replace(deploy.read(arguments, click.get_current_context()), job_name=qualified_name(self.name, name))
 
+    def build(
+        self, names: Iterable[str], *, always: bool = False, plan: bool = False, cache: bool = True
+    ) -> dict[str, str]:
+        """Build the images of services that have `build`, by default only those that the cluster lacks.
+
+        With `plan`, only check the builds, and return an existing image to plan each such service with.
+        """
+        images = {name: image for name in names if (image := self.file.built_image(name))}
+        builds = {image: self.file.build(name) for name, image in images.items() if always or not _has_image(image)}
+        builders = {image: check_build(each) for image, each in builds.items()}
+        for each in builds.values():
+            if plan:
+                print(printable(f"image {each.name}: build"))
+            else:
+                run_build(each._replace(use_cache=each.use_cache and cache))
+        return {name: builders[image] for name, image in images.items() if plan and image in builders}
+
     def full_name(self, name: str) -> str:
         return str(self.deployed[name]["name"]) if name in self.deployed else qualified_name(self.name, name)
 
@@ -143,3 +163,12 @@ class Project:
         )
         plan = {"start": projects.plan_start, "stop": projects.plan_stop, "remove": projects.plan_removal}[action]
         operate(API.control_project(self.name, action, msgspec.to_builtins(body)), plan(self.name, None, body))
+
+
+def _has_image(image: str) -> bool:
+    """Return whether a job could use an image, which may come from a registry."""
+    try:
+        connect.agents().submit_job({"image": image, "argv": ["true"]}, test_only=1)
+    except ApiProblem as problem:  # The deployment reports any other problem.
+        return problem.code != UnknownImage.error_code
+    return True

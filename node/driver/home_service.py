@@ -161,7 +161,7 @@ class HomeService:
         is.
         """
         if existing is None or not spec.image_digest:
-            spec = await self._resolve_image(spec)
+            spec = await self._resolve_image(owner, spec)
         if spec.queueing.qos and not has_qos(self.machine.parts.settings.settings):
             # The QOS is ignored now, and must not begin to apply to a stored service or schedule later.
             spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, qos=""))
@@ -435,11 +435,11 @@ class HomeService:
     def changed(self, job_id: int) -> None:
         self._waiting.pop(job_id, ParkingLot()).unpark_all()
 
-    async def _resolve_image(self, spec: JobSpec) -> JobSpec:
+    async def _resolve_image(self, owner: str, spec: JobSpec) -> JobSpec:
         if spec.image == HOST_IMAGE:
             return spec
         if spec.image:
-            digests = await self._images.digest_of(spec.image)
+            digests = await self._images.digest_of(spec.image, owner)
             life = spec.life
             if not life.stop_signal and (stop_signal := self._images.stop_signal(digests)):
                 life = msgspec.structs.replace(life, stop_signal=stop_signal)

@@ -419,6 +419,9 @@ SECURITY = (
            "Otherwise the node's `host.isolation` decides. See [Isolation profiles](../operations/local-accounts.md).",
            since=5, fast=TEMPLATE),
     Option("api-access", "security.api_access", FLAG, "Let each task use the API as you while it runs.", since=5),
+    Option("nesting", "security.nesting", FLAG, "Allow user and mount namespaces in the container, as for Buildah.",
+           "This exposes more of the kernel, so `nesting` in `policy/default` must allow it. Network namespaces stay "
+           "forbidden.", since=5),
 )  # fmt: skip
 
 SIGNALS = (

@@ -271,6 +271,12 @@ class Policy(Setting, frozen=True, tag="policy"):
     """The image of Python jobs that specify none. It defaults to `python:{version}`, as in `python:3.11`."""
     python_index: str = ""
     """The URL of the package index from which `pip=` and `--pip` install."""
+    nesting: Allowed = Allowed.OPERATORS
+    """Who may use `--nesting`, which builds from a Dockerfile need."""
+    builder_image: str = ""
+    """The image in which Dockerfiles are built. It needs Buildah and curl, and defaults to `buildah`."""
+    user_images_bytes_max: int = 0
+    """The total size of the images that one user may import or build."""
     isolate_projects: bool = False
     """Whether a project that does not choose is separated from its owner's other tasks."""
 
@@ -365,7 +371,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
         names = getattr(value, field, ())
         is_valid = len(names) <= NAMES_MAX and all(0 < len(each) <= 256 and each.isprintable() for each in names)
         require(is_valid, field, names, f"List at most {NAMES_MAX} names.")
-    for field in ("freeze", "resize"):
+    for field in ("freeze", "resize", "nesting"):
         require(getattr(value, field, "") != Allowed.UNLIMITED, field, "unlimited", "Use everyone or operators.")
     _check_accounting(value)
     if isinstance(value, Policy):

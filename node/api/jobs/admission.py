@@ -28,6 +28,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec, State
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.risk import Risk, RiskCode
+from scheduler.model.settings import Allowed
 from scheduler.model.spec.files import Volume
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, GROUPS_MAX_IN_VERSION_4, HOST_IMAGE
@@ -185,6 +186,15 @@ def _apply_permissions(
         services.services.check_ports(spec, operator=caller.operator)
     if caller.operator or caller.role is Role.DOOR:
         return spec, []
+    if (
+        spec.security.nesting
+        and services.policy.nesting is not Allowed.EVERYONE
+        and not (previous and previous.security.nesting)
+    ):
+        raise NotPermitted(
+            "Only operators can use --nesting, which builds need. An operator can allow it with `fofoca settings set "
+            "policy/default nesting=everyone`."
+        )
     granted = previous.files.volumes if previous is not None else ()
     check_home_directories(services, caller.name, spec, granted, is_site=kind is Work.SITE)
     if previous is None:

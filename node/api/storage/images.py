@@ -1,7 +1,7 @@
 """Endpoints to list, import, build, export, remove and prune images.
 
-Image data is streamed to and from the store of the node that receives the request. Image names are shared by all users,
-so only administrators can create or remove them.
+Image data is streamed to and from the store of the node that receives the request. Administrators manage the names that
+all users share. Other users can own images, within a quota (see node/containers/images/user_names.py).
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import AsyncIterator, Collection
+from functools import partial
 
 import msgspec
 from starlette.responses import Response, StreamingResponse
@@ -21,16 +22,18 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import BYTES, MISSING, ResponseType, route
 from node.api.schema.documents import ImageCopyDocument, ImageDocument, ImageNameDocument, PrunedDocument, PruneDocument
 from node.api.schema.render import to_document
-from node.base.errors import NotFound, UnknownImage
+from node.base.errors import Conflict, NotFound, NotPermitted, UnknownImage
 from node.containers.images.build import BuildRequest, parse_build_request
 from node.containers.images.reference import parse_image_name
 from node.containers.images.store import Image
-from scheduler.model.formatting import did_you_mean
+from node.containers.images.user_names import REGISTRY, is_foreign, namespace, owned_name
+from scheduler.model.formatting import did_you_mean, format_size
 from scheduler.model.notice import NoticeKind
 
 PATH = "/v1/images"
 PRUNE_TIMEOUT_S = 20.0
 USERS_SHOWN_MAX = 100
+USER_IMAGES_MAX = 200
 KEEP_LAST_MAX = 10_000
 DIGEST_START = re.compile(r"sha256:[0-9a-f]{8,64}")
 UNUSED_FOR_S_MAX = 10 * 366 * 86_400
@@ -49,7 +52,8 @@ async def list_cluster_images(context: RequestContext) -> list[ImageDocument]:
         if principal.operator
         else {f"{each.job}.{each.index}.{each.attempt}" for each in held if each.owner == principal.name}
     )
-    local_images = [_document(context, image, visible_users) for image in context.services.images.list()]
+    listed = (each for each in context.services.images.list() if _is_visible(context, each.name))
+    local_images = [_document(context, image, visible_users) for image in listed]
     return (
         local_images
         if context.forwarded
@@ -57,10 +61,24 @@ async def list_cluster_images(context: RequestContext) -> list[ImageDocument]:
     )
 
 
-@route("GET /v1/images/{reference:path}/export", responses=(ResponseType("application/x-tar"),))
+def _is_visible(context: RequestContext, name: str) -> bool:
+    """Return whether the caller may see an image. One without a name may have been another user's."""
+    if context.principal.operator:
+        return True
+    return not is_foreign(name, context.principal.name) if name else not context.services.policy.user_images_bytes_max
+
+
+@route(
+    "GET /v1/images/{reference:path}/export",
+    Parameter("format", ("rootfs", "docker"), "a root file system, or an archive for `docker load`"),
+    responses=(ResponseType("application/x-tar"),),
+)
 async def export(context: RequestContext) -> Response:
     """Export an image's root file system as a tar archive. The reference is a name, or the start of a digest."""
     images, reference = context.services.images, context.path("reference")
+    if context.text("format") == "docker":
+        archive = await images.export_for_docker(reference, context.principal.name)
+        return StreamingResponse(archive, media_type="application/x-tar")
     if not DIGEST_START.fullmatch(reference):
         return StreamingResponse(await images.export(*_reference(context)), media_type="application/x-tar")
     # An image that has lost its name can be backed up only by its digest.
@@ -81,7 +99,7 @@ async def export(context: RequestContext) -> Response:
 )
 async def build(context: RequestContext) -> Response:
     """Build an image. Each step is reported as a line of JSON. The last line holds the image or the error."""
-    name, tag = _reference(context)
+    name, tag = msgspec.structs.astuple(parse_image_name(context.path("reference")))
     request = parse_build_request(await context.body())
     return StreamingResponse(_stream_build(context, name, tag, request), media_type="application/x-ndjson")
 
@@ -104,7 +122,7 @@ async def show(context: RequestContext) -> list[ImageDocument]:
     if DIGEST_START.fullmatch(reference):
         full_name, matches = reference, [each for each in images if each.digest.startswith(reference)]
     else:
-        full_name = str(parse_image_name(reference))
+        full_name = ":".join(_reference(context))
         matches = [each for each in images if full_name == f"{each.name}:{each.tag}"]
     if not matches:
         suggestion = did_you_mean(full_name, (f"{each.name}:{each.tag}" for each in images if each.name))
@@ -113,20 +131,49 @@ async def show(context: RequestContext) -> list[ImageDocument]:
     return matches
 
 
-@route("PUT /v1/images/{reference:path}", status=201, body_type=BYTES, admins="import images")
+@route("PUT /v1/images/{reference:path}", status=201, body_type=BYTES)
 async def put(context: RequestContext) -> ImageDocument:
-    """Import an image. The request body is an archive, which is streamed into this node's store."""
-    name, tag = _reference(context)
-    archive = context.stream(context.services.bounds.image_bytes_max)
-    image = await context.services.images.put(name, tag, archive)
+    """Import an image. The request body is an archive, which is streamed into this node's store.
+
+    An administrator's image is available to all users. Any other image belongs to the caller, and counts towards
+    `user_images_bytes_max` in `policy/default`.
+    """
+    bytes_max, quota_bytes = context.services.bounds.image_bytes_max, context.services.policy.user_images_bytes_max
+    if context.principal.admin:
+        name, tag = msgspec.structs.astuple(parse_image_name(context.path("reference")))
+        image = await context.services.images.put(name, tag, context.stream(bytes_max))
+    elif quota_bytes:
+        name, tag = msgspec.structs.astuple(
+            owned_name(parse_image_name(context.path("reference")), context.principal.name)
+        )
+        check = partial(_check_quota, context, f"{name}:{tag}", quota_bytes)
+        check(1)
+        image = await context.services.images.put(name, tag, context.stream(min(bytes_max, 2 * quota_bytes)), check)
+    else:
+        raise NotPermitted(
+            "Only administrators can import images. An operator can give users a quota with `fofoca settings set "
+            "policy/default user_images_max=10G`."
+        )
     context.record_event(NoticeKind.IMAGE_IMPORTED, f"imported {name}:{tag} as {image.digest}")
     return _document(context, image)
 
 
-@route("DELETE /v1/images/{reference:path}", admins="remove images")
+def _check_quota(context: RequestContext, full_name: str, quota_bytes: int, size_bytes: int) -> None:
+    sizes = context.services.images.sizes_of(context.principal.name) | {full_name: size_bytes}
+    if sum(sizes.values()) > quota_bytes or len(sizes) > USER_IMAGES_MAX:
+        raise Conflict(
+            f"Your images would exceed the quota of {format_size(quota_bytes)} and {USER_IMAGES_MAX} names. "
+            "Remove some with `fofoca image rm`.",
+            code="limit-exceeded",
+        )
+
+
+@route("DELETE /v1/images/{reference:path}")
 async def remove(context: RequestContext) -> ImageNameDocument:
     """Remove an image's name from all nodes, and its content from nodes as soon as no workload needs it."""
     name, tag = _reference(context)
+    if not (context.principal.admin or name.startswith(namespace(context.principal.name))):
+        raise NotPermitted("Only administrators can remove images, except your own.")
     await context.services.images.remove(name, tag)
     context.record_event(NoticeKind.IMAGE_REMOVED, f"removed {name}:{tag}")
     return ImageNameDocument(name, tag)
@@ -187,7 +234,11 @@ async def _prune_names(context: RequestContext, keep_last: int, unused_for_s: fl
 
 
 def _reference(context: RequestContext) -> tuple[str, str]:
-    image = parse_image_name(context.path("reference"))
+    """Return the name and tag in the path. As for jobs, the caller's own image takes precedence."""
+    image, caller = parse_image_name(context.path("reference")), context.principal
+    if not (caller.operator and image.name.startswith(REGISTRY)):
+        own = owned_name(image, caller.name)
+        image = own if str(own) in context.services.images.sizes_of(caller.name) else image
     return image.name, image.tag
 
 

@@ -38,6 +38,7 @@ orphans_option = click.option(
     "--remove-orphans", is_flag=True, help="Also remove the project's services that the file does not define."
 )
 copy_option = click.option("--copy-folders", is_flag=True, help="Copy mounted local directories into volumes.")
+build_option = click.option("--build", is_flag=True, help="Build the images, even those that the cluster has.")
 no_deps_option = click.option("--no-deps", is_flag=True, help="Do not deploy the services that these depend on.")
 env_option = click.option("--env", "-e", multiple=True, metavar="NAME[=VALUE]", help="Set an environment variable.")
 user_option = click.option("--user", "-u", metavar="USER[:GROUP]", help="Run as this user of the image.")
@@ -64,6 +65,7 @@ def compose() -> None:
 @click.option("--wait", is_flag=True, help="Wait until the services are healthy, even with --detach.")
 @click.option("--plan", "--dry-run", "plan", is_flag=True, help="Show what would happen, without changing anything.")
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N instances instead of the number in the file.")
+@build_option
 @click.option("--force-recreate", is_flag=True, help="Also replace the instances of unchanged services.")
 @no_deps_option
 @orphans_option
@@ -83,6 +85,9 @@ def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orp
     flags["detach"] &= not flags["wait"]
     words = [f"--{each.replace('_', '-')}" for each in ("detach", "copy_folders", "shared_volumes") if flags[each]]
     deployments = [project.deployment(name, [*words, f"--replicas={replicas[name]}"]) for name in names]
+    substitutes = project.build(names, always=flags["build"], plan=plan)
+    for each in (each for each in deployments if each.name in substitutes):
+        each.body["image"] = substitutes[each.name]
     if not remove_orphans and not flags["shared_volumes"]:
         _refuse_volumes_of_orphans(project, deployments)
     removed = project.orphans() if remove_orphans else []
@@ -119,6 +124,19 @@ def _warn_about_orphans(project: Project) -> None:
             f"warning: Project {project.name} has services that the file does not define: {', '.join(orphans)}. "
             "Add --remove-orphans to remove them."
         )
+
+
+@compose.command("build", short_help="Build the images of the project's services.")
+@services_argument
+@project_options()
+@click.option("--no-cache", is_flag=True, help="Do not use cached layers.")
+def build(services: tuple[str, ...], no_cache: bool) -> None:
+    """Build the images of the services that have `build`. Running services change only with the next `up`."""
+    project = Project.selected(needs_file=True)
+    names = [project.file.require(each) for each in services] or project.file.enabled()
+    if not any(map(project.file.built_image, names)):
+        _note("There is nothing to build, because none of these services has `build`.")
+    project.build(names, always=True, cache=not no_cache)
 
 
 @compose.command("down", short_help="Stop and remove the project's services.")
@@ -303,6 +321,7 @@ def execute(service: str, index: int | None, no_tty: bool, tty: bool, **given: A
 @no_tty_option
 @click.option("--rm", is_flag=True, expose_value=False, help="As in Compose. Containers are always removed.")
 @no_deps_option
+@build_option
 @copy_option
 def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no_tty: bool, **given: Any) -> None:
     """Run a job with a service's image, variables, secrets and volumes, and return its exit code.
@@ -320,6 +339,7 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     body = _job_body(project, deployment, command)
     body["env"] = {**body.get("env", {}), **variables((), given["env"])}
     agents = connect.agents()
+    project.build([name], always=given["build"])
     with deployment.errors():  # A refused job must not leave its dependencies or copied directories behind.
         send_in_accepted_form(partial(agents.submit_job, test_only=1), body, is_service=False)
     if not given["no_deps"]:
@@ -355,6 +375,7 @@ def _start_dependencies(project: Project, name: str, words: Sequence[str]) -> No
     deployments = [project.deployment(each, [*words, f"--replicas={project.file.replicas(each)}"]) for each in stopped]
     if deployments:
         with redirect_stdout(sys.stderr):
+            project.build(stopped)
             deploy_project(deployments)
 
 

@@ -89,21 +89,44 @@ def _print_stored(image: dict[str, Any]) -> None:
         print(f"note: {size} is the image's size in bytes", file=sys.stderr)
 
 
-@image.command("build", short_help="Build a Debian or Ubuntu image.")
+@image.command("build", short_help="Build an image from a Dockerfile or from Debian packages.")
 @click.argument("name", type=IMAGE, metavar="NAME[:TAG]")
-@click.option("--suite", required=True, metavar="NAME", help="Release to install, such as bookworm.")
+@click.argument("context", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--file", "-f", type=click.Path(path_type=Path), help="Dockerfile.  [default: Dockerfile in CONTEXT]")
+@click.option("--build-arg", "arguments", multiple=True, metavar="NAME[=VALUE]", help="Set an ARG of the Dockerfile.")
+@click.option("--target", default="", metavar="STAGE", help="Build this stage of the Dockerfile.")
+@click.option("--no-cache", is_flag=True, help="Do not use the cached layers in your volume build-cache.")
+@click.option("--suite", metavar="NAME", help="Install this release of Debian or Ubuntu instead, such as bookworm.")
 @click.option("--include", multiple=True, metavar="PACKAGE,...", help="Packages to install. Can be repeated.")
 @click.option(
     "--variant", metavar="NAME", help="Base package set: essential, apt, minbase or standard.  [default: minbase]"
 )
 @show.json_option(_print_stored)
 @connect.connection_options
-def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> Any:
-    """Build an image with mmdebstrap on the node that you connect to. Progress is printed on stderr.
+def build(name: str, suite: str | None, include: tuple[str, ...], variant: str | None, **given: Any) -> Any:
+    """Build an image. Progress is printed on stderr.
+
+    A Dockerfile is built by Buildah in a job, from the directory CONTEXT or the current one, and the image belongs to
+    you. With --suite, an administrator builds a shared image with mmdebstrap on the node that they connect to.
 
     \b
+    fofoca image build shop -f Dockerfile
     fofoca image build web:1 --suite bookworm --include nginx-light,ca-certificates
     """
+    if (suite and any(given.values())) or (not suite and (include or variant)):
+        raise click.UsageError("Use either --suite with --include and --variant, or the options for a Dockerfile.")
+    if suite:
+        return _build_suite(name, suite, include, variant)
+    from node.cli.image_build import Build, run_build  # slow to import
+    from node.cli.options.environment import variables
+
+    context = given["context"] or Path()
+    file, arguments = given["file"] or context / "Dockerfile", variables((), given["arguments"])
+    run_build(Build(name, context, file, arguments, given["target"], not given["no_cache"]))
+    return connect.agents().get(f"/v1/images/{quote(name, safe=':')}").json()[0]
+
+
+def _build_suite(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> Any:
     packages = [package for each in include for package in each.split(",") if package]
     request = {"suite": suite, "include": packages, **({"variant": variant} if variant else {})}
     chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/build", request, IMPORT_TIMEOUT_S)
@@ -238,12 +261,15 @@ def _print_removed(removed: dict[str, Any]) -> None:
 @click.option(
     "--output", "-o", type=click.Path(path_type=Path), metavar="FILE", help="Output file. [default: standard output]"
 )
+@click.option("--docker", is_flag=True, help="Write an archive for `docker load`, which includes the configuration.")
 @connect.connection_options
-def export(name: str, output: Path | None) -> None:
+def export(name: str, output: Path | None, docker: bool) -> None:
     """Export an image's root file system as a tar archive. For an image without a name, pass sha256:DIGEST."""
     if output is None and sys.stdout.isatty():
         raise CommandError("Cannot write an archive to a terminal. Use --output FILE or a pipe.")
-    chunks = connect.agents().get_stream(f"/v1/images/{quote(name, safe=':')}/export", IMPORT_TIMEOUT_S)
+    chunks = connect.agents().get_stream(
+        f"/v1/images/{quote(name, safe=':')}/export{'?format=docker' * docker}", IMPORT_TIMEOUT_S
+    )
     if output is None:
         for chunk in with_progress(chunks):
             sys.stdout.buffer.write(chunk)

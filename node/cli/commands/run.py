@@ -73,12 +73,19 @@ def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **g
 
 def follow_job(accepted: dict[str, Any], *, quiet: bool) -> NoReturn:
     """Stream the output of a job that was submitted with `attached`, and exit with its exit code."""
+    raise click.exceptions.Exit(follow_output(accepted, quiet=quiet))
+
+
+def follow_output(accepted: dict[str, Any], *, quiet: bool, stdout_fd: int = 1) -> int:
+    """Stream the output of a job that was submitted with `attached`, and return its exit code."""
     if not quiet:
         print_warnings(accepted)
     job_id: int = accepted["id"]
     agents = connect.agents()
     previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    outputs = [_OutputThread(agents, job_id, name, descriptor) for name, descriptor in (("stdout", 1), ("stderr", 2))]
+    outputs = [
+        _OutputThread(agents, job_id, name, descriptor) for name, descriptor in (("stdout", stdout_fd), ("stderr", 2))
+    ]
     try:
         for output in outputs:
             output.start()
@@ -93,9 +100,7 @@ def follow_job(accepted: dict[str, Any], *, quiet: bool) -> NoReturn:
         signal.signal(signal.SIGTERM, previous_handler)
     if finished_job["state"] != "succeeded" and not quiet:
         print(f"fofoca: {describe_outcome(finished_job)}", file=sys.stderr)
-    raise click.exceptions.Exit(
-        job_exit_code(finished_job) or (INCOMPLETE if any(each.incomplete for each in outputs) else 0)
-    )
+    return job_exit_code(finished_job) or (INCOMPLETE if any(each.incomplete for each in outputs) else 0)
 
 
 def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interactive: bool, tty: bool) -> NoReturn:

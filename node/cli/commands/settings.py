@@ -55,6 +55,7 @@ FIELDS = {
     "cpu_max": "cpu_milli_max",
     "memory_max": "memory_bytes_max",
     "size_max": "size_bytes_max",
+    "user_images_max": "user_images_bytes_max",
     **{f"memory_per_{unit}{end}": f"memory_per_{unit}_bytes{end}" for unit in ("cpu", "node") for end in ("", "_max")},
     "priority_worth": "priority_s",
     "share_worth": "share_s",

@@ -179,6 +179,10 @@ def _rebase_paths(directory: str, declared: Any) -> Any:
     if directory == "." or not isinstance(declared, dict):
         return declared
     moved = {name: _rebase_path(directory, declared[name]) for name in ("file", "env_file") if declared.get(name)}
+    if build := declared.get("build"):
+        table = build if isinstance(build, dict) else {"context": build}
+        context = str(table.get("context") or ".")
+        moved["build"] = table | {"context": context if "://" in context else os.path.join(directory, context)}
     if declared.get("volumes"):
         moved["volumes"] = [_rebase_mount(directory, each) for each in list_of(declared["volumes"])]
     return declared | moved
@@ -209,7 +213,9 @@ def _with_tags_of(original: Table, changed: Table) -> Table:
 
 def _merge(name: str, base: Any, override: Any) -> Any:
     """Merge two values of the field `name` by Compose's rules. `override` takes precedence over `base`."""
-    if name in MAPPING_FIELDS:
+    if name == "build" and isinstance(base, dict) != isinstance(override, dict):
+        base, override = ({"context": each} if isinstance(each, str) else each for each in (base, override))
+    if name in MAPPING_FIELDS or name == "args":
         base, override = _table(base), _table(override)
     if isinstance(base, dict) and isinstance(override, dict):
         base = {key: each for key, each in base.items() if key not in getattr(override, "replaced", ())}

@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from node.cli.compose import service as translation
+from node.cli.compose.builds import read_build
 from node.cli.compose.mounts import disposable_volumes
 from node.cli.compose.values import ComposeFieldError, ComposeFile, interpolate
+from node.cli.image_build import Build
 from node.cli.options import project
 from node.cli.options.service_file import COMPOSE_SUFFIXES
 from node.command_support.exit_codes import CommandError
@@ -91,6 +93,16 @@ class Outline:
         value = self._field(name, "entrypoint")
         with self._errors():
             return None if value is None else translation.command_words(value)
+
+    def built_image(self, name: str) -> str:
+        """Return the name of the image that a service builds, or "" if it builds none."""
+        default = translation.default_image(self.project, self._keys[name])
+        return str(self._field(name, "image") or default) if self._field(name, "build") is not None else ""
+
+    def build(self, name: str) -> Build:
+        file = ComposeFile(Path(self.paths[0]).parent, self._loaded.document, {}, self._loaded.variables)
+        with self._errors():
+            return read_build(self.built_image(name), self._field(name, "build"), file)
 
     def volumes(self, in_project: str) -> set[str]:
         """Return the project's named and anonymous volumes, except external ones."""

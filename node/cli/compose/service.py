@@ -58,7 +58,7 @@ DIRECT_FIELDS = {
 FLAGS = frozenset(option.compose for option in (*OPTIONS, *SERVICE_OPTIONS) if option.value.form == "flag")
 IGNORED_FIELDS = frozenset((
     "annotations", "attach", "blkio_config", "cgroup_parent", "cpu_count", "cpu_percent", "cpu_period", "cpu_quota",
-    "build", "develop", "dns", "dns_opt", "dns_search", "domainname", "expose", "external_links", "ipc", "isolation",
+    "develop", "dns", "dns_opt", "dns_search", "domainname", "expose", "external_links", "ipc", "isolation",
     "label_file", "labels", "logging", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj",
     "platform", "profiles", "pull_policy", "pull_refresh_after", "runtime", "security_opt", "storage_opt",
     "userns_mode",
@@ -292,7 +292,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         field_name = "networks"
         options |= networks(file)
         field_name = "image"
-        options[field_name] = options.get(field_name) or _built_image(path, service, file)
+        options[field_name] = options.get(field_name) or _built_image(service, file)
         field_name = "entrypoint"
         _check_entrypoint(options)
     except ComposeFieldError as error:
@@ -324,15 +324,20 @@ def _check_templates(name: str, value: Any, file: ComposeFile) -> None:
         file.warnings.append(f"Swarm's template {match[0]} in `environment` is passed on as text.")
 
 
-def _built_image(path: str, service: Table, file: ComposeFile) -> str:
-    """Return the name of the image that Compose would build for the service, and print how to import it."""
-    if not service.get("build"):
+def default_image(project_name: str, service: str) -> str:
+    """Return the name that Compose gives to the image of a service without `image`."""
+    return f"{project_name}-{service}".lower()
+
+
+def _built_image(service: Table, file: ComposeFile) -> str:
+    if not service.get("build") and service.get("build") != {}:
         raise ComposeFieldError("The field is missing. Specify the image to run.")
-    image = f"{file.variables[project.VARIABLE]}-{file.service}".lower()
-    print(f"fofoca: {path}: Fofoca does not build Compose images, so {file.service} uses the cluster's image {image}. "
-          f"To provide it, run `docker compose build` and then `docker save {image} | fofoca image import {image} -`.",
-          file=sys.stderr)  # fmt: skip
-    return image
+    return default_image(str(file.variables[project.VARIABLE]), file.service)
+
+
+def _build(_value: Any, file: ComposeFile) -> Table:
+    file.ignored += [] if project.is_compose_command() else ["build (run `fofoca compose build` first)"]
+    return {}
 
 
 def _check_entrypoint(options: Table) -> None:
@@ -575,6 +580,7 @@ def _network_mode(value: Any, _: ComposeFile) -> Table:
 
 
 FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
+    "build": _build,
     "command": lambda value, _: {"command": command_words(value)},
     "entrypoint": lambda value, _: {"entrypoint": command_words(value)},
     "environment": _environment,

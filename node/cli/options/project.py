@@ -25,6 +25,11 @@ def selected(key: str) -> list[str]:
     return list(context.meta.get(key, ())) if context is not None else []
 
 
+def is_compose_command() -> bool:
+    context = click.get_current_context(silent=True)
+    return context is not None and PROFILES in context.meta
+
+
 def checked_project(name: str) -> str:
     if name and _NAME.fullmatch(name) is None:
         raise CommandError(

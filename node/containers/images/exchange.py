@@ -20,6 +20,7 @@ from cluster.store.replica import next_version
 from node.base import logs
 from node.base.config.sections import ImagesSection
 from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError, UnknownImage
+from node.containers.images.archive.docker_archive import docker_archive, docker_config
 from node.containers.images.build import BuildRequest
 from node.containers.images.config import EMPTY
 from node.containers.images.errors import FetchInterrupted, ImageError, ImageUnreachable
@@ -41,6 +42,7 @@ from node.containers.images.registry.errors import RegistryRefused
 from node.containers.images.stack import ImageStack
 from node.containers.images.store import Image, ImageStore
 from node.containers.images.transfer import ImageTransfers
+from node.containers.images.user_names import REGISTRY, namespace, owned_name
 from node.peers.dependents import Dependents
 from node.peers.rpc import Peers, call_all
 from node.store.entries import version_of
@@ -119,15 +121,18 @@ class ImageExchange:
 
     # --- names
 
-    async def digest_of(self, reference: str) -> str:
-        """Resolve a user's image reference to digests. Raises UnknownImage if it cannot be resolved."""
+    async def digest_of(self, reference: str, owner: str = "") -> str:
+        """Resolve an image reference to digests, with `owner`'s own images first.
+
+        Raises UnknownImage if it cannot be resolved.
+        """
         try:
             parts = split_stack(reference)
         except ImageError as error:
             raise UnknownImage(reference, str(error)) from None
-        return join_stack([await self._digest_of(part) for part in parts])
+        return join_stack([await self._digest_of(part, owner) for part in parts])
 
-    async def _digest_of(self, reference: str) -> str:
+    async def _digest_of(self, reference: str, owner: str) -> str:
         if is_digest(reference):
             if self.store.resolve(reference) is None and not await self._holders(reference):
                 raise UnknownImage(reference, "No reachable node has this image.")
@@ -135,13 +140,14 @@ class ImageExchange:
         try:
             written, pinned = split_pin(reference)
             name = parse_image_name(written)
+            own = owned_name(name, owner) if owner else name
         except ImageError as error:
             raise UnknownImage(reference, str(error)) from None
         if pinned:
             return await self._resolve_pinned(reference, name, pinned)
-        if self._names.find(str(name)) is None:
+        if not (self._names.find(str(own)) or self._names.find(str(name))):
             await self._names.store.refresh()
-        known = self._names.find(str(name))
+        known = self._names.find(str(own)) or self._names.find(str(name))
         if known is not None and not known.registry_digest:
             return known.digest
         return await self._resolve_at_registry(name, known)
@@ -157,7 +163,7 @@ class ImageExchange:
     async def _resolve_at_registry(self, name: ImageName, known: NamedImage | None) -> str:
         """Resolve a tag at its registry. If the registry is unreachable, fall back to the last known digest."""
         last = f"{name}@{known.registry_digest}" if known is not None else ""
-        if self.pulls is None or not self.pulls.is_allowed(name.name):
+        if self.pulls is None or not self.pulls.is_allowed(name.name) or name.name.startswith(REGISTRY):
             if last:
                 return last
             raise UnknownImage(str(name), self._not_allowed_message(name))
@@ -174,7 +180,8 @@ class ImageExchange:
     def _not_allowed_message(self, name: ImageName) -> str:
         host = origin_of(name.name).host
         hint = f"To allow it, an operator can run `fofoca registry allow {host}`."
-        suggestion = did_you_mean(str(name), (entry.name for entry in self._names.entries() if entry.digest))
+        shared = (each.name for each in self._names.entries() if each.digest and not each.name.startswith(REGISTRY))
+        suggestion = did_you_mean(str(name), shared)
         return (
             f"The cluster has no such image.{suggestion} Run `fofoca image ls` to list the images. "
             f"The registry {host} is not allowed. {hint}"
@@ -207,10 +214,21 @@ class ImageExchange:
         ]
         return sorted(named, key=lambda image: (not image.name, image.name, image.tag, image.digest))
 
-    async def put(self, name: str, tag: str, tar: AsyncIterator[bytes]) -> Image:
-        """Import a tar archive and replicate its name to all nodes. Raises ImageError if nothing was stored."""
+    async def put(
+        self, name: str, tag: str, tar: AsyncIterator[bytes], check: Callable[[int], None] = lambda size: None
+    ) -> Image:
+        """Import a tar archive and replicate its name to all nodes. Raises ImageError if nothing was stored.
+
+        `check` receives the image's size, and can refuse the image with a NodeError.
+        """
         await self._require_new_name(f"{name}:{tag}")
         image = await self.store.import_tar(f"{name}:{tag}", tar)
+        try:
+            check(image.size_bytes)
+        except NodeError:
+            await self.store.forget_name(f"{name}:{tag}")
+            await self._remove_unnamed(f"{name}:{tag}", image.digest)
+            raise
         await self._publish_name(
             f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal, volumes=image.volumes
         )
@@ -228,6 +246,13 @@ class ImageExchange:
     async def prune(self, unused_for_s: float, dry_run: bool) -> Sequence[UnusedImage]:
         """Remove and return the local images that are expendable and have been unused for `unused_for_s`."""
         return await self.garbage_collector.prune(unused_for_s, dry_run)
+
+    def sizes_of(self, owner: str) -> dict[str, int]:
+        """Return the size of each image that a user owns, by its full name."""
+        prefix = namespace(owner)
+        return {
+            each.name: each.size_bytes for each in self._names.entries() if each.digest and each.name.startswith(prefix)
+        }
 
     def outdated_names(self, keep_last: int) -> Sequence[str]:
         """Return all tagged names except the `keep_last` newest tags of each NAME."""
@@ -274,6 +299,15 @@ class ImageExchange:
         """Return the canonical tar with this digest, fetching it first if necessary."""
         await self.ensure(digest)
         return self.store.export(digest)
+
+    async def export_for_docker(self, reference: str, owner: str) -> AsyncIterator[bytes]:
+        """Return the image that a job would get, in the format of `docker save`. It is pulled if necessary."""
+        if len(resolved := split_stack(await self.digest_of(reference, owner))) > 1:
+            raise ImageError(f"Cannot export the stack {reference} as one image. Export each of its images.")
+        digest = await self.ensure_content(resolved[0])
+        metadata, size_bytes = self.store.metadata(digest), (await self.store.canonical_tar(digest)).size_bytes
+        config = docker_config(digest, metadata.config, self.stop_signal(digest), await self.volumes(resolved[0]))
+        return docker_archive(self.store.export(digest), size_bytes, config)
 
     # --- content
 

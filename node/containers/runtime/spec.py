@@ -89,6 +89,8 @@ class Privileges:
     masked_paths: tuple[str, ...] = ()
     """Additional paths below /proc and /sys to mask."""
     selinux_context: str | None = None
+    nesting: bool = False
+    """Whether the container may create user and mount namespaces, and mount file systems in them."""
     set_user_id: bool = False
     """Whether set-user-ID programs gain privileges, which apply only inside the user namespace."""
 

@@ -1,6 +1,6 @@
 """A container's seccomp profile, capabilities and masked paths, within the limits that operators allow.
 
-Some protections always apply and have no option: a user namespace, no new privileges, a system call filter, masked
+Some protections always apply and have no option: a user namespace, a system call filter, masked
 files in /proc and /sys, and no inherited file descriptors.
 """
 
@@ -55,6 +55,8 @@ class Security(Part, frozen=True):
     sandbox: bool = False
     api_access: bool = False
     """Whether each task gets a credential with which it acts as the job's owner, in the role `user`."""
+    nesting: bool = False
+    """Whether the container may create user and mount namespaces, as image builders do."""
 
 
 def check(security: Security) -> None:

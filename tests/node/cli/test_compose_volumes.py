@@ -76,7 +76,7 @@ def test_a_missing_external_volume_stops_the_deploy_before_the_first_service(dep
         ("volumes: [{source: d, target: /d, volume: {subpath: ../e}}]", "", "inside the volume"),
         ("volumes: [{target: /d, volume: {subpath: e}}]", "", "needs a named volume"),
         ("volumes: [{type: image, source: d, target: /d}]", "", "type: 'image'"),
-        ("volumes: [{type: bind, source: d, target: /d}]", "", "--copy-folders"),
+        ("volumes: [{type: bind, source: ., target: /d}]", "", "--copy-folders"),
         ("volumes: [{source: ./d, target: /d, bind: {propagation: rshared}}]", "", "'rshared'"),
         ("volumes: [{source: ./d, target: /d, bind: {create_host_path: false}}]", "", "./d does not exist"),
         ("secrets: [s]", "secrets: {s: {file: s, external: true}}", "it cannot also have `file`"),
@@ -104,7 +104,7 @@ def test_unsupported_keys_are_refused_by_name(deploy: Deploy, fields: str, rest:
     [
         ("volumes: [/data], scale: 2", "", "each instance has its own anonymous volume /data"),
         ("volumes: [{source: d, target: /d, volume: {nocopy: true}}]", "", "volumes.volume.nocopy"),
-        ("", "networks: {default: {internal: true}}", "is not isolated"),
+        ("", "networks: {default: {internal: true}}", "can still reach the internet"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "networks.default.ipv4_address"),
         ("tmpfs: ['/t:mode=700']", "", "the option mode of /t"),
     ],

@@ -5,6 +5,7 @@ import { cluster } from './views/cluster.js';
 import { images } from './views/images.js';
 import { job } from './views/job.js';
 import { node } from './views/node.js';
+import { operations, projects } from './views/operations.js';
 import { queue } from './views/queue.js';
 import { scheduler } from './views/scheduler.js';
 import { schedules } from './views/schedules.js';
@@ -33,6 +34,8 @@ export const PAGES = {
   workflows: { label: 'Workflows', list: workflows, item: workflow },
   services: { label: 'Services', list: services, item: serviceOrSearch },
   containers: { label: 'Containers', list: containers },
+  projects: { label: 'Projects', list: projects },
+  operations: { label: 'Operations', list: operations },
   sites: { label: 'Sites', list: sites },
   schedules: { label: 'Schedules', list: schedules },
   volumes: { label: 'Volumes', list: volumes },

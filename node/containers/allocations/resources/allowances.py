@@ -100,6 +100,7 @@ class Allowances(msgspec.Struct, frozen=True):
             self.seccomp.get(requested.seccomp),
             requested.masked_paths,
             self.selinux_context,
+            nesting=requested.nesting and allocation.spec.user is None,
             set_user_id=bool(allocation.spec.files.root_volume) and allocation.spec.user is None,
         )
 

@@ -17,6 +17,7 @@ from node.base.host.durable_file import ensure_content
 
 NAME = "fofoca-container"
 SYSTEMD_PROFILE = f"{NAME}-systemd"
+NESTING_PROFILE = f"{NAME}-nesting"
 LXC_DEFAULT_PROFILE = "lxc-container-default-cgns"
 ENABLED = Path("/sys/module/apparmor/parameters/enabled")
 LOADED = Path("/sys/kernel/security/apparmor/profiles")
@@ -40,16 +41,22 @@ SYS_EXCEPT_CGROUP = ("/sys/[^f]**", "/sys/f[^s]**", "/sys/fs/[^c]**", "/sys/fs/c
 """Patterns for all of /sys except /sys/fs/cgroup. They are needed because no rule can override a deny rule."""
 
 
-def select_profile(loaded: str, *, systemd: bool) -> str:
+def select_profile(loaded: str, *, systemd: bool, nesting: bool = False) -> str:
     """Return the profile name for a container. `loaded` is the result of `ensure`."""
+    if nesting and loaded == NAME:
+        return NESTING_PROFILE
     return SYSTEMD_PROFILE if systemd and loaded == NAME else loaded
 
 
 def profiles() -> str:
-    return profile() + profile(SYSTEMD_PROFILE, SYS_EXCEPT_CGROUP)
+    return (
+        profile()
+        + profile(SYSTEMD_PROFILE, SYS_EXCEPT_CGROUP)
+        + profile(NESTING_PROFILE, SYS_EXCEPT_CGROUP, may_mount=True)
+    )
 
 
-def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",)) -> str:
+def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",), *, may_mount: bool = False) -> str:
     """Return the text of a profile. `read_only_sys` lists the parts of /sys that are read-only."""
     rules = [
         "file,",
@@ -63,10 +70,7 @@ def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",)) -> 
         "signal (receive),",
         f"ptrace (trace, read, tracedby, readby) peer={name},",
         "ptrace (tracedby, readby),",
-        "deny mount,",
-        "deny umount,",
-        "deny remount,",
-        "deny pivot_root,",
+        *(f"{'' if may_mount else 'deny '}{rule}," for rule in ("mount", "umount", "remount", "pivot_root")),
         "deny capability mac_admin,",
         "deny capability mac_override,",
         *(f"deny {path} rwklx," for path in DENIED_PATHS),

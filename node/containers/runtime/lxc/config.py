@@ -100,7 +100,7 @@ def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
     if spec.user_base:
         yield from _id_maps(spec)
     if host.apparmor_profile is not None:
-        profile = apparmor.select_profile(host.apparmor_profile, systemd=spec.systemd)
+        profile = apparmor.select_profile(host.apparmor_profile, systemd=spec.systemd, nesting=spec.privileges.nesting)
         yield "lxc.apparmor.profile", profile if spec.login is None else "unconfined"
         yield "lxc.apparmor.allow_incomplete", 1  # AppArmor features differ between kernels
     yield "lxc.init.cwd", spec.workdir if spec.session is None else "/"

@@ -91,6 +91,10 @@ NEWTIME.
 """
 
 
+NETWORK_AND_CGROUP_NAMESPACES = 0x42000000
+"""CLONE_NEWNET and CLONE_NEWCGROUP, which even nesting denies. The owner of a network can reach netfilter's code."""
+NESTING = frozenset({*MOUNTS, "setns", "unshare"} - {"open_by_handle_at"})
+
 SOCKETS = {"AF_ALG": 38, "AF_VSOCK": 40}
 """The denied socket families.
 
@@ -127,7 +131,10 @@ def profile(allowed: frozenset[str] = frozenset()) -> str:
     """Return the text of a filter file. The calls in `allowed` are removed from the deny list."""
     lines = ["2", "denylist", "reject_force_umount", "[all]"]
     lines += [f"{call} errno 1" for call in sorted({*HOST, *MOUNTS, *ATTACK_SURFACE} - allowed)]
-    lines += [f"clone errno 1 [0,{bit},SCMP_CMP_MASKED_EQ,{bit}]" for bit in _bits(NAMESPACES)]
+    calls, denied = (
+        (("clone", "unshare"), NETWORK_AND_CGROUP_NAMESPACES) if "unshare" in allowed else (("clone",), NAMESPACES)
+    )
+    lines += [f"{call} errno 1 [0,{bit},SCMP_CMP_MASKED_EQ,{bit}]" for call in calls for bit in _bits(denied)]
     lines += [f"socket errno {NO_SUCH_FAMILY} [0,{family},SCMP_CMP_EQ]" for family in SOCKETS.values()]
     lines += [f"{call} errno 38" for call in ENOSYS_CALLS]
     return "\n".join(lines) + "\n"

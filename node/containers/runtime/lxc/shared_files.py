@@ -43,6 +43,8 @@ class SharedFiles:
         ensure_content(self.seccomp_supervised, seccomp.profile(supervisor_denied | tracing))
         self.seccomp_host_users = root / "seccomp.users"
         ensure_content(self.seccomp_host_users, seccomp.profile(seccomp.HOST_USER_CALLS))
+        self.seccomp_nesting = root / "seccomp.nesting"
+        ensure_content(self.seccomp_nesting, seccomp.profile(seccomp.NESTING))
         self.apparmor = root / "apparmor"
         self.empty = root / "empty"
         self.empty.mkdir(exist_ok=True)
@@ -62,11 +64,19 @@ class SharedFiles:
         """
         if spec.session is not None:
             return self.seccomp_host_users
+        if spec.privileges.nesting:
+            return self.seccomp_nesting
         return self.seccomp if "sys_ptrace" in spec.privileges.capabilities else self.seccomp_supervised
 
     def remove(self) -> None:
         """Remove the shared files after the last container is gone. The launcher and other compiled programs remain."""
-        for file in (self.seccomp, self.seccomp_supervised, self.seccomp_host_users, self.apparmor):
+        for file in (
+            self.seccomp,
+            self.seccomp_supervised,
+            self.seccomp_host_users,
+            self.seccomp_nesting,
+            self.apparmor,
+        ):
             file.unlink(missing_ok=True)
         self.empty.rmdir()
         shutil.rmtree(self.group_points)

@@ -1,11 +1,12 @@
 // The lists of services and system containers.
 
+import { ownedPath, perform } from '../actions.js';
 import { param } from '../url.js';
 import { h } from '../dom.js';
 import { bytes } from '../format.js';
 import { badge, reason, toNode } from '../components.js';
 import { listView, ownedKey } from '../list_view.js';
-import { isContainer, isUnhealthy, rootVolume, serviceActions, serviceLink, serviceProblem, serviceState } from '../service_actions.js';
+import { isContainer, isUnhealthy, serviceActions, serviceLink, serviceProblem, serviceState } from '../service_actions.js';
 
 const toService = (service) => h('a', { href: serviceLink(service) }, service.name);
 
@@ -32,24 +33,25 @@ export function services(context) {
 }
 
 export function containers(context) {
-  const { start, restart, stop } = serviceActions(context);
+  const send = (each, verb, yes, detail, more) =>
+    perform(context, { path: ownedPath('containers', each, verb), question: `${yes} ${each.name}?`, yes, detail, ...more });
   return listView(context, {
     title: 'Containers',
     noun: 'container',
     about: 'System containers keep their files, name and address when they stop.',
     empty: ['Create one with ', h('code', {}, 'fofoca container create'), '.'],
-    async fetch(signal) {
-      const [all, volumes] = await Promise.all([context.api.get('/v1/services', { signal }), context.api.list('/v1/volumes', { signal })]);
-      const byKey = new Map(volumes.data.map((volume) => [ownedKey(volume), volume]));
-      const data = all.data.filter(isContainer).map((each) => ({ ...each, root: byKey.get(ownedKey({ ...each, name: rootVolume(each) })) }));
-      return { data, missing: volumes.missing };
-    },
+    fetch: (signal) => context.api.get('/v1/containers', { signal }),
     key: ownedKey,
-    columns: ['container', 'state', 'owner', 'node', 'address', 'image', '#size'],
+    columns: ['container', 'state', 'owner', 'node', 'address', 'image', '#size', 'snapshots'],
     cells: (each) => [
-      toService(each), badge(serviceState(each)), each.owner, toNode(each.root?.node), each.address, each.image,
-      typeof each.root?.size_bytes === 'number' ? bytes(each.root.size_bytes) : '',
+      toService(each), badge(each.state), each.owner, toNode(each.node), each.address, each.image,
+      each.size_bytes === null ? '' : bytes(each.size_bytes), each.snapshots.join(' '),
     ],
-    actions: { start, restart, stop },
+    actions: {
+      start: { label: 'Start', when: (each) => !each.started, run: (each) => send(each, 'start', 'Start', 'The container starts on its node.') },
+      restart: { ...serviceActions(context).restart, when: (each) => each.started },
+      snapshot: { label: 'Snapshot', run: (each) => send(each, 'snapshot', 'Snapshot', 'A running container is stopped, and then started again.') },
+      stop: { label: 'Stop', critical: true, when: (each) => each.started, run: (each) => send(each, 'stop', 'Stop', 'The container keeps its files.', { name: each.name }) },
+    },
   });
 }

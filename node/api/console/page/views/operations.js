@@ -1,0 +1,65 @@
+// The lists of projects and of operations.
+
+import { ownedPath, perform } from '../actions.js';
+import { h } from '../dom.js';
+import { badge, reason, time, toNode } from '../components.js';
+import { listView, ownedKey } from '../list_view.js';
+import { isUnhealthy, serviceLink } from '../service_actions.js';
+
+const total = (project, field) => project.services.reduce((sum, service) => sum + service[field], 0);
+
+export function projects(context) {
+  const send = (project, verb, yes, detail, more) =>
+    perform(context, { path: ownedPath('projects', project, verb), question: `${yes}: ${project.name}?`, yes, detail, ...more });
+  return listView(context, {
+    title: 'Projects',
+    noun: 'project',
+    about: 'A project is a group of services that are deployed and rolled back together.',
+    empty: ['Create one with ', h('code', {}, 'fofoca compose up'), '.'],
+    fetch: (signal) => context.api.get('/v1/projects', { signal }),
+    key: ownedKey,
+    unhealthy: (each) => each.services.some(isUnhealthy),
+    columns: ['project', 'owner', '#version', 'ready', 'services'],
+    cells: (each) => [
+      each.name, each.owner, each.version ?? '', `${total(each, 'ready')} of ${total(each, 'replicas')}`,
+      h('span', { class: 'buttons' }, each.services.map((service) => h('a', { href: serviceLink(service) }, service.name))),
+    ],
+    actions: {
+      start: { label: 'Start', when: (each) => each.services.some((one) => !one.replicas), run: (each) => send(each, 'start', 'Start', 'Stopped services start after their dependencies.') },
+      rollback: {
+        label: 'Roll back', when: (each) => each.versions.some(({ number }) => number !== each.version),
+        run: (each) => send(each, 'rollback', 'Roll back', 'All services return to the previous deployment. The data in volumes does not.'),
+      },
+      stop: { label: 'Stop', critical: true, when: (each) => total(each, 'replicas') > 0, run: (each) => send(each, 'stop', 'Stop', 'All services stop. Their volumes remain.', { name: each.name }) },
+      remove: { label: 'Remove', critical: true, run: (each) => send(each, 'remove', 'Remove', 'All services are removed. Their volumes remain.', { name: each.name }) },
+    },
+  });
+}
+
+export function operations(context) {
+  return listView(context, {
+    title: 'Operations',
+    noun: 'operation',
+    about: 'Deployments, snapshots, moves and drains. The cluster completes or undoes each one. The newest is first.',
+    empty: [],
+    async fetch(signal) {
+      const { data, missing } = await context.api.get('/v1/operations', { signal });
+      return { data: data.toReversed(), missing };
+    },
+    key: (each) => each.id,
+    columns: ['operation', 'state', 'owner', 'node', 'started', 'step', 'details'],
+    cells: (each) => [
+      [`${each.kind} of ${each.subject}`, h('small', { class: 'runs' }, each.id)], badge(each.state), each.owner, toNode(each.node),
+      time(each.created_unix_s), `${each.step} of ${each.steps}`, reason(each.doing || each.error?.detail),
+    ],
+    actions: {
+      cancel: {
+        label: 'Cancel', when: (each) => each.finished_unix_s === null,
+        run: (each) => perform(context, {
+          method: 'DELETE', path: `/v1/operations/${each.id}`, question: `Cancel the ${each.kind} of ${each.subject}?`, yes: 'Cancel it',
+          detail: 'Workloads that it has stopped are started again.',
+        }),
+      },
+    },
+  });
+}

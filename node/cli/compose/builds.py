@@ -1,0 +1,56 @@
+"""Read the `build` field of a Docker Compose service."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+from node.base.plain_text import printable
+from node.cli.compose.values import ComposeFieldError, ComposeFile, list_of, parse_bool, table_of
+from node.cli.image_build import Build
+
+HONOURED = ("context", "dockerfile", "dockerfile_inline", "args", "target", "no_cache")
+LEFT_OUT = (
+    "cache_from",
+    "cache_to",
+    "labels",
+    "network",
+    "platforms",
+    "provenance",
+    "pull",
+    "sbom",
+    "shm_size",
+    "tags",
+)
+"""Keys that an image can be built without."""
+
+
+def read_build(image: str, value: Any, file: ComposeFile) -> Build:
+    """Return the build of an interpolated `build` field. Raises ComposeFieldError."""
+    declared = {"context": value} if isinstance(value, str) else table_of(value)
+    others = [key for key, each in declared.items() if each and key not in HONOURED and not key.startswith("x-")]
+    if refused := [key for key in others if key not in LEFT_OUT]:
+        raise ComposeFieldError(f"build.{refused[0]} is not supported. The supported keys are {', '.join(HONOURED)}.")
+    if others:
+        print(
+            printable(f"fofoca: Ignoring these settings of the build of {image}: {', '.join(others)}"), file=sys.stderr
+        )
+    context = str(declared.get("context") or ".")
+    if "://" in context or context.startswith("git@"):
+        raise ComposeFieldError(f"build.context: {context!r} is not supported. Clone the repository, and use its path.")
+    directory, given = file.directory / os.path.expanduser(context), declared.get("args") or {}
+    if not isinstance(given, dict):
+        pairs = (str(each).partition("=") for each in list_of(given))
+        given = {name: text if equals else None for name, equals, text in pairs}
+    values = {str(name): file.variables.get(name) if text is None else text for name, text in given.items()}
+    return Build(
+        image,
+        directory,
+        str(declared.get("dockerfile_inline") or "")
+        or Path(directory, str(declared.get("dockerfile") or "Dockerfile")),
+        {name: str(text) for name, text in values.items() if text is not None},
+        str(declared.get("target") or ""),
+        not parse_bool(declared.get("no_cache") or "false"),
+    )

@@ -1,0 +1,139 @@
+"""Build an image from a Dockerfile, with Buildah in an ordinary job of the user.
+
+The job gets the base images from its node's agent and imports the result there, with a credential that ends with it.
+The cluster's allowed registries and the user's quota therefore apply, and no agent runs code of its own for a build.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fofoca.api import quoted
+from fofoca.archives import pack_bytes, pack_selection
+from fofoca.files import upload_archive
+from node.base.errors import ApiProblem
+from node.base.notation.toml_files import read_text
+from node.base.plain_text import printable
+from node.cli.commands.run import follow_output
+from node.cli.dockerfile import base_images, context_paths
+from node.cli.progress import transfer_progress
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
+from scheduler.text_encoding import BadText
+
+DEFAULT_BUILDER, CACHE_VOLUME = "buildah", "build-cache"
+CPU_MILLI, MEMORY_BYTES, MEMORY_LIMIT_BYTES = 250, 512 << 20, 4 << 30
+SCRIPT = r"""
+set -eu
+api() {
+    path=$1; shift
+    status=$(curl -sS --unix-socket "${FOFOCA_API#unix://}" -H "Authorization: Bearer $FOFOCA_TOKEN" \
+        -o /var/tmp/response -w '%{http_code}' "$@" "http://localhost/v1/images/$path")
+    [ "$status" -ge 400 ] || return 0
+    printf 'error: %s\n' "$(sed -E 's/.*"detail":"(([^"\\]|\\.)*)".*/\1/' /var/tmp/response)" >&2
+    exit 1
+}
+export BUILDAH_ISOLATION=chroot BUILDAH_FORMAT=docker
+name=$1; shift
+while [ "$1" != -- ]; do
+    api "$2/export?format=docker"
+    buildah tag "$(buildah pull -q docker-archive:/var/tmp/response | tail -n 1)" "$1"
+    shift 2
+done
+shift
+buildah bud --pull-never --iidfile /var/tmp/id -f /var/lib/build/Dockerfile --ignorefile /dev/null "$@" /var/lib/context
+buildah push -q "$(cat /var/tmp/id)" docker-archive:/var/tmp/image.tar
+api "$name" -T /var/tmp/image.tar
+"""
+
+
+class Build(NamedTuple):
+    """A build. `dockerfile` is the text of a Dockerfile, or the path of one."""
+
+    name: str
+    context: Path
+    dockerfile: Path | str
+    arguments: Mapping[str, str] = {}
+    target: str = ""
+    use_cache: bool = True
+
+    def read(self) -> tuple[str, list[str]]:
+        """Return the Dockerfile and the paths of the context. Raises CommandError."""
+        ignore_files = [*([Path(f"{self.dockerfile}.dockerignore")] * isinstance(self.dockerfile, Path))]
+        ignore_files += [self.context / name for name in (".containerignore", ".dockerignore")]
+        path = self.dockerfile
+        try:
+            text = read_text(str(path)) if isinstance(path, Path) else path
+            path = next((each for each in ignore_files if each.is_file()), "")
+            return text, context_paths(self.context, read_text(str(path)) if path else "")
+        except OSError as error:
+            raise CommandError(f"Cannot build {self.name}: {error.filename}: {error.strerror}.") from None
+        except BadText as error:
+            raise CommandError(f"Cannot build {self.name}: {path} {error}") from None
+
+
+def check_build(build: Build) -> str:
+    """Raise CommandError if the cluster would refuse a build. Otherwise return the builder's image."""
+    text, _ = build.read()
+    policy: dict[str, Any] = next(iter(connect.agents().get("/v1/settings/policy").json()), {})
+    builder = str(policy.get("builder_image") or DEFAULT_BUILDER)
+    if not policy.get("user_images_bytes_max"):
+        raise CommandError(
+            f"Cannot build {build.name}: users have no quota for images. Ask an operator to run `fofoca settings set "
+            "policy/default user_images_max=10G nesting=everyone`, or import the image with `fofoca image import`."
+        )
+    try:
+        connect.agents().submit_job(_job(build, builder, text, []), test_only=1)
+    except ApiProblem as problem:
+        hint = f" Create it with `fofoca image build {builder} --suite trixie --include buildah,curl,ca-certificates`."
+        raise CommandError(f"Cannot build {build.name}: {problem}{hint * (problem.code == 'unknown-image')}") from None
+    return builder
+
+
+def run_build(build: Build) -> None:
+    """Build an image, and print the output on stderr. Raises CommandError if that fails."""
+    agents, builder, (text, paths) = connect.agents(), check_build(build), build.read()
+    try:
+        archives = {"build": pack_bytes({"Dockerfile": text.encode()}), "context": pack_selection(build.context, paths)}
+    except OSError as error:
+        raise CommandError(f"Cannot build {build.name}: {error.filename}: {error.strerror}.") from None
+    with transfer_progress("uploading") as progress:
+        digests = {name: upload_archive(agents, archive, progress, name) for name, archive in archives.items()}
+    mounts = [{"digest": digest, "target": f"/var/lib/{name}"} for name, digest in digests.items()]
+    accepted = agents.submit_job(_job(build, builder, text, mounts), attached=1).json()
+    print(printable(f"fofoca: Building {build.name} in job {accepted['id']}."), file=sys.stderr, flush=True)
+    if follow_output(accepted, quiet=False, stdout_fd=2):
+        raise CommandError(f"Cannot build {build.name}. See `fofoca logs {accepted['id']}`.", TASK_FAILED)
+
+
+def _job(build: Build, builder: str, dockerfile: str, contents: list[dict[str, str]]) -> dict[str, Any]:
+    bases = base_images(dockerfile, build.arguments)
+    words = [
+        quoted(build.name, ":"),
+        *(word for each in bases for word in (_local_name(each), quoted(each, ":@"))),
+        "--",
+    ]
+    words += [f"--build-arg={name}={value}" for name, value in build.arguments.items()]
+    # Buildah finds an image by its registry's digest only if it has pulled the image itself.
+    words += [f"--build-context={each}=container-image://{_local_name(each)}" for each in bases if "@" in each]
+    words += [f"--target={build.target}"] * bool(build.target) + ["--layers"] * build.use_cache
+    cache = [{"name": "own", "folder": CACHE_VOLUME, "target": "/var/lib/containers"}] * build.use_cache
+    return {
+        "name": f"build-{re.sub(r'[^A-Za-z0-9_.-]', '-', build.name)[:50]}",
+        "image": builder,
+        "argv": ["sh", "-c", SCRIPT, "sh", *words],
+        "cpu_milli": CPU_MILLI,
+        "memory_bytes": MEMORY_BYTES,
+        "limit": {"memory_bytes": MEMORY_LIMIT_BYTES},
+        "security": {"nesting": True, "api_access": True, "user": "0"},
+        "files": {"volumes": cache, "contents": contents},
+    }
+
+
+def _local_name(reference: str) -> str:
+    name, _, digest = reference.partition("@sha256:")
+    return f"localhost/pinned:{digest}" if digest else name
