@@ -65,7 +65,7 @@ def read_requirements(pip: Pip) -> Requirements:
         )
     reader = _Reader()
     for text in (os.fspath(each) for each in items):
-        if text.endswith(_FILES) and not re.search(r"^-|://", text):
+        if text.lower().endswith(_FILES) and not re.search(r"^-|://", text):
             reader.read_file(Path(text), reader.result.lines)
         else:
             reader.add(text.strip(), Path(), reader.result.lines, "pip")
@@ -82,7 +82,7 @@ class _Reader:
         if self._files > FILES_MAX:
             raise InvalidArgument("pip", str(path), f"More than {FILES_MAX} files are included. Check for a cycle.")
         text = _decode(path, _read(path, FILE_BYTES_MAX))
-        if path.suffix == ".toml":
+        if path.suffix.lower() == ".toml":
             for line in _dependencies(path, text):
                 self.add(line.strip(), path.parent, target, str(path))
             return

@@ -362,7 +362,8 @@ class Dispatcher:
 
 def is_exiting_after_interrupt() -> bool:
     """Return whether Ctrl-C has ended the program. An interactive session only remembers its last exception."""
-    return isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1")
+    is_exiting = not threading.main_thread().is_alive() and not hasattr(sys, "ps1")
+    return is_exiting and isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
 
 
 def _can_share(call: Call) -> bool:

@@ -44,13 +44,13 @@ def _until_error(outcomes: list[Outcome]) -> tuple[list[Any], BaseException | No
 
 def _with_errors(outcomes: list[Outcome], size: int) -> list[Any]:
     """Return a value or an exception for each call. The exception that stopped a batch stands for its later calls."""
-    values: list[Any] = []
-    for outcome in outcomes:
-        values += outcome.values
-        if outcome.error is not None and outcome.values and len(values) == size:
-            return [outcome.error] * size  # All calls returned, but the task failed.
-        if outcome.error is not None:
-            values.append(outcome.error)
+    first = outcomes[0]
+    if len(outcomes) > 1:  # Each call has its own outcome.
+        values = [each.values[0] if each.error is None else each.error for each in outcomes]
+    elif first.error is None:
+        values = first.values
+    else:  # If all calls have returned, their task has failed.
+        values = [*(first.values if len(first.values) != size else ()), first.error]
     return (values + values[-1:] * (size - len(values)))[: size or None]
 
 

@@ -47,6 +47,7 @@ class WarmCall:
     origin: Origin
     keep_going: bool = False
     attempts: int = 0
+    is_cancelled: bool = False
 
 
 @dataclass(eq=False)
@@ -130,7 +131,8 @@ class WarmPool:
             running = [each for each in self._workers if each.call is call]
             for worker in running:
                 worker.is_cancelled = True
-            call.future._mark_cancelled()  # A worker skips it in the backlog.
+            call.is_cancelled = True
+        call.future._mark_cancelled()  # This runs the user's callbacks, so it must not hold the lock.
         for worker in running:
             assert worker.job is not None
             worker.job.cancel()
@@ -146,7 +148,7 @@ class WarmPool:
 
     def _has_calls(self) -> bool:
         with self._changed:
-            while self._backlog and self._backlog[0].future.done():
+            while self._backlog and self._backlog[0].is_cancelled:
                 self._backlog.popleft()
             return bool(self._backlog)
 
@@ -273,7 +275,7 @@ class WarmPool:
 
     def _recover(self, worker: _Worker, error: Exception) -> None:
         """Queue the call of a lost worker again, or fail it."""
-        if (call := worker.call) is not None and not call.future.done():
+        if (call := worker.call) is not None and not call.is_cancelled:
             call.attempts += 1
             reason = self._explain(worker, error) if call.attempts >= ATTEMPTS_MAX else None
             with self._changed:

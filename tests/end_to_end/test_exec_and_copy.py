@@ -118,6 +118,17 @@ def test_idle_worker_yields_to_a_waiting_job(client: library.Client) -> None:
         assert call.job.wait(TIMEOUT_S).state == "succeeded"
 
 
+def test_warm_worker_leaves_a_cordoned_node(client: library.Client, fofoca: CommandLine) -> None:
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1h") as pool:
+        call = pool.submit(os.getenv, "FOFOCA_NODE")
+        fofoca.ok("cordon", node := call.result(TIMEOUT_S))
+        try:
+            assert call.job.wait(TIMEOUT_S).state == "succeeded"
+            assert pool.submit(os.getenv, "FOFOCA_NODE").result(TIMEOUT_S) != node
+        finally:
+            fofoca.ok("uncordon", node)
+
+
 def test_exec_relays_stdout_stderr_and_exit_code(fofoca: CommandLine, task: int) -> None:
     ran = fofoca("exec", task, "--", "sh", "-c", "echo out; echo err >&2; exit 7")
     assert (ran.code, ran.out, ran.err) == (7, "out\n", "err\n")

@@ -296,6 +296,12 @@ def test_pip_builds_once_with_the_clients_versions_from_the_operators_index(
     assert (job.wait(TIMEOUT_S).state, job.logs()) == ("succeeded", "2\n")
 
 
+def test_warning_of_a_background_submission_points_to_the_call(client: library.Client) -> None:
+    with pytest.warns(library.ClusterWarning, match="cpu|cores") as caught:
+        library.Executor(client, cpu=999).submit(abs, 1).job.cancel()
+    assert caught[0].filename == __file__
+
+
 def test_keep_warm_is_refused_without_containers(client: library.Client) -> None:
     with library.Executor(client, cpu=0.1, keep_warm="1m") as pool:
         assert "runs plain processes" in str(pool.submit(abs, 1).exception(TIMEOUT_S))
