@@ -174,7 +174,7 @@ def _decode_exception(exception: bytes, traceback: str) -> BaseException:
         error = pickle.loads(exception)  # noqa: S301
     except Exception:  # noqa: BLE001 (the exception's class may be missing here, or may not support pickling)
         error = RemoteError(f"The call raised an exception that cannot be pickled: {traceback.splitlines()[-1]}")
-    if isinstance(error, ModuleNotFoundError) and "'fofoca'" in str(error):
+    if isinstance(error, ModuleNotFoundError) and error.name == "fofoca":
         error.add_note("To submit jobs from a function, pass api_access=True to the Executor.")
     elif isinstance(error, ModuleNotFoundError):
         error.add_note("The task lacks this module. Add its package to pip=, or its files to upload=, of the Executor.")

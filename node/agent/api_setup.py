@@ -57,13 +57,7 @@ def services(
         version=version(),
         cluster_version=base.version,
         version_monitor=base.version_monitor,
-        authenticator=Authenticator(
-            base.gossip.key_ring,
-            base.tokens,
-            partial(_record_first_token_use, base.events),
-            base.suspensions,
-            parts.runner.credentials.owner_of,
-        ),
+        authenticator=_authenticator(base, parts),
         suspensions=base.suspensions,
         tokens=base.tokens if base.gossip.key_ring is not None else None,
         jobs=parts.home,
@@ -117,6 +111,11 @@ def services(
             stall_timeout_s=api.stall_timeout_s,
         ),
     )
+
+
+def _authenticator(base: BaseParts, parts: SchedulerParts) -> Authenticator:
+    first_seen, task_owner = partial(_record_first_token_use, base.events), parts.runner.credentials.owner_of
+    return Authenticator(base.gossip.key_ring, base.tokens, first_seen, base.suspensions, task_owner)
 
 
 def application(services: Services) -> Load:

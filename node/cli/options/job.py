@@ -118,7 +118,7 @@ class JobCommand(click.Command):
     """
 
     allow_interspersed_args = False
-    only_in_full_help: tuple[str, ...] = ("env_file", "timezone", "overlap", "missed", "node_api", "ca_file")
+    only_in_full_help: tuple[str, ...] = ("env_file", "timezone", "overlap", "missed", "pip", "node_api", "ca_file")
     """The common and command-specific options that the short help omits."""
     also_in_short_help: tuple[str, ...] = ()
 

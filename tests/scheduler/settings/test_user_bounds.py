@@ -31,7 +31,7 @@ HOLD_NOTHING = """
     health-timeout health-start health-failures health-successes unhealthy within domains within-wait prefer-within
     dependency begin hold kill-on-invalid-dep job-label near apart prefer-near prefer-apart per-node spread
     prefer-spread notify mail-user mail-type chdir output error input open-mode rate-in rate-out disk-limit cores
-    restart-backoff restart-backoff-max"""
+    restart-backoff restart-backoff-max resume api-access"""
 
 
 def rules_with(**named) -> JobPolicy:
