@@ -173,22 +173,24 @@ class Executor(concurrent.futures.Executor):
     def rerun(self, future: Future[Value]) -> Future[Value]:
         """Repeat a call of `submit` that failed or was cancelled, with the calls that it needs, and return its future.
 
-        Calls that have succeeded or are unfinished are not repeated, and neither are those that an earlier `rerun` has
+        Calls that have succeeded or still can are not repeated, and neither are those that an earlier `rerun` has
         repeated with success. The executor that submitted the calls must still be open.
         """
-        pending, seen, repeated = [_latest(future)], set[Future[Any]](), set[Future[Any]]()
+        pending, expanded, settled = [_latest(future)], set[Future[Any]](), set[Future[Any]]()
         while pending:  # A chain of calls can be longer than the recursion limit.
-            current = pending[-1]
-            if current._repetition is not None or not _has_failed(current):
-                pending.pop()
-            elif current._repeat is None:
-                raise InvalidArgument("future", current.id, "It is from `attach`. Use future.job.rerun() instead.")
-            elif current not in seen:
-                seen.add(current)
-                pending += (each for each in map(_latest, current._needs) if each not in repeated)
-            else:
-                current._repetition = current._repeat([_latest(each) for each in current._needs])
-                repeated.add(current._repetition)
+            if (current := pending[-1]) not in expanded and current not in settled:
+                expanded.add(current)
+                pending += map(_latest, current._needs)
+                continue
+            pending.pop()
+            repeat, original = current._repeat, current._needs
+            needs = [_latest(each) for each in original]
+            # A call is certain to fail if one that it needs had to be repeated, even if it has not finished yet.
+            if current not in settled and (_has_failed(current) or needs != original):
+                if repeat is None:
+                    raise InvalidArgument("future", current.id, "It is from `attach`. Use future.job.rerun() instead.")
+                current._repetition = repeat(needs)
+            settled |= {current, _latest(current)}
         return _latest(future)
 
     @overload

@@ -73,7 +73,12 @@ class _Demand:
             return
         try:
             nodes = self._jobs.client.nodes()
-            self.closed_nodes = {each.name for each in nodes if each.raw.get("draining") or each.raw.get("closed_by")}
+            # A node that refuses tasks without reporting a fault is cordoned.
+            self.closed_nodes = {
+                each.name
+                for each in nodes
+                if each.raw.get("draining") or not (each.accepting or each.raw.get("trouble"))
+            }
             queue = self._jobs.client.request("GET", "/v1/queue?count=100")
             # The workers may also use up a limit for which the user's other jobs wait.
             self.has_waiting_jobs = bool(
