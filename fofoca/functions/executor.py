@@ -412,6 +412,9 @@ def _latest(future: Future[Value]) -> Future[Value]:
 
 
 def _has_failed(future: Future[Any]) -> bool:
+    """Return whether a call has failed. The failure of a dependent job can arrive before that of its cause."""
+    if not future.done() and has_own_job(future) and future.job.status().is_finished:
+        concurrent.futures.wait([future])
     return future.done() and (future.cancelled() or future.exception() is not None)
 
 
