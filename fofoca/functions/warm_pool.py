@@ -47,6 +47,7 @@ class WarmCall:
     origin: Origin
     keep_going: bool = False
     attempts: int = 0
+    is_cancelled: bool = False
 
 
 @dataclass(eq=False)
@@ -72,7 +73,12 @@ class _Demand:
             return
         try:
             nodes = self._jobs.client.nodes()
-            self.closed_nodes = {each.name for each in nodes if each.raw.get("draining") or each.raw.get("closed_by")}
+            # A node that refuses tasks without reporting a fault is cordoned.
+            self.closed_nodes = {
+                each.name
+                for each in nodes
+                if each.raw.get("draining") or not (each.accepting or each.raw.get("trouble"))
+            }
             queue = self._jobs.client.request("GET", "/v1/queue?count=100")
             # The workers may also use up a limit for which the user's other jobs wait.
             self.has_waiting_jobs = bool(
@@ -130,7 +136,8 @@ class WarmPool:
             running = [each for each in self._workers if each.call is call]
             for worker in running:
                 worker.is_cancelled = True
-            call.future._mark_cancelled()  # A worker skips it in the backlog.
+            call.is_cancelled = True
+        call.future._mark_cancelled()  # This runs the user's callbacks, so it must not hold the lock.
         for worker in running:
             assert worker.job is not None
             worker.job.cancel()
@@ -146,7 +153,7 @@ class WarmPool:
 
     def _has_calls(self) -> bool:
         with self._changed:
-            while self._backlog and self._backlog[0].future.done():
+            while self._backlog and self._backlog[0].is_cancelled:
                 self._backlog.popleft()
             return bool(self._backlog)
 
@@ -273,7 +280,7 @@ class WarmPool:
 
     def _recover(self, worker: _Worker, error: Exception) -> None:
         """Queue the call of a lost worker again, or fail it."""
-        if (call := worker.call) is not None and not call.future.done():
+        if (call := worker.call) is not None and not call.is_cancelled:
             call.attempts += 1
             reason = self._explain(worker, error) if call.attempts >= ATTEMPTS_MAX else None
             with self._changed:
