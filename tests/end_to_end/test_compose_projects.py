@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -103,3 +104,69 @@ def test_project_is_checked_as_a_whole_against_the_limit_on_unfinished_jobs(lab:
     finally:
         lab(*compose, "down")
         lab("settings", "remove", "qos/normal")
+
+
+SEPARATED = """
+name: apart
+x-fofoca: {isolate: true}
+x-small: &small {image: busybox, mem_limit: 32m, stop_grace_period: 0s, restart: always}
+x-server: &server {<<: *small, command: httpd -f -p 80 -h /srv, volumes: ["./site:/srv:ro"]}
+x-n1: &n1 {placement: {constraints: ["node.hostname == n1"]}}
+services:
+  db: {<<: *server, networks: [back], ports: ["127.0.0.1:8123:80"], deploy: *n1}
+  app: {<<: *server, networks: [front, back], deploy: {update_config: {order: stop-first}}}
+  near: {<<: *small, command: sleep 999, networks: [front], deploy: *n1}
+  far: {<<: *small, command: sleep 999, networks: [front], deploy: {placement: {constraints: ["node.hostname == n2"]}}}
+networks: {front: , back: }
+"""
+
+
+def test_project_owns_its_directories_and_networks_and_rolls_back(lab: CommandLine, tmp_path: Path) -> None:
+    (file := tmp_path / "compose.yaml").write_text(SEPARATED)
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/old").write_text("first\n")
+    compose = ("compose", "-f", file)
+
+    def reached(*addresses: str) -> tuple[str, ...]:
+        return "sh", "-c", f"for a in {' '.join(addresses)}; do (nc -w 3 $a 80 -e true && echo $a) & done; wait"
+
+    try:
+        lab.ok(*compose, "up")
+        db = lab.ok("service", "show", "apart-db", "--json").json
+        names = ("db", db["address"], db["instances"][0]["addresses"][0])
+        assert sorted(lab.ok(*compose, "exec", "-T", "app", *reached(*names)).out.split()) == sorted(names)
+        for client in ("near", "far"):
+            assert lab.ok(*compose, "exec", "-T", client, *reached(*names, "app")).out == "app\n"
+        assert lab.ok("run", "--image", "busybox", "--", *reached("apart-db", *names[1:])).out == ""
+        get = ("lab", "exec", "n2", "--", "curl", "-sm9")
+        assert lab.ok(*get, "127.0.0.1:8123/old").out == "first\n"
+        assert lab(*get, "10.78.0.1:8123/old").code
+
+        (tmp_path / "site/old").rename(tmp_path / "site/new")
+        assert "the update order is stop-first" in lab.ok(*compose, "up").err + lab.ok("events").out
+        assert lab.ok(*compose, "exec", "-T", "app", "ls", "/srv").out == "new\n"
+        lab.ok("compose", "-p", "apart", "rollback")
+        assert [lab.ok(*compose, "exec", "-T", each, "ls", "/srv").out for each in ("db", "app")] == ["old\n"] * 2
+    finally:
+        lab(*compose, "down")
+
+
+@pytest.mark.skipif(not os.environ.get("FOFOCA_TEST_BUILDER"), reason="FOFOCA_TEST_BUILDER names no image with Buildah")
+def test_user_builds_an_image_that_others_cannot_use(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text('FROM busybox\nARG WORD\nRUN echo $WORD >/word\nCMD ["sleep", "999"]\n')
+    (file := tmp_path / "compose.yaml").write_text(
+        "name: made\nservices: {web: {build: {args: [WORD=built]}, init: true}}"
+    )
+    ana, bob = (
+        CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", name).out.strip()}) for name in ("ana", "bob")
+    )
+    assert "users have no quota" in ana("compose", "-f", file, "up").err
+    lab.ok("image", "import", "buildah", os.environ["FOFOCA_TEST_BUILDER"])
+    lab.ok("settings", "set", "policy/default", "user_images_max=4M", "nesting=everyone")
+    ana.ok("compose", "-f", file, "up")
+    assert ana.ok("exec", "made-web", "--", "cat", "/word").out == "built\n"
+    assert "Using cache" in ana.ok("compose", "-f", file, "build").err
+    assert "exceed the quota" in ana("image", "build", "second", tmp_path).err
+    assert "made-web" not in bob.ok("image", "ls").out
+    assert "belongs to another user" in bob("run", "--image", "users.fofoca/ana/made-web").err
+    ana.ok("compose", "-f", file, "down")

@@ -298,6 +298,14 @@ def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLi
     gil.ok("container", "move", "box", other)
     gil.ok("container", "restore", "box", "snap0")
     assert inside("cat /note") == "kept\n"
+    assert inside("grep NoNewPrivs /proc/self/status; echo 1234 >/etc/machine-id").split() == ["NoNewPrivs:", "0"]
+    gil.ok("container", "copy", "box", "twin")
+    gil.ok("container", "start", "twin")
+    twin = gil.ok("container", "attach", "twin", "--", "sh", "-c", "hostname; cat /note /etc/machine-id")
+    assert twin.out == "twin\nkept\n"
+    assert {each["state"] for each in gil.ok("operation", "ls", "--json").json} == {"succeeded"}
+    assert user(lab, "ida").ok("operation", "ls", "--json").json == []
+    gil.ok("container", "rm", "--force", "twin")
     assert "it is running" in gil("container", "rm", "box").err
     gil.ok("container", "rm", "--force", "box")
     assert volumes(gil) == {}
