@@ -88,7 +88,7 @@ class World:
 async def run(kind: str, world: World, fault: str = "", at: int = 0):
     """Run an operation on n1, with a fault after request number `at`. Return it, and whether the fault occurred."""
     store = Store(None, SimpleNamespace(name="n1", register=lambda *_: None), tuple)
-    first, leader = (Operations(store, SecretBox(KeyRing([bytes(32)]), "test"), name) for name in ("n1", "n2"))
+    first, leader = (Operations(store, SecretBox(KeyRing(bytes(32)), "test"), name) for name in ("n1", "n2"))
     plan, alive, count = await drive(PLANS[kind](), world.send, CALLER, Output()), {"n1"}, itertools.count(1)
     id_ = (await first.start(CALLER, "ana", kind, "box", plan, Output(), ())).id
     async with trio.open_nursery() as nursery, trio.open_nursery() as agent:
