@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
 from sim.planning.scenario import Scenario
-from sim.purchase.calibration import JOBS_MIN
+from sim.purchase.calibration import JOBS_MIN, recorded_delays
 from sim.purchase.causes import UNEXPLAINED, Causes
 from sim.purchase.demand import unknown_jobs
 from sim.purchase.offers import partition_members
@@ -123,17 +124,45 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
     work, ran = demand.source.workload, recorded.source.workload
     if len(work) == len(ran) or not work.recorded_waits_s:
         return
-    total_s, of_ran_s = (sum(filter(None, each.recorded_waits_s)) for each in (work, ran))
-    starts_s = demand.replay().starts_s if total_s - of_ran_s > UNEXPLAINED_MAX * total_s else []
+    replay = cache(demand.replay)
     for metric in metrics:
-        recorded_s, simulated_s = _paired_waits(work, starts_s, metric)
+        waits_s, of_ran_s = (_of_jobs(each, each.recorded_waits_s, metric) for each in (work, ran))
+        if sum(waits_s) - sum(of_ran_s) <= UNEXPLAINED_MAX * sum(waits_s):
+            continue
+        recorded_s, simulated_s = _paired_waits(work, replay().starts_s, metric)
         is_relevant = metric.statistic(recorded_s) > max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
         if is_relevant and sum(recorded_s) > ROUGH_FACTOR * sum(simulated_s):
-            reason = (
-                f"{len(work) - len(ran):,} jobs waited and never started, but the described cluster had room for them."
-            )
+            count = len(waits_s) - len(of_ran_s)
+            reason = f"{count:,} jobs waited and never started, but the described cluster had room for them."
             yield Doubt(reason, ["limits", "holds"])
             return
+
+
+def idle_doubts(scenario: Scenario, metrics: Sequence[WaitTarget], starts_s: Sequence[float | None]) -> Iterator[Doubt]:
+    """Yield a doubt if the waiting beside idle resources alone misses a target, unless the plain replay has it too.
+
+    Such waiting can be a small share of the total and still make up the whole tail.
+    """
+    work = scenario.source.workload
+    if not work.recorded_waits_s:
+        return
+    replayed = work.select(range(len(work)))
+    replayed.recorded_waits_s = [
+        None if start_s is None else start_s - at_s for start_s, at_s in zip(starts_s, work.submit_s, strict=True)
+    ]
+    delays_s = recorded_delays(scenario), recorded_delays(scenario.with_workload(replayed))
+    for metric in metrics:
+        recorded_s, simulated_s = (metric.statistic(_of_jobs(work, each, metric)) for each in delays_s)
+        if recorded_s > max(NEGLIGIBLE_S, metric.target.bound, ROUGH_FACTOR * simulated_s):
+            reason = (
+                f"Counting only the time during which enough resources were idle, the recorded {metric.label} is "
+                f"{format_wait(recorded_s)}. The nodes and settings do not explain this, and new nodes may not help."
+            )
+            yield Doubt(reason, ["limits", "holds"])
+
+
+def _of_jobs(work: Workload, values: Sequence[float | None], metric: WaitTarget) -> list[float]:
+    return [each for job, each in enumerate(values) if each is not None and metric.applies(work, job)]
 
 
 def unrunnable_doubts(ample: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:

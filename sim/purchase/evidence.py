@@ -11,7 +11,7 @@ from sim.planning.scenario import Scenario
 from sim.purchase.backtest import Backtest, backtest
 from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate, first_half_of
 from sim.purchase.causes import Attribution, Causes
-from sim.purchase.doubts import Doubt, input_doubts, wait_doubts
+from sim.purchase.doubts import Doubt, idle_doubts, input_doubts, wait_doubts
 from sim.purchase.forecasts import Progress
 from sim.purchase.request import AUTO, WaitTarget
 from sim.results.validation import GOOD, Validation, compare_waits
@@ -62,6 +62,7 @@ def weigh_evidence(today: Scenario, metrics: Sequence[WaitTarget], model: str, p
     doubts = list(input_doubts(today, starts_s))
     for metric in metrics:
         doubts += wait_doubts(today, metric, causes[metric.partition], by_model[credible[0].name])
+    doubts = doubts or list(idle_doubts(today, metrics, starts_s))
     doubts = list({each.reason: each for each in doubts}.values())
     validation = compare_waits(work, starts_s)
     return Evidence(validation, calibration, models, credible, tests, causes[""], doubts, starts_s.count(None))

@@ -185,3 +185,16 @@ def test_poor_packing_in_the_last_period_makes_a_queue_unstable(fofoca):
     rows += [ran(100 + job, (14 + job // 3) * DAY, job * 3 * HOUR, 20 * HOUR, cores=9) for job in range(21)]
     result = plan(fofoca, rows, "--target", "max_wait<30d", "--confidence", "0", "--model", "plain")
     assert result["recommendation"]["add"] == {"new": 1}
+
+
+def test_unexplained_tail_prevents_an_answer_although_most_waiting_is_explained(fofoca):
+    rows = [ran(job, 0, job // 2 * HOUR, HOUR) for job in range(8)] + [ran(9, DAY, 6 * HOUR, HOUR, cores=1)]
+    assert plan(fofoca, rows, "--target", "max_wait<4h")["verdict"] == "cannot_tell"
+    assert plan(fofoca, rows, "--target", "mean_wait<90m")["verdict"] != "cannot_tell"
+
+
+def test_queue_of_another_partition_does_not_hide_jobs_that_gave_up(fofoca):
+    Path("slurm.conf").write_text("NodeName=c[1-2] CPUs=16\nPartitionName=p Nodes=c1\nPartitionName=q Nodes=c2\n")
+    rows = [ran(job, 0, job * HOUR, HOUR) for job in range(12)]
+    rows.append(never_started(20, end=BEGIN + 5 * HOUR).replace("|p|", "|q|"))
+    assert plan(fofoca, rows, "--target", "q:max_wait<1h")["verdict"] == "cannot_tell"
