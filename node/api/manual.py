@@ -23,7 +23,8 @@ from node.api.app import ROUTES
 from node.api.framework.parameters import Parameter
 from node.api.openapi import EXAMPLES
 from node.api.schema.job_schema import JobBody
-from scheduler.model.options import OPTIONS, SERVICE_OPTIONS, Option
+from scheduler.model.option_row import Option
+from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.health import Health, HttpCheck
 from scheduler.model.spec.life import Life

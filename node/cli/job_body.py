@@ -19,7 +19,8 @@ from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.umask import current_umask
-from scheduler.model.options import OPTIONS, SAME_OPTION, Option
+from scheduler.model.option_row import SAME_OPTION, Option
+from scheduler.model.options import OPTIONS
 
 ENVIRONMENT = "environment"
 """The value form shared by the options that together set the environment variables."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
@@ -55,16 +56,17 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     is_exclusive: ClassVar[bool] = False
 
     @property
+    @abstractmethod
     def title(self) -> str:
-        raise NotImplementedError
+        """What the step does, as a phrase that can follow "Cannot"."""
 
     @property
     def rule(self) -> Rule:
         return Rule(self.title, self.when, self.is_exclusive or self.when is When.ALWAYS)
 
+    @abstractmethod
     def perform(self, memo: Document) -> Program[None]:
         """Perform the step. It can add results for later steps to `memo`. Raises ApiProblem."""
-        raise NotImplementedError
 
 
 class Plan(NamedTuple):

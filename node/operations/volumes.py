@@ -266,6 +266,26 @@ class Evacuate(Step, frozen=True):
             yield from MoveVolume(volume["name"], owner=volume["owner"]).perform(memo)
 
 
+class Regroup(Step, frozen=True):
+    """After an interrupted `Evacuate`, complete the move of each service whose volumes are now on several nodes."""
+
+    nodes: tuple[str, ...]
+
+    @property
+    def title(self) -> str:
+        return "move the remaining volumes of partly moved services"
+
+    def perform(self, memo: Document) -> Program[None]:
+        if memo.get("continues"):
+            return
+        for service in (yield API.list_services()):
+            stored = (yield from volumes_of(service["owner"])) if len(service.get("volumes", ())) > 1 else {}
+            nodes = {name: stored[name]["node"] for name in service.get("volumes", ()) if name in stored}
+            if targets := sorted(set(nodes.values()) - set(self.nodes)):
+                for name in (name for name, node in nodes.items() if node in self.nodes):
+                    yield from MoveVolume(name, targets[0], owner=service["owner"]).perform(memo)
+
+
 def stored_on(nodes: Sequence[str]) -> Program[list[Document]]:
     return [each for each in (yield API.list_volumes()) if each["node"] in nodes]
 
@@ -293,4 +313,5 @@ def plan_drain(body: DrainBody) -> Program[Plan]:
             raise problem(f"Cannot move the volumes of {name}: the node's state is {node['state']}. Start it first.")
         if node.get("accepting", True):
             undo.append(Uncordon(name, when=When.FAILURE))
-    return Plan([*(Drain(name, body.deadline_s) for name in names), Evacuate(names), *undo], nodes=names)
+    drains = [Drain(name, body.deadline_s) for name in names]
+    return Plan([*drains, Evacuate(names), Regroup(names, when=When.FAILURE), *undo], nodes=names)

@@ -16,7 +16,7 @@ import msgspec
 
 from scheduler.model.config import SchedulerConfig, expected_run_s
 from scheduler.model.job import JobSpec
-from scheduler.model.options import RANGE
+from scheduler.model.option_row import RANGE
 from scheduler.model.ranges import Ranges, RangeSequence
 from scheduler.model.report import RANGES as RANGES
 from scheduler.model.task import Allocation, AllocationId, Result

@@ -10,7 +10,8 @@ import msgspec
 
 from scheduler.model.cluster_version import CURRENT, ActiveVersion
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.options import API_ONLY, OPTIONS, RANGE, SERVICE_OPTIONS, TEMPLATE, FastPath, Option
+from scheduler.model.option_row import API_ONLY, RANGE, TEMPLATE, FastPath, Option
+from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.previous_release import inexpressible_feature
 
 _SET_BY_THE_AGENT = (

@@ -115,6 +115,7 @@ async def copy(context: RequestContext, body: CopyBody) -> OperationDocument:
 )
 async def remove(context: RequestContext) -> OperationDocument:
     """Delete a container with its root file system and snapshots. Its other volumes remain."""
-    (owner, name), flags = owner_and_name(context), {each: context.flag(each) for each in ("force", "lost")}
-    snapshot_name = context.request.query_params.get("snapshot")  # An empty name must not delete the container.
-    return await start(context, "removal", name, containers.plan_removal(name, owner, snapshot_name, **flags))
+    (owner, name), force, lost = owner_and_name(context), context.flag("force"), context.flag("lost")
+    # An empty name must not delete the container.
+    only = context.text("snapshot") if "snapshot" in context.request.query_params else None
+    return await start(context, "removal", name, containers.plan_removal(name, owner, only, force=force, lost=lost))

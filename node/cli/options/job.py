@@ -12,7 +12,8 @@ from typing import Any
 import click
 
 from node.cli.names import IMAGE
-from scheduler.model.options import GROUPS, OPTIONS, SAME_OPTION, SERVICE_OPTIONS, Option, Value
+from scheduler.model.option_row import SAME_OPTION, Option, Value
+from scheduler.model.options import GROUPS, OPTIONS, SERVICE_OPTIONS
 
 DASHES = "after --"
 FULL_HELP = "full help"

@@ -20,7 +20,6 @@ from cluster.store.replica import next_version
 from node.base import logs
 from node.base.config.sections import ImagesSection
 from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError, UnknownImage
-from node.containers.images.archive.docker_archive import docker_archive, docker_config
 from node.containers.images.build import BuildRequest
 from node.containers.images.config import EMPTY
 from node.containers.images.errors import FetchInterrupted, ImageError, ImageUnreachable
@@ -302,6 +301,9 @@ class ImageExchange:
 
     async def export_for_docker(self, reference: str, owner: str) -> AsyncIterator[bytes]:
         """Return the image that a job would get, in the format of `docker save`. It is pulled if necessary."""
+        # An agent starts without tarfile.
+        from node.containers.images.archive.docker_archive import docker_archive, docker_config
+
         if len(resolved := split_stack(await self.digest_of(reference, owner))) > 1:
             raise ImageError(f"Cannot export the stack {reference} as one image. Export each of its images.")
         digest = await self.ensure_content(resolved[0])

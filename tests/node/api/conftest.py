@@ -374,6 +374,9 @@ class FakeImages:
     def list(self) -> Sequence[Image]:
         return [self._image(*key) for key in self.stored]
 
+    def sizes_of(self, owner: str) -> dict[str, int]:
+        return {}
+
     async def put(self, name: str, tag: str, tar: AsyncIterator[bytes]) -> Image:
         self.stored[name, tag] = b"".join([piece async for piece in tar])
         return self._image(name, tag)
@@ -540,6 +543,7 @@ def _make_node(
         task_history=TaskHistory(lambda: usage),
         volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict), registry=SimpleNamespace(of=lambda owner: [])),
         services=SimpleNamespace(all_of=lambda owner: []),
+        operations=SimpleNamespace(all=list),
         files=None,
         registries=None,  # tests supply their own or use a lab
         secrets=None,

@@ -11,7 +11,8 @@ import pytest
 from node.api.schema.job_schema import JobBody
 from node.cli.job_body import ENVIRONMENT
 from node.cli.options.forms import READERS
-from scheduler.model.options import API_ONLY, OPTIONS, SAME_OPTION, SERVICE_OPTIONS, option_for_field
+from scheduler.model.option_row import API_ONLY, SAME_OPTION
+from scheduler.model.options import OPTIONS, SERVICE_OPTIONS, option_for_field
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.health import Health, HttpCheck, ImageHealth
 from scheduler.model.spec.life import Life

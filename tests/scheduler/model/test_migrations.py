@@ -21,7 +21,7 @@ from scheduler.core.records import JOBS, SERVICES, read_table
 from scheduler.model.cluster_version import CURRENT, PREVIOUS, ActiveVersion, VersionTooLow
 from scheduler.model.job import ArrayRange, JobKind, JobRecord, JobSpec
 from scheduler.model.migrations import secrets_hash, upgrade, upgrade_spec
-from scheduler.model.options import RANGE, TEMPLATE
+from scheduler.model.option_row import RANGE, TEMPLATE
 from scheduler.model.previous_release import downgrade_spec, encodable
 from scheduler.model.resources import Resources
 from scheduler.model.service import Service, ServiceEntry, ServiceVersion

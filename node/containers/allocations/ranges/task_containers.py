@@ -22,7 +22,7 @@ from node.containers.network.container_network import ContainerNetwork
 from node.containers.network.pools import QUARANTINE_MIN_S
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.workers import Template
-from scheduler.model.options import TEMPLATE
+from scheduler.model.option_row import TEMPLATE
 from scheduler.model.spec.networking import HOST_NETWORK
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.task_range import FIRST_ATTEMPT, RangeProgress, TaskRange
