@@ -194,7 +194,7 @@ def test_compose_build_service_uses_image_of_that_name(fofoca: Callable[..., Any
     agent.prepare("PUT", "/v1/services/web", service())
     result = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
     assert agent.requests[0][2]["image"] == "shop-web"
-    assert "docker save shop-web | fofoca image import shop-web -" in result.err
+    assert "run `fofoca compose build` first" in result.err
 
 
 def test_service_name_is_normalized_for_dns(fofoca: Callable[..., Any], agent: Any, folder: Path) -> None:

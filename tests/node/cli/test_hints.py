@@ -20,7 +20,10 @@ INVOCATION = re.compile(r"(?:`|[Rr]un:? |^ *)fofoca ((?:--?)?[a-z][^`\n]*)", re.
 OPTION = re.compile(r"(?<![\w`-])--[a-z][a-z0-9-]+|(?<=`)--[a-z][a-z0-9-]+")
 OTHER_PROGRAM = re.compile(r"\b(sacct|sbatch|nsenter|tar --|etcd|firewall-cmd|systemctl)|^\W*(-[Am] |--\w+=)|--option=")
 """Matches a text that names the options of another program."""
-OTHER_PROGRAMS = ("node/slurm/", "node/ledger/etcd/", "node/base/host/preflight/firewall.py")
+OTHER_PROGRAMS = (
+    "node/slurm/", "node/ledger/etcd/", "node/base/host/preflight/firewall.py", "node/cli/dockerfile.py",
+    "node/cli/image_build.py",
+)  # fmt: skip
 """Source whose messages mostly name the options of other programs."""
 
 
