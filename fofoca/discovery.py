@@ -98,6 +98,11 @@ def select_agents(
         if not sockets:
             raise ClientError("All nodes of the lab are stopped. Start one with `fofoca lab start NODE`.")
         return Agents(sockets, token or lab.token)
+    # Processes inside a lab inherit the variable, but may not see the lab's record.
+    if (name := os.environ.get("FOFOCA_LAB")) and not (os.environ.get(IN_LAB) or os.environ.get("FOFOCA_JOB_ID")):
+        raise ClientError(
+            f"The lab {name} is not running. Start it with `fofoca lab up`, or unset FOFOCA_LAB to use another cluster."
+        )
     if (logins := read_logins()).current:
         return agents(logins.named(logins.current))
     if (configured := preferences()).api:

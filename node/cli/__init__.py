@@ -1,6 +1,6 @@
 """The `fofoca` command.
 
-Start reading at `program.py`, which has the table of commands. The commands are in `commands/`, and each is imported
+Start reading at `grammar.py`, which has the table of commands. The commands are in `commands/`, and each is imported
 only when it is used. `output.py` prints tables and JSON, and `error_handling.py` converts errors into a message and an
 exit code. `quick.py` runs the most frequently polled commands without loading click.
 

@@ -1,9 +1,11 @@
-"""Parse job and task IDs on the command line, and map API field names back to option names."""
+"""Parse references to jobs and tasks on the command line, and map API field names back to option names."""
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, NamedTuple
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 from click.shell_completion import CompletionItem
@@ -11,6 +13,8 @@ from click.shell_completion import CompletionItem
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.cli import names
+from node.cli.job_names import NoSuchJob, resolve
+from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from scheduler.model.options import option_for_field
 from scheduler.model.ranges import Ranges
@@ -19,25 +23,51 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 JOB_ID_MAX = 2**63 - 1
+T = TypeVar("T")
 
 
-class JobId(click.ParamType[int]):
-    """A click parameter type for a job ID, such as 12001."""
+_NAMED = re.compile(r"([A-Za-z].*?)(\.[0-9][0-9,-]*)?", re.DOTALL)
 
-    name = "id"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        text = str(value)
-        if not (text.isascii() and text.isdigit() and 0 < int(text[:20]) <= JOB_ID_MAX):
-            hint = " This command cannot select tasks." if re.match(r"[0-9]+[._][0-9\[]", text) else ""
-            raise click.UsageError(f"{text!r} is not a valid job ID. Use a whole number such as 12001.{hint}", ctx)
-        return int(text)
+def with_job_id(text: str, *, only_reads: bool) -> str:
+    """Replace the job's name in a text such as `sweep` or `sweep.3` with its ID. Raises CommandError."""
+    if (match := _NAMED.fullmatch(text)) is None:
+        return text
+    find = partial(resolve, connect.agents(), only_reads=only_reads)
+    if match[2]:
+        with suppress(NoSuchJob):  # A name can end like a selection of tasks.
+            return str(find(text))
+    return f"{find(match[1])}{match[2] or ''}"
+
+
+class JobReference(click.ParamType[T]):
+    """The base of the parameter types that accept a job's ID, its name or `last`."""
+
+    name = "job"
+
+    def __init__(self, *, only_reads: bool = False) -> None:
+        self._only_reads = only_reads
+
+    def text_of(self, value: Any, ctx: click.Context | None) -> str:
+        is_completing = ctx is not None and ctx.resilient_parsing
+        return str(value) if is_completing else with_job_id(str(value), only_reads=self._only_reads)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         return names.complete(names.jobs, incomplete)
 
 
-JOB_ID = JobId()
+class JobId(JobReference[int]):
+    """A click parameter type for a whole job."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        text = self.text_of(value, ctx)
+        if not (text.isascii() and text.isdigit() and 0 < int(text[:20]) <= JOB_ID_MAX):
+            hint = " This command cannot select tasks." if re.match(r"[0-9]+[._][0-9\[]", text) else ""
+            raise click.UsageError(f"{text!r} is not a valid job ID. Use a whole number such as 12001.{hint}", ctx)
+        return int(text)
+
+
+JOB_ID, READ_JOB_ID = JobId(), JobId(only_reads=True)
 
 
 class JobTasks(NamedTuple):
@@ -52,37 +82,49 @@ class JobTasks(NamedTuple):
         return str(self.id) + (f".{format_ranges(self.tasks)}" if self.tasks else "")
 
 
-class JobTasksType(click.ParamType[JobTasks]):
+class JobTasksType(JobReference[JobTasks]):
     """A click parameter type that accepts `12001`, `12001.3`, `12001.0-24,30` and Slurm's `12001_[0-24,30]`."""
 
-    name = "tasks"
-
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> JobTasks:
-        text = str(value)
+        text = self.text_of(value, ctx)
         try:
             job, tasks = parse_job(text)
         except InvalidValue:
-            name_hint = f" To find jobs by name, run `fofoca jobs --name {text}`." if text.isidentifier() else ""
             expected = "Use a whole number such as 12001, or select tasks as in 12001.0-24."
-            raise click.UsageError(f"{text!r} is not a valid job ID. {expected}{name_hint}", ctx) from None
+            raise click.UsageError(f"{text!r} is not a valid job ID. {expected}", ctx) from None
         return JobTasks(JOB_ID.convert(job, param, ctx), tasks)
 
-    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        return names.complete(names.jobs, incomplete)
+
+JOB_TASKS, READ_JOB_TASKS = JobTasksType(), JobTasksType(only_reads=True)
 
 
-JOB_TASKS = JobTasksType()
+def job_unless_service(
+    agents: Agents, text: str, owner: str | None = None, *, only_reads: bool
+) -> str | dict[str, Any]:
+    """Return the service of a name, or else the text with a job's ID. Raises ApiProblem if neither exists."""
+    if not text[:1].isalpha():
+        return text
+    try:
+        service: dict[str, Any] = agents.get_service(text, owner=owner).json()
+    except ApiProblem as problem:
+        if problem.status not in (400, 404) or owner is not None:
+            raise
+        try:
+            return with_job_id(text, only_reads=only_reads)
+        except NoSuchJob:
+            detail = f"{problem} You have no job of that name either."
+            raise ApiProblem.of(problem.status, problem.document | {"detail": detail}) from None
+    return service
 
 
 def find_task(agents: Agents, text: str) -> tuple[int, int]:
-    """Resolve `12001`, `12001.3` or a service name to (job ID, task index).
+    """Resolve a task or a service name to (job ID, task index).
 
     A service name resolves to one of its running instances, preferably a ready one.
     """
-    if not text[:1].isalpha():
-        return parse_task(text)
-    instances = agents.get_service(text).json()["instances"]
-    running = [each for each in instances if each["state"] == "running"]
+    if isinstance(found := job_unless_service(agents, text, only_reads=False), str):
+        return parse_task(found)
+    running = [each for each in found["instances"] if each["state"] == "running"]
     if not running:
         raise CommandError(f"Service {text} has no running instance. Run `fofoca service show {text}` to see why.")
     instance = max(running, key=lambda each: (each["ready"], each["version"]))
@@ -90,7 +132,8 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
 
 
 def parse_task(text: str) -> tuple[int, int]:
-    """Parse `12001` or `12001.3` into (job ID, task index)."""
+    """Parse `12001`, `12001.3` or `sweep.3` into (job ID, task index)."""
+    text = with_job_id(text, only_reads=False)
     match = re.fullmatch(r"([1-9][0-9]{0,18})(?:\.([0-9]{1,10}))?", text, re.ASCII)
     if match is None:
         raise CommandError(f"{text!r} is not a valid task. Use a job ID, or ID.INDEX for one task of a job.")

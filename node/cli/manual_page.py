@@ -7,8 +7,7 @@ import inspect
 import click
 
 from node.base.version import version
-from node.cli.manual import commands
-from node.cli.program import COMMANDS
+from node.cli.manual import sections
 
 
 def _escape(text: str) -> str:
@@ -23,18 +22,13 @@ def page() -> str:
         ".SH NAME\nfofoca \\- masterless cluster scheduler",
         ".SH SYNOPSIS\n.B fofoca\n.I COMMAND\n[\\fIOPTION\\fR ...]",
     ]
-    section = ""
-    for path, command in commands():
-        _, command_section, _ = COMMANDS[path.split()[0]]
-        if command_section != section:
-            section = command_section
-            parts.append(f".SH {section.upper()}")
-        context = click.Context(command, info_name=f"fofoca {path}")
-        usage = " ".join(command.collect_usage_pieces(context))
-        parts.append(f".SS {_escape(f'fofoca {path} {usage}')}\n{_escape(command.help or '')}")
-        for parameter in command.params:
-            record = parameter.get_help_record(context)
-            if record is not None:
+    for title, commands in sections().items():
+        parts.append(f".SH {title.upper()}")
+        for path, command in commands:
+            context = click.Context(command, info_name=f"fofoca {path}")
+            usage = " ".join(command.collect_usage_pieces(context))
+            parts.append(f".SS {_escape(f'fofoca {path} {usage}')}\n{_escape(command.help or '')}")
+            for record in filter(None, (each.get_help_record(context) for each in command.params)):
                 parts.append(f".TP\n.B {_escape(record[0])}\n{_escape(record[1]) or 'See above.'}")
     return "\n".join(parts) + "\n"
 

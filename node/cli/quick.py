@@ -22,7 +22,7 @@ def find_quick_command(args: Sequence[str]) -> Command | None:
     match args:
         case ["version"] | ["--version"]:
             return _version
-        case ["jobs"] | ["jobs", "--json"]:
+        case ["jobs"] | ["jobs", "--json"] | ["job", "ls"] | ["job", "ls", "--json"]:
             return _jobs
         case ["agent", "--config", path, *rest] if os.path.isfile(path) and (not rest or rest[0] == "--first-start"):
             return _agent if len(rest) in (0, 2) else None

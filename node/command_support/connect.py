@@ -2,7 +2,8 @@
 
 The agent's address is the first of these that is available: --node-api URL, FOFOCA_API, the stored login that
 FOFOCA_CONTEXT names, the current user's lab, the most recent `fofoca login`, `api` in ~/.config/fofoca/config.toml,
-and the default addresses of an agent on this host.
+and the default addresses of an agent on this host. If FOFOCA_LAB names a lab that is not running, the command fails
+instead of trying the last three.
 
 The token is the first of these that is available: FOFOCA_TOKEN, the token of the lab or of a stored login (only for
 their own addresses), and `token` in the configuration file. Local users need no token when they connect through the

@@ -252,6 +252,12 @@ def plan_running(name: str, owner: str | None, running: bool) -> Program[Plan]:
     return Plan([SetRunning(name, running, owner=owner), AwaitContainer(name, running, owner=owner)], [name])
 
 
+def plan_restart(name: str, owner: str | None) -> Program[Plan]:
+    if not (container := (yield from find(name, owner))).started:
+        return (yield from plan_running(name, owner, True))
+    return (yield from _while_stopped(container, "restart", []))
+
+
 def plan_snapshot(name: str, owner: str | None, snapshot: str | None) -> Program[Plan]:
     container = yield from find(name, owner)
     if snapshot is None:

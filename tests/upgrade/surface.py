@@ -47,10 +47,13 @@ def commands(command: click.Command, path: str = "fofoca") -> Rows:
             yield f"{path} {name}", facts
         position += argument
     if isinstance(command, click.Group):
-        for name in command.list_commands(context):
+        hidden: Any = import_first("node.cli.command_tree", "node.cli.program")
+        for name in hidden.spellings(command) if hasattr(hidden, "spellings") else command.list_commands(context):
             inner = command.get_command(context, name)
             assert inner is not None
             yield f"{path} {name}", {}
+            if f"{path} {name}" == "fofoca job" and isinstance(inner, click.Group):  # `show` is its default verb.
+                yield from commands(inner.get_command(context, "show"), "fofoca job")
             yield from commands(inner, f"{path} {name}")
 
 

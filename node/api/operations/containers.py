@@ -77,6 +77,13 @@ async def stop(context: RequestContext) -> OperationDocument:
     return await start(context, "stop", name, containers.plan_running(name, owner, False))
 
 
+@route("POST /v1/containers/{name}/restart", OF_USER, status=202)
+async def restart(context: RequestContext) -> OperationDocument:
+    """Stop a system container if it is running, and start it."""
+    owner, name = owner_and_name(context)
+    return await start(context, "restart", name, containers.plan_restart(name, owner))
+
+
 @route("POST /v1/containers/{name}/snapshot", OF_USER, status=202)
 async def snapshot(context: RequestContext, body: SnapshotBody = _NEXT_SNAPSHOT) -> OperationDocument:
     """Save a copy of a container's root file system. A running container is stopped meanwhile."""

@@ -1,4 +1,4 @@
 """The commands of `fofoca`, with one module per command or command group.
 
-The `COMMANDS` table in `program.py` maps each command to its module, which is imported only when the command is used.
+`grammar.py` maps each command to its module, which is imported only when the command is used.
 """

@@ -17,7 +17,7 @@ MIN_RELATIVE_CHANGE = 0.1
 """The fraction of the current request that a change must exceed to be recommended."""
 
 
-@click.command()
+@click.command(short_help="Recommend resource requests from past usage.")
 @click.option("--apply", is_flag=True, help="Apply the recommendations to services. Batch jobs are not changed.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options

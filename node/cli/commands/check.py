@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def node() -> None:
-    """Check this host, shut down its containers, or maintain its ledger."""
+    """Manage nodes. `check`, `backup`, `restore`, `repair` and `shutdown` apply to this host."""
 
 
 for command in (backup, restore, repair):

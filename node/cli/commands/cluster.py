@@ -32,16 +32,24 @@ def cluster(context: click.Context, as_json: bool) -> None:
     """Create a cluster and add hosts to it.
 
     Run `fofoca cluster create` on the first host. It prints the command to run on the other hosts. Without a
-    subcommand, show how many host failures the cluster tolerates and what their effect would be.
+    verb, the command is `fofoca cluster show`.
     """
     if context.invoked_subcommand is None:
-        agents = connect.agents()
-        status, copies = agents.get("/v1/cluster").json(), single_copies.fetch(agents)
-        if as_json:
-            output.print_json(status if copies is None else {**status, "single_copies": copies})
-        else:
-            version = cluster_version.describe(status.get("version"))
-            click.echo("\n".join([protection.summary(status), *single_copies.describe(copies), *version]))
+        context.invoke(show, as_json=as_json)
+
+
+@cluster.command("show", short_help="Show the cluster's fault tolerance and version.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@connect.connection_options
+def show(as_json: bool) -> None:
+    """Show how many host failures the cluster tolerates, what their effect would be, and the cluster version."""
+    agents = connect.agents()
+    status, copies = agents.get("/v1/cluster").json(), single_copies.fetch(agents)
+    if as_json:
+        output.print_json(status if copies is None else {**status, "single_copies": copies})
+    else:
+        version = cluster_version.describe(status.get("version"))
+        click.echo("\n".join([protection.summary(status), *single_copies.describe(copies), *version]))
 
 
 cluster.add_command(cluster_backup.backup)

@@ -24,7 +24,7 @@ from node.cli.commands.volume import (
 )
 from node.cli.compose_project import Project, project_options
 from node.cli.deployment import Deployment, deploy_project
-from node.cli.operating import operate
+from node.cli.operating import operate, wait_for_service
 from node.cli.options.environment import variables
 from node.cli.previous_release import send_in_accepted_form
 from node.command_support import connect
@@ -193,6 +193,16 @@ def start(services: tuple[str, ...], shared_volumes: bool) -> None:
     names = project.file.with_dependencies(map(project.file.require, _deployed(project, services)))
     replicas = {project.full_name(each): project.file.replicas(each) for each in names}
     project.control("start", names, replicas=replicas, shared_volumes=shared_volumes)
+
+
+@compose.command("restart", short_help="Restart services with a rolling update.")
+@services_argument
+@project_options()
+def restart(services: tuple[str, ...]) -> None:
+    """Replace the instances of services, without changing their definitions."""
+    project = Project.selected()
+    for name in _deployed(project, services):
+        wait_for_service(connect.agents().restart_service(project.full_name(name)).json(), None)
 
 
 @compose.command("rollback", short_help="Return all services to the project's previous version.")

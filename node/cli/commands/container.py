@@ -90,6 +90,14 @@ def stop(names: tuple[str, ...]) -> None:
     for_each(names, lambda name: _control(name, "stop", {}, containers.plan_running(name, None, False)))
 
 
+@container.command("restart", short_help="Stop and start containers.")
+@names_argument
+@connect.connection_options
+def restart(names: tuple[str, ...]) -> None:
+    """Restart containers, and wait until they are running. A stopped container is started."""
+    for_each(names, lambda name: _control(name, "restart", {}, containers.plan_restart(name, None)))
+
+
 @container.command("attach", context_settings={"allow_interspersed_args": False}, short_help="Enter a container.")
 @name_argument
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)

@@ -24,7 +24,7 @@ NODES = click.argument("names", nargs=-1, required=True, type=NODE, metavar="NOD
 POLL_INTERVAL_S = 1.0
 
 
-@click.command()
+@click.command(short_help="Prevent jobs from starting.")
 @IDS
 @connect.connection_options
 def hold(ids: tuple[JobTasks, ...]) -> None:
@@ -35,7 +35,7 @@ def hold(ids: tuple[JobTasks, ...]) -> None:
     _send_job_action("hold", ids)
 
 
-@click.command()
+@click.command(short_help="Allow held jobs to start.")
 @IDS
 @connect.connection_options
 def release(ids: tuple[JobTasks, ...]) -> None:
@@ -61,7 +61,7 @@ def _is_held(job: dict[str, Any]) -> bool:
     return job["waits_for"] == "hold" or "held" in job["untried"] or any(t["reason"] == "held" for t in job["listed"])
 
 
-@click.command()
+@click.command(short_help="Stop running tasks and queue them again.")
 @IDS
 @connect.connection_options
 def requeue(ids: tuple[JobTasks, ...]) -> None:

@@ -18,7 +18,7 @@ CHANGE_DIRECTORY = 'cd -- "$1" || exit 126; shift; exec "$@"'
 """A script that runs a command in another directory."""
 
 
-@click.command(context_settings={"allow_interspersed_args": False})
+@click.command(short_help="Run a command inside a running task.", context_settings={"allow_interspersed_args": False})
 @click.argument("task", type=TASK_OR_SERVICE, metavar="ID[.INDEX]|SERVICE")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")

@@ -11,7 +11,7 @@ import click
 from fofoca import files as transfers
 from node.base.plain_text import printable
 from node.cli import output
-from node.cli.arguments import JOB_ID, JOB_TASKS, JobTasks
+from node.cli.arguments import JOB_ID, READ_JOB_TASKS, JobTasks
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -20,8 +20,8 @@ SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
 OWNER = click.option("--owner", metavar="USER", help="Act on this user's files (operators only).")
 
 
-@click.command()
-@click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
+@click.command(short_help="Download a job's artifacts.")
+@click.argument("job", type=READ_JOB_TASKS, metavar="ID[.TASKS]")
 @click.argument("directory", default=".", type=click.Path(file_okay=False))
 @click.option("--json", "as_json", is_flag=True, help="Print the paths as a JSON list.")
 @connect.connection_options
@@ -45,7 +45,7 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
         output.print_warnings({"warnings": [f"the artifacts may be incomplete, because of these tasks: {others}"]})
 
 
-@click.command()
+@click.command(short_help="Run a finished job or workflow again.")
 @click.argument("job", type=JOB_ID, metavar="ID")
 @click.option("--failed", is_flag=True, help="Repeat only the tasks and steps that did not succeed.")
 @click.option("--json", "as_json", is_flag=True, help="Print the new job IDs by name.")

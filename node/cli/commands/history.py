@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from scheduler.home.history import EndedTask
 
 
-@click.command()
+@click.command(short_help="Export finished tasks as CSV or SWF.")
 @click.option(
     "-o", "--output", metavar="FILE", help="Output file. A name that ends in .swf selects SWF. [default: CSV on stdout]"
 )

@@ -209,10 +209,6 @@ def list_images() -> Any:
     return connect.agents().get("/v1/images").json()
 
 
-image.add_command(click.Command("list", callback=list_images.callback, params=list_images.params, help=list_images.help,
-                                hidden=True))  # fmt: skip
-
-
 @image.command("rm", short_help="Remove images from the cluster.")
 @click.argument("names", nargs=-1, required=True, type=IMAGE, metavar="NAME[:TAG]...")
 @connect.connection_options

@@ -16,7 +16,7 @@ from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.cli import output
-from node.cli.arguments import JOB_TASKS, JobTasks
+from node.cli.arguments import JOB_TASKS, READ_JOB_TASKS, JobTasks
 from node.cli.bulk import for_each
 from node.cli.compact_table import wide_option
 from node.cli.explanation import cause_lines, conclusion_lines
@@ -39,8 +39,8 @@ ESTIMATE_BASIS = (
 )
 
 
-@click.command()
-@click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
+@click.command(short_help="Show a job and its tasks.")
+@click.argument("job", type=READ_JOB_TASKS, metavar="ID[.TASKS]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def job(job: JobTasks, as_json: bool) -> None:
@@ -106,7 +106,7 @@ def _describe_request(request: dict[str, Any]) -> str:
     return f"Command: {runs}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
 
 
-@click.command()
+@click.command(short_help="List jobs.")
 @click.option("--owner", "--user", "-u", "owner", metavar="NAME", help="List only this user's jobs.")
 @click.option("--state", metavar="STATE,...", help="List only jobs in these states, such as pending,running.")
 @click.option("--name", metavar="NAME", help="List only jobs with this name.")
@@ -124,8 +124,8 @@ def jobs(owner: str | None, state: str | None, name: str | None, last: int | Non
     print_jobs(agents, as_json=as_json, wide=wide, owner=owner, state=state, name=name, order=order, limit=last)
 
 
-@click.command()
-@click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
+@click.command(short_help="Explain why a job is pending or how it was placed.")
+@click.argument("job", type=READ_JOB_TASKS, metavar="ID[.TASKS]")
 @output.json_option(lambda response: _print_explanation(response))
 @connect.connection_options
 def explain(job: JobTasks) -> Any:
@@ -154,7 +154,7 @@ def _print_explanation(response: dict[str, Any]) -> None:
         print(f"  expected to start in about {output.duration(response['start_in_s'])}, {ESTIMATE_BASIS}")
 
 
-@click.command()
+@click.command(short_help="Cancel jobs and stop their running tasks.")
 @click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 @connect.connection_options
 def cancel(ids: tuple[JobTasks, ...]) -> None:

@@ -20,7 +20,7 @@ from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
-from node.cli.arguments import JOB_TASKS, JobTasks
+from node.cli.arguments import JOB_TASKS, JobTasks, job_unless_service
 from node.cli.names import TASK_OR_SERVICE
 from node.cli.task_output import Stream, follow_with_retries
 from node.cli.timed_output import Printer, TimedStream, follow, print_existing
@@ -88,6 +88,9 @@ def logs(
     if attempt is not None and previous:
         raise click.UsageError("Specify either --attempt or --previous, not both.")
     agents = connect.agents()
+    if isinstance(source, str) and ":" not in source:
+        found = job_unless_service(agents, source, owner, only_reads=True)
+        source = JOB_TASKS.convert(found, None, None) if isinstance(found, str) else source
     selected_attempt: int | str = "previous" if previous else attempt or 0
     options = LogOptions(
         agents, output_names(follow, only_stdout, only_stderr), tail, since_option(since), selected_attempt, follow

@@ -31,7 +31,7 @@ NODE_REDUCTIONS = (("NOTE", 18), ("", OMIT), ("NOTE", 10), ("USED", OMIT), ("NOD
 TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 
 
-@click.command()
+@click.command(short_help="List nodes and their usage, or show one node.")
 @click.argument("name", required=False, type=NODE)
 @click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--labels", is_flag=True, help="Show all labels instead, including each node's capabilities.")
@@ -62,7 +62,7 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: b
     _print_or_watch(watch, show)
 
 
-@click.command()
+@click.command(short_help="Show one node's view of gossip membership.")
 @click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options

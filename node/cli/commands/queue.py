@@ -30,7 +30,7 @@ KEYS = {"day": "day", "user": "user", "account": "account", "job": "job"}
 COUNTERS = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charged_ms", "cpu_ms")
 
 
-@click.command()
+@click.command(short_help="List pending jobs in scheduling order.")
 @wide_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
@@ -189,7 +189,7 @@ def _counts(tasks: dict[str, int]) -> str:
     return ", ".join(f"{count} {state}" for state, count in tasks.items() if count)
 
 
-@click.command()
+@click.command(short_help="List users with their resource usage.")
 @click.option(
     "--by",
     "keys",

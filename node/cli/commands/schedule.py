@@ -11,9 +11,11 @@ import click
 from node.base.notation.timezone import local_timezone
 from node.base.plain_text import printable
 from node.cli import job_body, output
+from node.cli.arguments import JobTasks
 from node.cli.bulk import for_each
 from node.cli.names import SCHEDULE
 from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
@@ -22,10 +24,10 @@ owner_option = click.option("--owner", metavar="USER", help="Owner of the schedu
 
 @click.group()
 def schedule() -> None:
-    """Manage cron jobs. To create or change a schedule, use `fofoca submit --every`.
+    """Manage cron jobs.
 
     \b
-    fofoca submit --every day@03:00 --name backup --image backup:2 -- backup
+    fofoca schedule create --every day@03:00 --name backup --image backup:2 -- backup
     fofoca schedule show backup
     """
 
@@ -56,6 +58,21 @@ _print_runs = output.table(FOR=lambda run: format_local_time(run["unix_s"]), JOB
 def _print_schedule(status: dict[str, Any]) -> None:
     print(summary(status))
     _print_runs(status["runs"])
+
+
+@schedule.command("logs", short_help="Print the output of a schedule's latest run.")
+@name_argument
+@click.option("--follow", "-f", is_flag=True, help="Stream output until the run finishes.")
+@owner_option
+@connect.connection_options
+def print_logs(name: str, follow: bool, owner: str | None) -> None:
+    """Print the output of a schedule's latest run. `fofoca schedule show` lists the jobs of earlier runs."""
+    from node.cli.commands.logs import logs  # slow to import, and the other commands here do not need it
+
+    runs = connect.agents().get(f"/v1/schedules/{quote(name, safe='')}", owner=owner).json()["runs"]
+    if not (jobs := [each["job"] for each in runs if each["job"]]):
+        raise CommandError(f"The schedule {name} has not started a job yet. Run `fofoca schedule show {name}`.")
+    click.get_current_context().invoke(logs, source=JobTasks(jobs[-1]), follow=follow)
 
 
 @schedule.command("show", short_help="Show a schedule and its recent runs.")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -383,6 +384,36 @@ def scale(name: str, replicas: int, shared_volumes: bool, detach: bool, as_json:
     status = agents.scale_service(name, replicas, owner=owner, shared=1 if shared_volumes else None).json()
     output.print_warnings(status)
     wait_for_service(status, owner, detach=detach, as_json=as_json)
+
+
+@service.command("stop", short_help="Stop all instances and keep the service.")
+@click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
+@owner_option
+@connect.connection_options
+def stop(names: tuple[str, ...], owner: str | None) -> None:
+    """Scale services to zero. Their definitions, addresses and volumes remain."""
+
+    def stop_one(name: str) -> None:
+        if (replicas := connect.agents().get_service(name, owner=owner).json()["replicas"]) > 1:
+            print(
+                f"fofoca: To start it again, run `fofoca service start {name} --replicas {replicas}`.", file=sys.stderr
+            )
+        click.get_current_context().invoke(scale, name=name, replicas=0, owner=owner)
+
+    for_each(names, stop_one)
+
+
+@service.command("start", short_help="Start a stopped service.")
+@name_argument
+@click.option("--replicas", type=click.IntRange(1), metavar="N", help="Number of instances.  [default: 1 if stopped]")
+@shared_option
+@detach_option
+@owner_option
+@connect.connection_options
+def start(name: str, replicas: int | None, owner: str | None, **options: bool) -> None:
+    """Start a service that has no instances, and wait until it is healthy."""
+    replicas = replicas or connect.agents().get_service(name, owner=owner).json()["replicas"] or 1
+    click.get_current_context().invoke(scale, name=name, replicas=replicas, owner=owner, **options)
 
 
 @service.command("restart", short_help="Restart all instances with a rolling update.")

@@ -93,14 +93,19 @@ def settings() -> None:
     """
 
 
-@settings.command("show", short_help="Show all settings.")
+@settings.command("show", short_help="Show settings.")
+@click.argument("name", type=SETTING, required=False, metavar="[KIND[/NAME]]")
 @output.json_option(
     output.table(SETTING=lambda each: f"{each['kind']}/{each['name']}", FIELDS=lambda each: format_fields(each))
 )
 @connect.connection_options
-def show_settings() -> Any:
-    """Show all settings of the cluster."""
-    return connect.agents().get("/v1/settings").json()
+def show_settings(name: str | None) -> Any:
+    """Show all settings of the cluster, those of one kind, or one setting."""
+    known = connect.agents().get("/v1/settings").json()
+    selected = [each for each in known if name in (None, each["kind"], f"{each['kind']}/{each['name']}")]
+    if name is not None and not selected:
+        raise CommandError(f"There is no setting {name!r}. Run `fofoca settings ls` to list the settings.")
+    return selected
 
 
 def format_fields(setting: dict[str, Any]) -> str:

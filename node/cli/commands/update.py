@@ -15,7 +15,7 @@ from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import size
 
 
-@click.command()
+@click.command(short_help="Change the limits of a pending or running job.")
 @click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
 @live_options
 @click.option(

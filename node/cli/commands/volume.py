@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from collections.abc import Callable
@@ -21,6 +22,8 @@ from node.command_support.risk_prompt import TERMINAL
 from node.operations import volumes
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name
+
+EMPTY_ARCHIVE = bytes(1024)
 
 
 @click.group()
@@ -130,6 +133,21 @@ def _export(name: str, owner: str | None, write: Callable[[bytes], int]) -> None
         _warn(f"The volume {name} is in use by {users}. If its files change, the archive may be inconsistent.")
     with volume_transfer.started(name, owner, {"kind": "export"}) as transfer:
         transfer.receive(write)
+
+
+@volume.command("create", short_help="Create an empty volume.")
+@click.argument("name")
+@click.option("--node", type=NODE, metavar="NODE", default="", help="Create the volume on this node.")
+@OWNER
+@connect.connection_options
+def create(name: str, node: str, owner: str | None) -> None:
+    """Create an empty volume, unless it exists. Otherwise a volume is created where its first task runs."""
+    if name in evaluate(volumes.volumes_of(owner)):
+        print(f"fofoca: The volume {name} already exists.", file=sys.stderr)
+        return
+    if node:
+        evaluate(volumes.require_node(node))
+    _import(name, node, owner, io.BytesIO(EMPTY_ARCHIVE).read, overwrite=False)
 
 
 @volume.command("import", short_help="Import a tar archive into a volume.")

@@ -11,7 +11,7 @@ from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.cli import output
-from node.cli.arguments import JOB_ID
+from node.cli.arguments import READ_JOB_ID
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
 from node.command_support.waiting import UNAVAILABLE, wait_for
@@ -19,7 +19,7 @@ from node.operations.job_outcome import describe_outcome
 
 
 @click.command()
-@click.argument("ids", nargs=-1, required=True, type=JOB_ID, metavar="ID...")
+@click.argument("ids", nargs=-1, required=True, type=READ_JOB_ID, metavar="ID...")
 @click.option("--timeout", metavar="TIME", help="Exit with code 124 after this time, such as 60s or 5m.")
 @click.option("--json", "as_json", is_flag=True, help="Print the jobs as JSON when all have finished.")
 @connect.connection_options

@@ -167,6 +167,11 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
         return
     if in_project and not file.copy_directories and _is_empty(local_path):
         file.warnings.append(f"{source} is missing or empty, so {target} is a volume on the cluster.")
+    elif not file.copy_directories and not local_path.exists():
+        raise ComposeFieldError(
+            f"Cannot mount {source}: a service can run on any node, so it cannot use a path of a host. To get a "
+            "volume on the cluster, use a volume name or a relative path such as ./data, or add --copy-folders."
+        )
     elif not file.copy_directories:
         kind = f"file larger than {SECRET_BYTES_MAX >> 10} KiB" if local_path.is_file() else "directory"
         raise ComposeFieldError(f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import subprocess
 import sys
@@ -18,7 +17,7 @@ from node.base.errors import AgentUnreachable, ApiProblem, NoAgent
 from node.base.version import version
 from node.cli.error_handling import report_error
 from node.cli.output import print_table
-from node.cli.program import COMMANDS, program
+from node.cli.program import program
 from node.cli.progress import progress_line
 from node.cli.quick import find_quick_command
 from node.lab import state
@@ -36,26 +35,12 @@ def commands(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[tuple
     return entries
 
 
-@pytest.mark.parametrize("name", COMMANDS)
-def test_command_table_matches_command_names(name: str) -> None:
-    module, _, _ = COMMANDS[name]
-    command = getattr(importlib.import_module(f"node.cli.commands.{module}"), name)
-    assert command.name == name
-
-
 def test_every_command_and_option_has_help() -> None:
     for path, command in commands(program):
         assert command.help, path
         for parameter in command.params:
             if isinstance(parameter, click.Option):
                 assert parameter.help, (path, parameter.name)
-
-
-def test_help_lists_every_command(fofoca: Callable[..., Any]) -> None:
-    result = fofoca("--help")
-    assert result.code == 0
-    for name in COMMANDS:
-        assert f"\n  {name} " in result.out
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,127 @@
+"""The click groups that implement `grammar.py`. A command's module is imported when the command is first used."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator
+from functools import cache
+from itertools import zip_longest
+
+import click
+
+from node.cli.grammar import ALIASES, ENTRIES, SECTIONS, STANDARD_VERBS, VERB_ALIASES, VERBS
+
+JOB_HELP = """Manage jobs. A job is named by its ID, by its name, or by `last` for your newest job.
+
+`fofoca job ID` is short for `fofoca job show ID`."""
+
+
+def _load(source: str) -> click.Command:
+    if ":" not in source:
+        noun, verb = source.split()
+        group = _load(ENTRIES[noun].source)
+        assert isinstance(group, click.Group)
+        return group.commands[verb]
+    module, _, name = source.partition(":")
+    command: click.Command = getattr(importlib.import_module(f"node.cli.commands.{module}"), name)
+    return command
+
+
+@cache
+def find(spelling: str) -> click.Command | None:
+    """Return the command or group for one or two words."""
+    noun, _, verb = ALIASES.get(spelling, spelling).partition(" ")
+    if noun not in ENTRIES:
+        return None
+    if source := VERBS.get(noun, {}).get(verb):
+        return _load(source)
+    own = _load(ENTRIES[noun].source) if ENTRIES[noun].source else click.Group(help=JOB_HELP)
+    if not isinstance(own, click.Group):
+        return None if verb else own
+    if not verb:
+        return Noun(noun, own)
+    return own.commands.get(verb) or (find(f"{noun} {VERB_ALIASES[verb]}") if verb in VERB_ALIASES else None)
+
+
+class Noun(click.Group):
+    """A group with the options and commands of `own`, and with the verbs and aliases that the grammar adds."""
+
+    def __init__(self, name: str, own: click.Group) -> None:
+        super().__init__(
+            name, own.commands, own.invoke_without_command, callback=own.callback, params=own.params, help=own.help
+        )
+        self._noun = name
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        replaced = {source for verbs in VERBS.values() for source in verbs.values()}
+        own = (verb for verb in self.commands if f"{self._noun} {verb}" not in replaced)
+        verbs = dict.fromkeys([*VERBS.get(self._noun, ()), *own])
+        return [*(each for each in STANDARD_VERBS if each in verbs), *sorted(verbs.keys() - set(STANDARD_VERBS))]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return find(f"{self._noun} {cmd_name}") if cmd_name.strip() else None
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if self._noun == "job" and args and args[0] not in ctx.help_option_names and not self.get_command(ctx, args[0]):
+            is_misspelled_verb = args[0][:1].isalpha() and not "".join(args[1:2]).startswith("-") and len(args) > 1
+            args = args if is_misspelled_verb or ctx.resilient_parsing else ["show", *args]
+        return super().parse_args(ctx, args)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        return _resolve(self, ctx, args) or super().resolve_command(ctx, args)
+
+
+class Root(click.Group):
+    """The `fofoca` command."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(ENTRIES)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return None if " " in cmd_name else find(cmd_name)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[:1] == ["help"]:
+            return self.resolve_command(ctx, [*args[1:], "--help"])
+        return _resolve(self, ctx, args) or super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, entries in SECTIONS.items():
+            cells = [f"{name:<11}{each.summary:<27}" for name, each in entries.items()]
+            with formatter.section(title):
+                for left, right in zip_longest(cells[::2], cells[1::2], fillvalue=""):
+                    formatter.write(f"  {left} {right}".rstrip() + "\n")
+
+
+def _resolve(group: click.Group, ctx: click.Context, args: list[str]) -> tuple[str, click.Command, list[str]] | None:
+    """Look up the first word, unless it is an option. Raises NoSuchCommand with the visible names as suggestions."""
+    if not args or args[0].startswith("-"):
+        return None
+    if (command := group.get_command(ctx, args[0])) is not None:
+        return args[0], command, args[1:]
+    if ctx.resilient_parsing:
+        return None
+    raise click.NoSuchCommand(args[0], possibilities=spellings(group), ctx=ctx)
+
+
+def spellings(group: click.Group) -> list[str]:
+    """Return all words that select a command of a group, including those that its help omits."""
+    context, prefix = click.Context(group), f"{group.name} " if isinstance(group, Noun) else ""
+    aliases = [each.removeprefix(prefix) for each in ALIASES if each.startswith(prefix)]
+    others = [*group.commands, *(each for each in VERB_ALIASES if prefix and find(prefix + each))]
+    return [each for each in dict.fromkeys([*group.list_commands(context), *aliases, *others]) if " " not in each]
+
+
+def walk(group: click.Group, *path: str) -> Iterator[tuple[str, click.Command]]:
+    """Yield the path and the command for everything that the help shows below a group."""
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        if isinstance(command, click.Group):
+            yield from walk(command, *path, name)
+        elif command is not None and not command.hidden:
+            yield " ".join((*path, name)), command

@@ -1,0 +1,49 @@
+"""Resolve a job's name, or `last`, to its ID."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from fofoca.transport.agents import Agents
+from node.command_support.exit_codes import TEMPORARY_FAILURE, CommandError
+from scheduler.model.formatting import abbreviate_list
+
+LAST = "last"
+CANDIDATES_MAX = 200
+UNFINISHED = "pending,running"
+
+
+class NoSuchJob(CommandError):
+    """The caller has no job of a name."""
+
+
+def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
+    """Return the ID of the caller's job. Raises NoSuchJob, or CommandError if the name is ambiguous.
+
+    A command that changes a job never guesses. One that only reads gets the newest job of that name.
+    """
+    owner, missing = agents.get_identity().json()["user"], set[str]()
+
+    def newest(**query: Any) -> list[int]:
+        response = agents.list_jobs(owner=owner, order="newest", limit=CANDIDATES_MAX, **query)
+        missing.update(filter(None, response.missing.split(",")))
+        # The instances of a service have its name, and nobody submitted them.
+        return [each["id"] for each in response.json() if each["asked"].get("kind") != "service"]
+
+    ids = ([] if only_reads else newest(name=name, state=UNFINISHED)) or newest(name=name)
+    ids = list(dict.fromkeys(newest()[:1] + ids)) if name == LAST else ids
+    if missing and not (only_reads and ids):
+        nodes = abbreviate_list(sorted(missing), 5)
+        raise CommandError(
+            f"Cannot tell which job {name!r} is: {nodes} did not respond. Use its ID.", TEMPORARY_FAILURE
+        )
+    if not ids:
+        subject = "no job" if name == LAST else f"no job named {name!r}"
+        raise NoSuchJob(f"You have {subject}. Run `fofoca job ls`, or `fofoca service ls` for services.")
+    if len(ids) > 1:
+        listed = abbreviate_list(list(map(str, ids)), 5)
+        if not only_reads:
+            raise CommandError(f"{name!r} could mean several jobs: {listed}. Use an ID.")
+        print(f"fofoca: {name!r} could mean the jobs {listed}. Using {ids[0]}.", file=sys.stderr)
+    return ids[0]
