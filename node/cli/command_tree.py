@@ -98,22 +98,26 @@ class Root(click.Group):
 
 
 def _resolve(group: click.Group, ctx: click.Context, args: list[str]) -> tuple[str, click.Command, list[str]] | None:
-    """Look up the first word, unless it is an option. Raises NoSuchCommand with the visible names as suggestions."""
+    """Look up the first word, unless it is an option. Raises NoSuchCommand with suggestions."""
     if not args or args[0].startswith("-"):
         return None
     if (command := group.get_command(ctx, args[0])) is not None:
         return args[0], command, args[1:]
     if ctx.resilient_parsing:
         return None
-    raise click.NoSuchCommand(args[0], possibilities=spellings(group), ctx=ctx)
+    raise click.NoSuchCommand(args[0], possibilities=_candidates(group), ctx=ctx)
+
+
+def _candidates(group: click.Group) -> list[str]:
+    context, prefix = click.Context(group), f"{group.name} " if isinstance(group, Noun) else ""
+    aliases = [each.removeprefix(prefix) for each in ALIASES if each.startswith(prefix)]
+    return [each for each in dict.fromkeys([*group.list_commands(context), *aliases]) if " " not in each]
 
 
 def spellings(group: click.Group) -> list[str]:
     """Return all words that select a command of a group, including those that its help omits."""
-    context, prefix = click.Context(group), f"{group.name} " if isinstance(group, Noun) else ""
-    aliases = [each.removeprefix(prefix) for each in ALIASES if each.startswith(prefix)]
-    others = [*group.commands, *(each for each in VERB_ALIASES if prefix and find(prefix + each))]
-    return [each for each in dict.fromkeys([*group.list_commands(context), *aliases, *others]) if " " not in each]
+    words = dict.fromkeys([*_candidates(group), *group.commands, *VERB_ALIASES])
+    return [each for each in words if group.get_command(click.Context(group), each)]
 
 
 def walk(group: click.Group, *path: str) -> Iterator[tuple[str, click.Command]]:

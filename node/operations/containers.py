@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.operations import When
 from node.base.errors import ApiProblem
@@ -14,6 +15,7 @@ from node.operations.program import (
     API,
     FAILED,
     Document,
+    Pause,
     Plan,
     Program,
     Step,
@@ -41,6 +43,7 @@ from scheduler.model.system_container import describe_volume, root_volume_name, 
 INIT = "/sbin/init"
 STOP_GRACE_S = 60
 POLL_S = 1.0
+PLACEMENT_S = 20.0
 SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 UNAVAILABLE = "its node is unreachable or has lost its files"
@@ -158,11 +161,15 @@ class SetRunning(Step, frozen=True):
 
 
 class AwaitContainer(Step, frozen=True):
-    """Wait for the effect of `SetRunning`. A container that exits at its start is stopped again."""
+    """Wait for the effect of `SetRunning`. A container that exits at its start is stopped again.
+
+    With `needs_room`, the step also fails if the container's node does not accept it soon.
+    """
 
     name: str
     running: bool
     quiet: bool = False
+    needs_room: bool = False
 
     @property
     def title(self) -> str:
@@ -170,7 +177,7 @@ class AwaitContainer(Step, frozen=True):
 
     def perform(self, memo: Document) -> Program[None]:
         name, goal, reported = self.name, "running" if self.running else "stopped", ""
-        status = yield API.get_service(name, owner=self.owner)
+        status, placed_s = (yield API.get_service(name, owner=self.owner)), (yield Pause(0))
         while _state(status) != goal:
             if bool(status["replicas"]) != self.running:
                 raise problem(f"The container {name} was {'stopped' if self.running else 'started'} meanwhile.", FAILED)
@@ -178,6 +185,12 @@ class AwaitContainer(Step, frozen=True):
                 yield API.scale_service(name, 0, owner=self.owner)
                 raise problem(f"The container {name} exited after its start: {reason}.", FAILED)
             activity = next((each["reason"] for each in status["instances"]), "") if self.running else ""
+            now_s = yield Pause(0)
+            placed_s = now_s if any(each["node"] for each in status["instances"]) else placed_s
+            if self.needs_room and now_s - placed_s > PLACEMENT_S:
+                raise problem(
+                    f"The container {name} cannot start on its new node: {activity or status['doing']}.", FAILED
+                )
             if activity not in ("", reported):
                 yield progress(f"{name}: {(reported := activity)}")
             status = yield API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=self.owner)
@@ -288,7 +301,7 @@ def plan_restore(name: str, owner: str | None, snapshot: str) -> Program[Plan]:
 
 
 def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
-    """Plan to move a container's volumes as a whole or not at all. Its snapshots follow while it starts."""
+    """Plan to move a container's volumes as a whole or not at all. Its snapshots follow once it runs."""
     container, target = (yield from find(name, owner)), (yield from require_node(node))
     nodes = {key: each["node"] for key, each in (yield from volumes_of(owner)).items() if each["node"] != node}
     if unavailable := container.unavailable_snapshots:
@@ -306,9 +319,16 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
             f"Cannot move the running container {name}: {node} does not accept tasks, so the container could not start "
             "there. Run `fofoca nodes` to see why. To move it anyway, stop it first."
         )
-    moves = [MoveVolume(each, node, owner=owner) for each in mounted]
-    moves += [MoveVolume(each, nodes[each], owner=owner, when=When.FAILURE) for each in mounted]
-    return (yield from _while_stopped(container, "move", moves, later))
+    stored = yield from volumes_of(owner)
+    if busy := [each for each in mounted if len(stored[each]["used_by"]) > (container.state != "stopped")]:
+        raise problem(f"Cannot move {name}: other tasks use its volume {busy[0]}. Stop them first.")
+    moves: list[Step] = [MoveVolume(each, node, owner=owner) for each in mounted]
+    undo: list[Step] = [MoveVolume(each, nodes[each], owner=owner) for each in mounted]
+    if container.started:
+        moves += SetRunning(name, True, owner=owner), AwaitContainer(name, True, True, needs_room=True, owner=owner)
+        undo = [*_stop(name, owner), *undo]
+    undo = [replace(each, when=When.FAILURE) for each in undo]
+    return (yield from _while_stopped(container, "move", [*moves, *undo], later))
 
 
 def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None) -> Program[Plan]:

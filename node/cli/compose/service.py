@@ -60,7 +60,7 @@ IGNORED_FIELDS = frozenset((
     "annotations", "attach", "blkio_config", "cgroup_parent", "cpu_count", "cpu_percent", "cpu_period", "cpu_quota",
     "develop", "dns", "dns_opt", "dns_search", "domainname", "expose", "external_links", "ipc", "isolation",
     "label_file", "labels", "logging", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj",
-    "platform", "profiles", "pull_policy", "pull_refresh_after", "runtime", "security_opt", "storage_opt",
+    "platform", "pull_policy", "pull_refresh_after", "runtime", "security_opt", "storage_opt",
     "userns_mode",
 ))  # fmt: skip
 """Unsupported fields that a service works without, and that are ignored with a warning."""
@@ -220,7 +220,7 @@ def enabled_services(path: str, services: Table, variables: Mapping[str, str | N
     profiles = {name: list_of(each.get("profiles") or []) for name, each in services.items() if isinstance(each, dict)}
     disabled = [name for name, each in profiles.items() if each and not active_profiles & {"*", *each}]
     if disabled:
-        print(f"fofoca: {path}: Skipping services whose profiles are not in {PROFILES}: {', '.join(disabled)}",
+        print(f"fofoca: {path}: Skipping services that need --profile or {PROFILES}: {', '.join(disabled)}",
               file=sys.stderr)  # fmt: skip
     if len(disabled) == len(services):
         raise CommandError(
@@ -356,7 +356,7 @@ def _field(name: str, value: Any, file: ComposeFile) -> Table:
         return {DIRECT_FIELDS[name]: parse_bool(value)}
     if name in DIRECT_FIELDS:
         return {DIRECT_FIELDS[name]: value}
-    if value is None or name.startswith("x-") or str(value).lower() in FALSE:
+    if value is None or name == "profiles" or name.startswith("x-") or str(value).lower() in FALSE:
         return {}
     if name not in IGNORED_FIELDS:
         raise ComposeFieldError("This field is not supported. Remove it if the service works without it.")

@@ -96,6 +96,7 @@ class Result:
 @pytest.fixture
 def fofoca(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     monkeypatch.delenv("FOFOCA_DEBUG", raising=False)
+    monkeypatch.delenv("FOFOCA_LAB", raising=False)
 
     def call(*args: str) -> Result:
         with pytest.raises(SystemExit) as ended:

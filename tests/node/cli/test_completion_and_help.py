@@ -6,8 +6,10 @@ from click.shell_completion import ShellComplete, get_completion_class
 
 from node.base.errors import AgentUnreachable
 from node.cli import completion
+from node.cli.command_tree import walk
 from node.cli.options.job import FULL_HELP
 from node.cli.program import program
+from node.cli.typed_options import find_command
 from node.command_support import connect
 
 
@@ -115,20 +117,12 @@ cluster.remove site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
 container.restore container.rm container.copy compose.build compose.rollback operation.cancel operation.logs
 login logout
+compose.restart container.restart schedule.logs service.start service.stop volume.create
 lab.up lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
 """
 """The commands that need no `--json`. They relay output, print a single word or file, or only confirm an action."""
 
 
-def commands(group, *path):
-    for name in group.list_commands(click.Context(group)):
-        command = group.get_command(click.Context(group), name)
-        if isinstance(command, click.Group):
-            yield from commands(command, *path, name)
-        elif not command.hidden:
-            yield ".".join((*path, name)), command
-
-
 def test_every_command_with_results_has_json_option():
-    without = {name for name, each in commands(program) if not any("--json" in option.opts for option in each.params)}
-    assert without == set(WITHOUT_JSON.split())
+    without = {each for _, each in walk(program) if not any("--json" in option.opts for option in each.params)}
+    assert without == {find_command(program, name.split(".")) for name in WITHOUT_JSON.split()}

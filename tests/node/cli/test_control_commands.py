@@ -104,7 +104,7 @@ def test_invalid_dependency_is_rejected(text: str) -> None:
 
 @pytest.mark.parametrize("command", ["wait", "job", "hold", "cancel", "explain"])
 def test_invalid_job_id_is_rejected(fofoca: Callable[..., Any], command: str) -> None:
-    for text in ("abc", "0", "1.x", "9" * 40):
+    for text in ("1abc", "0", "1.x", "9" * 40):
         result = fofoca(command, text)
         assert result.code == 2
         assert f"{text!r} is not a valid job ID. Use a whole number such as 12001" in result.err

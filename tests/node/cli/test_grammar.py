@@ -55,7 +55,7 @@ def listed(*ids, **fields):
 
 @pytest.fixture
 def named(agent):
-    agent.prepare("GET", "/v1/identity", {"user": "ana"})
+    agent.prepare("GET", "/v1/version", {"user": "ana"})
     agent.prepare("DELETE", "/v1/jobs/1002", {"state": "cancelled"})
     return agent
 

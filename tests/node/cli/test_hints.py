@@ -59,8 +59,8 @@ def unknown_word(invocation):
 
 
 def test_hint_checker_finds_unknown_commands_and_options():
-    assert [unknown_word(each) for each in ("service undo web", "exec --gpus 1", "logs 1 --follow")] == [
-        "undo", "--gpus", "",
+    assert [unknown_word(each) for each in ("service revert web", "exec --gpus 1", "logs 1 --follow")] == [
+        "revert", "--gpus", "",
     ]  # fmt: skip
 
 
@@ -88,11 +88,11 @@ def test_every_option_named_in_a_sentence_exists():
 @pytest.mark.parametrize(
     ("typed", "hint"),
     [
-        ("undrain n1", "Use `fofoca uncordon`."),
+        ("undrain n1", "Use `fofoca node uncordon`."),
         ("rollout undo web", "Use `fofoca service rollback`."),
         ("rollout restart web", "Use `fofoca service restart`."),
-        ("get nodes", "Use `fofoca nodes`."),
-        ("get pods", "Use `fofoca jobs`."),
+        ("get nodes", "Use `fofoca node ls`."),
+        ("get pods", "Use `fofoca job ls`."),
         ("service ls --user ana", "Use --owner."),
         ("submit -u ana", "Use --user."),
         ("submit --gres=gpu", "Use --extra."),

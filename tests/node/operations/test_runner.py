@@ -34,7 +34,7 @@ class World:
     """
 
     def __init__(self) -> None:
-        self.replicas, self.drained, self.full = 1, False, ""
+        self.replicas, self.drained, self.full, self.busy = 1, False, "", ""
         self.nodes = dict.fromkeys((*MOUNTED, "container.box.old"), "n1")
         self.files = {"container.box": "current", "container.box.old": "old"}
         self.after_request = lambda: None
@@ -42,7 +42,9 @@ class World:
     @property
     def is_running(self) -> bool:
         nodes = {self.nodes[each] for each in MOUNTED}
-        return bool(self.replicas) and len(nodes) == 1 and not (self.drained and "n1" in nodes)
+        return (
+            bool(self.replicas) and len(nodes) == 1 and self.busy not in nodes and not (self.drained and "n1" in nodes)
+        )
 
     async def send(self, _caller, request):
         await trio.sleep(0.1)
@@ -69,6 +71,7 @@ class World:
             case ["services", _, "scale"]:
                 self.replicas = body["replicas"]
         service = {"name": "box", "owner": "ana", "address": "", "image": "", "volumes": MOUNTED, "version": 1}
+        service["doing"] = "insufficient cpu"
         service |= {"replicas": self.replicas, "ready": self.is_running, "leaving": 0, "instances": [], "revision": 0}
         return [service] if path == ["services"] else service
 
@@ -147,6 +150,13 @@ async def test_failed_move_returns_the_volumes_that_have_moved(autojump_clock):
         {"n1"},
         True,
     )
+
+
+async def test_move_to_a_node_without_room_is_undone(autojump_clock):
+    (world := World()).busy = "n2"
+    operation, _ = await run("move", world)
+    assert operation.error["detail"].endswith("cannot start on its new node: insufficient cpu.")
+    assert (set(world.nodes.values()), world.is_running) == ({"n1"}, True)
 
 
 async def test_second_operation_is_refused_during_a_copy_and_supersedes_a_wait(autojump_clock):
