@@ -85,6 +85,7 @@ check: setup
 	@$(BIN)/python -m node.containers.runtime.programs --check
 
 docs: $(VENV)/.docs
+	@$(BIN)/python tools/manual_site.py
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
 
 $(VENV)/.docs: requirements/docs.txt $(STAMP)

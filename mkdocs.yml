@@ -28,6 +28,11 @@ theme:
 
 plugins:
   - search
+  - offline
+
+# The hook takes the navigation from docs/index.md, and adds local copies of the scripts that the theme would download.
+hooks:
+  - tools/manual_site.py
 
 markdown_extensions:
   - toc:
@@ -41,62 +46,3 @@ markdown_extensions:
         - name: mermaid
           class: mermaid
           format: !!python/name:pymdownx.superfences.fence_code_format
-
-nav:
-  - Overview: index.md
-  - quickstart.md
-  - concepts.md
-  - Guides:
-      - guides/batch-jobs.md
-      - Files and workflows: guides/workflows.md
-      - guides/task-logs.md
-      - guides/cron-jobs.md
-      - guides/slurm.md
-      - guides/services.md
-      - guides/compose.md
-      - guides/images.md
-      - guides/volumes.md
-      - guides/system-containers.md
-      - guides/operations.md
-      - guides/secrets.md
-      - guides/sites.md
-      - guides/capacity-planning.md
-      - guides/purchase-planning.md
-      - guides/python.md
-  - Operations:
-      - operations/install.md
-      - operations/network.md
-      - operations/security.md
-      - operations/local-accounts.md
-      - operations/devices.md
-      - operations/compute-nodes.md
-      - operations/scheduling-policy.md
-      - operations/accounting.md
-      - operations/placement.md
-      - operations/overcommit.md
-      - operations/high-availability.md
-      - operations/backup.md
-      - operations/maintenance.md
-      - operations/upgrade.md
-      - operations/monitoring.md
-      - operations/console.md
-      - operations/troubleshooting.md
-  - Reference:
-      - reference/cli.md
-      - reference/job-options.md
-      - reference/configuration.md
-      - reference/http-api.md
-      - reference/python-client.md
-      - reference/python-api.md
-      - reference/simulator.md
-      - reference/trace-formats.md
-      - reference/limits.md
-      - reference/benchmarks.md
-  - Internals:
-      - internals/architecture.md
-      - internals/gossip.md
-      - internals/queue.md
-      - internals/store.md
-      - internals/isolation.md
-      - internals/kernel-settings.md
-      - internals/stored-formats.md

@@ -105,7 +105,7 @@ class NodeSites:
         if self.config.listen is None:
             task_status.started()
             return
-        listen = split_address("door.listen", self.config.listen)
+        listen = split_address("gateway.listen", self.config.listen)
         from node.gateway.proxy.server import serve  # Few nodes run a gateway.
 
         async with trio.open_nursery() as nursery:

@@ -23,7 +23,7 @@ from node.base.config.ledger import LedgerSection
 from node.base.config.limits import LimitsSection
 from node.base.config.notify import NotifySection
 from node.base.config.resources import ResourcesSection
-from node.base.config.section import Section, unknown_key
+from node.base.config.section import Section, known_entries
 from node.base.config.sections import (
     ClusterSection,
     EventsSection,
@@ -74,7 +74,7 @@ class AgentConfig:
                 if not is_loopback(host):
                     raise InvalidConfig(name, host, "Use a loopback address, or set cluster.key_file.")
         if self.door.listen is not None:
-            split_address("door.listen", self.door.listen)
+            split_address("gateway.listen", self.door.listen)
         if len(str(self.socket_path)) > 101:
             raise InvalidConfig(
                 "node.data_dir",
@@ -134,12 +134,7 @@ def load(path: Path) -> AgentConfig:
 
 def from_tables(tables: Mapping[str, Any]) -> AgentConfig:
     sections = {section.section: section for section in all_sections()}
-    values: dict[str, Any] = {}
-    for name, table in tables.items():
-        if name not in sections:
-            raise InvalidConfig(name, table, unknown_key(name, list(sections)))
-        values[name] = sections[name].read(table)
-    return AgentConfig(**values)
+    return AgentConfig(**{name: sections[name].read(each) for name, each in known_entries(tables, sections).items()})
 
 
 def all_sections() -> list[type[Section]]:

@@ -32,9 +32,9 @@ class GatewaySection(
     front_ends: tuple[str, ...] = setting(
         (),
         'Networks of trusted reverse proxies, such as ["10.0.0.0/24"]. Their request headers (such as X-Backend) can '
-        "create and change the sites of any user. A client with a token of role `door` is also a trusted proxy.",
+        "create and change the sites of any user. A client with a token of role `gateway` is also a trusted proxy.",
         trade_off="Anyone in these networks can start containers as any user.",
-        unset="only clients with a token of role `door`",
+        unset="only clients with a token of role `gateway`",
     )
     mode: str = setting(
         "forward",
@@ -150,4 +150,4 @@ class GatewaySection(
             try:
                 ipaddress.ip_network(text)
             except ValueError:
-                raise InvalidConfig("door.front_ends", text, "Use a network such as 10.0.0.0/24.") from None
+                raise InvalidConfig("gateway.front_ends", text, "Use a network such as 10.0.0.0/24.") from None

@@ -6,7 +6,7 @@ import dataclasses
 from typing import Any
 
 from node.base.config.agent import AgentConfig, all_sections
-from node.base.config.section import declaration_of, describe_bounds, describe_type, fields_of
+from node.base.config.section import TERMS, declaration_of, describe_bounds, describe_type, documented, fields_of
 
 
 def to_toml(config: AgentConfig) -> str:
@@ -32,9 +32,11 @@ def document() -> str:
         "standalone node on loopback. The agent rejects unknown settings and invalid values at startup. Write sizes as",
         "bytes or as `64M` or `1.5G` (powers of 1024), durations as seconds or as `500ms`, `30s`, `5m` or `1h`, and",
         "CPU amounts as millicores or as a string such as `1.5` (cores) or `250m`.",
+        "",
+        f"Older names also work: {', '.join(f'`{old}` for `{new}`' for old, new in TERMS.items())}.",
     ]
     for section in all_sections():
-        lines += ["", f"## [{section.section}]", "", section.about, ""]
+        lines += ["", f"## [{documented(section.section)}]", "", section.about, ""]
         lines += ["| setting | type and range | default | description |", "|---|---|---|---|"]
         lines += [_table_row(entry, kind) for entry, kind in fields_of(section)]
     return "\n".join(lines) + "\n"
@@ -46,7 +48,7 @@ def _table_row(entry: Any, kind: Any) -> str:
     kind_and_bound = describe_type(entry.name, kind) + (f": {bound}" if bound else "")
     default = declaration.unset or f"`{_toml(entry.default)}`"
     meaning = f"{declaration.meaning} *{declaration.trade_off}*" if declaration.trade_off else declaration.meaning
-    return f"| `{entry.name}` | {kind_and_bound} | {default} | {meaning} |"
+    return f"| `{documented(entry.name)}` | {kind_and_bound} | {default} | {meaning} |"
 
 
 def _toml(value: Any) -> str:

@@ -16,7 +16,7 @@ import math
 import re
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Self
 
@@ -25,6 +25,9 @@ from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 
 TEXT_LENGTH_MAX = 4_096
 LIST_LENGTH_MAX = 1_000
+TERMS = {"door": "gateway", "stand_in": "failover", "stand_in_after_s": "failover_after_s"}
+"""The documented names of sections and settings that were released under another. Files can use either name. Generated
+files use the released one, so that a rollback can read them."""
 
 _QUANTITIES: dict[str, Callable[[str, str], float]] = {
     "_bytes": parse_size,
@@ -78,7 +81,7 @@ class Section:
 
     def __post_init__(self) -> None:
         for field, kind in fields_of(type(self)):
-            _check(f"{self.section}.{field.name}", getattr(self, field.name), kind, declaration_of(field))
+            _check(documented(self.section, field.name), getattr(self, field.name), kind, declaration_of(field))
 
     @classmethod
     def read(cls, table: object) -> Self:
@@ -87,14 +90,28 @@ class Section:
         Raises InvalidConfig for unknown keys, wrong types and values out of range.
         """
         if not isinstance(table, dict):
-            raise InvalidConfig(cls.section, table, f"The section must be a TOML table, written as [{cls.section}].")
+            name = documented(cls.section)
+            raise InvalidConfig(name, table, f"The section must be a TOML table, written as [{name}].")
         kinds = {field.name: kind for field, kind in fields_of(cls)}
-        values = {}
-        for key, value in table.items():
-            if key not in kinds:
-                raise InvalidConfig(f"{cls.section}.{key}", value, unknown_key(key, list(kinds)))
-            values[key] = _convert(f"{cls.section}.{key}", value, kinds[key])
-        return cls(**values)
+        given = known_entries(table, kinds, cls.section)
+        return cls(**{key: _convert(documented(cls.section, key), value, kinds[key]) for key, value in given.items()})
+
+
+def documented(*path: str) -> str:
+    """Return the name of a section or setting as the manual writes it."""
+    return ".".join(TERMS.get(each, each) for each in path)
+
+
+def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) -> dict[str, Any]:
+    """Return a table with the keys in `known`. Raises InvalidConfig for other keys, and for two names of one key."""
+    keys, entries = {spelling: each for each in known for spelling in (each, documented(each))}, {}
+    for spelling, value in table.items():
+        if (key := keys.get(spelling)) is None:
+            raise InvalidConfig(documented(*path, spelling), value, unknown_key(spelling, list(map(documented, known))))
+        if key in entries:
+            raise InvalidConfig(documented(*path, key), value, f"`{key}` is another name for it. Use only one of them.")
+        entries[key] = value
+    return entries
 
 
 def unknown_key(key: str, known: list[str]) -> str:

@@ -144,7 +144,7 @@ def check_user_name(name: str) -> str:
 def check_role(role: str) -> Role:
     """Return the role with this name. Raises InvalidValue if there is none."""
     try:
-        return Role(role)
+        return Role.DOOR if role == "gateway" else Role(role)
     except ValueError:
         raise InvalidValue("role", role, f"Use one of these roles: {', '.join(Role)}.") from None
 

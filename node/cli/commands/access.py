@@ -28,7 +28,7 @@ def _print_keys(nodes: list[dict[str, Any]]) -> None:
     output.print_table(head, [[node["name"], node["seals"], " ".join(node["ids"][1:]), node["why"]] for node in nodes])
 
 
-ROLES = ("user", "operator", "admin", "door")
+ROLES = ("user", "operator", "admin", "gateway", "door")
 
 
 @click.group()
@@ -196,7 +196,8 @@ def _revoke(text: str, agents: Agents) -> ApiResponse:
 @token.command("create", short_help="Create a token and print it.")
 @click.argument("name", required=False)
 @click.option("--user", metavar="NAME", help="Alternative to the NAME argument.")
-@click.option("--role", type=click.Choice(ROLES), default="user", show_default=True, help="Role of the user.")
+@click.option("--role", type=click.Choice(ROLES), default="user", show_default=True, metavar="ROLE",
+              help="user, operator, admin, or gateway for a reverse proxy.")  # fmt: skip
 @click.option("--lifetime", metavar="TIME", default="365d", show_default=True, help="How long the token is valid.")
 @click.option(
     "--key", "path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),

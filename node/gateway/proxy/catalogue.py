@@ -200,21 +200,21 @@ def read_apps(path: str | Path) -> dict[str, App]:
     try:
         tables = msgspec.convert(read_toml(path, BYTES_MAX), _File).app
     except OSError as error:
-        raise InvalidConfig("door.catalogue", str(path), f"The file cannot be read: {error.strerror}.") from None
+        raise InvalidConfig("gateway.catalogue", str(path), f"The file cannot be read: {error.strerror}.") from None
     except BadText as error:
-        raise InvalidConfig("door.catalogue", str(path), str(error)) from None
+        raise InvalidConfig("gateway.catalogue", str(path), str(error)) from None
     except msgspec.ValidationError as error:
-        raise InvalidConfig("door.catalogue", str(path), ": ".join(describe_field_error(error))) from None
+        raise InvalidConfig("gateway.catalogue", str(path), ": ".join(describe_field_error(error))) from None
     if len(tables) > APPLICATIONS_MAX:
         raise InvalidConfig(
-            "door.catalogue",
+            "gateway.catalogue",
             str(path),
             f"The file has {len(tables)} applications, and the limit is {APPLICATIONS_MAX}.",
         )
     apps = {name: _app(name, table) for name, table in tables.items()}
     for name, app in apps.items():
         for field, value, expected in problems(name, app):
-            raise InvalidConfig(f"door.catalogue: app.{name}.{field}", value, expected)
+            raise InvalidConfig(f"gateway.catalogue: app.{name}.{field}", value, expected)
     return apps
 
 
@@ -225,7 +225,7 @@ def _app(name: str, table: Mapping[str, Any]) -> App:
     except msgspec.ValidationError as error:
         field, expected = describe_field_error(error)
         value = table.get(re.split(r"[.\[]", field)[0])
-        raise InvalidConfig(f"door.catalogue: app.{name}.{field}", value, expected) from None
+        raise InvalidConfig(f"gateway.catalogue: app.{name}.{field}", value, expected) from None
 
 
 def problems(name: str, app: App) -> list[tuple[str, Any, str]]:

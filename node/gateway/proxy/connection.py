@@ -109,7 +109,7 @@ class ClientConnection:
             with trio.fail_after(config.head_timeout_s):
                 head = await self._stream.head(config.head_bytes_max)
         except trio.TooSlowError:
-            raise Refused(408, "slow", "The request headers did not arrive in time (door.head_timeout_s).") from None
+            raise Refused(408, "slow", "The request headers did not arrive in time (gateway.head_timeout_s).") from None
         if head is None:
             raise ClientGone
         return head
@@ -151,7 +151,7 @@ class ClientConnection:
         try:
             first = await self._stream.piece(body, self._state.config.stall_timeout_s)
         except trio.TooSlowError:
-            raise Refused(408, "slow", "The request body stalled for too long (door.stall_timeout_s).") from None
+            raise Refused(408, "slow", "The request body stalled for too long (gateway.stall_timeout_s).") from None
         except BackendFailed:
             raise ClientGone from None
         if len(first) > self._state.config.body_bytes_max:

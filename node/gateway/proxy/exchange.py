@@ -110,7 +110,7 @@ class HttpExchange(msgspec.Struct):
         except BackendFailed:
             raise ClientGone from None
         except trio.TooSlowError:
-            raise Refused(408, "slow", "The request body stalled for too long (door.stall_timeout_s).") from None
+            raise Refused(408, "slow", "The request body stalled for too long (gateway.stall_timeout_s).") from None
 
     async def _to_backend(self, data: bytes) -> bool:
         """Send data to the backend. Returns False if it stopped reading, which it may do after responding early."""
@@ -153,7 +153,7 @@ class HttpExchange(msgspec.Struct):
             if trio.current_time() >= self._due_s:
                 reason = (
                     "The application did not start its response in time (the application's answer_timeout, or "
-                    "door.answer_timeout_s)."
+                    "gateway.answer_timeout_s)."
                 )
                 raise Refused(504, "slow-backend", reason)
             if await self.moved():
@@ -229,5 +229,5 @@ def body_too_large(config: GatewaySection) -> Refused:
     return Refused(
         413,
         "too-large",
-        f"The request body exceeds the limit of {config.body_bytes_max:,} bytes (door.body_bytes_max).",
+        f"The request body exceeds the limit of {config.body_bytes_max:,} bytes (gateway.body_bytes_max).",
     )

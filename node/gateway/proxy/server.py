@@ -81,9 +81,9 @@ def _build_state(
         backends=BackendPool(),
         request_limits=ConcurrencyLimits(
             "active requests",
-            "door.connections_max",
+            "gateway.connections_max",
             config.connections_max,
-            "door.site_requests_max",
+            "gateway.site_requests_max",
             config.site_requests_max,
         ),
         metrics=metrics,
@@ -102,7 +102,9 @@ def slots_for(connections_max: int) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     possible = max(1, (soft - RESERVED_DESCRIPTORS) // 2)
     if possible < connections_max:
-        log.warning("the file descriptor limit is too low for door.connections_max", limit=soft, connections=possible)
+        log.warning(
+            "the file descriptor limit is too low for gateway.connections_max", limit=soft, connections=possible
+        )
     return min(possible, connections_max)
 
 
@@ -112,9 +114,9 @@ class _Server:
         self.slots = trio.Semaphore(slots_for(state.config.connections_max))
         self._client_limits = ConcurrencyLimits(
             "open connections",
-            "door.connections_max",
+            "gateway.connections_max",
             state.config.connections_max,
-            "door.client_connections_max",
+            "gateway.client_connections_max",
             state.config.client_connections_max,
         )
         self.connections = ServerConnections(

@@ -63,7 +63,11 @@ class SiteWaker:
         self._load_balancer = WeightedRoundRobin()
         self._site_cache: OrderedDict[tuple[str, ...], Site] = OrderedDict()
         self.waiting_limits = ConcurrencyLimits(
-            "waiting requests", "door.waiting_max", config.waiting_max, "door.site_waiting_max", config.site_waiting_max
+            "waiting requests",
+            "gateway.waiting_max",
+            config.waiting_max,
+            "gateway.site_waiting_max",
+            config.site_waiting_max,
         )
 
     async def wake_site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:

@@ -24,6 +24,7 @@ GROUPS = {key for key in KEYS for other in KEYS if other.startswith(f"{key}.")}
 NO_EFFECT = {
     "version": "obsolete, and without effect in Compose",
     "services.*.depends_on.*.required": "matters only if the dependency is disabled, as the conformance tests show",
+    "services.*.profiles": "only selects services, as the conformance tests show",
     "configs.*.name": "only names an external config",
     "secrets.*.name": "only names an external secret",
     "services.*.deploy.resources.reservations.devices.[].driver": "the nodes determine the driver of their GPUs",

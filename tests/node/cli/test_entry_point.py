@@ -76,7 +76,7 @@ def test_group_without_subcommand_shows_help(fofoca: Callable[..., Any], group: 
         (["submit", "--cpu", "-1", "--", "true"], "cpu"),
         (["submit", "--env", "=VALUE", "--", "true"], "=VALUE"),
         (["submit", "--time", "soon", "--", "true"], "soon"),
-        (["job", "abc"], "abc"),
+        (["job", "1abc"], "1abc"),
         (["job", "0"], "0"),
         (["wait"], "ID"),
         (["wait", "1001", "--timeout", "x"], "timeout"),

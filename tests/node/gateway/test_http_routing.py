@@ -157,7 +157,7 @@ async def test_invalid_site_header_is_named() -> None:
         assert (problem["type"], problem["field"]) == ("urn:fofoca:problem:invalid-value", "X-Memory-Limit")
         status, _, body = await fetch(gateway, **{**SITE_HEADERS, "X-Application": "nothing"})
         assert status == 404
-        assert "door.catalogue" in json.loads(body)["detail"], "an operator is told where applications come from"
+        assert "gateway.catalogue" in json.loads(body)["detail"], "an operator is told where applications come from"
         assert "demo;port=8080" in json.loads(body)["detail"]
         status, _, body = await fetch(gateway, **{**SITE_HEADERS, "X-Application": "demo;port=99999"})
         assert (status, json.loads(body)["field"]) == (400, "X-Application")
@@ -518,11 +518,11 @@ async def test_waiting_requests_are_limited_in_total_and_per_site() -> None:
         await until(lambda: gateway.counts.waiting == 3)
         status, headers, body = await fetch(gateway, "h1.example")
         assert (status, headers["retry-after"]) == (503, "2")
-        assert "door.waiting_max" in json.loads(body)["detail"]
+        assert "gateway.waiting_max" in json.loads(body)["detail"]
         # A client that disconnects frees its slot.
         await clients[2].stream.aclose()
         await until(lambda: gateway.counts.waiting == 2)
-        assert "door.site_waiting_max" in json.loads((await fetch(gateway, "h1.example"))[2])["detail"]
+        assert "gateway.site_waiting_max" in json.loads((await fetch(gateway, "h1.example"))[2])["detail"]
         assert gateway.counts.gone == 1
 
 
@@ -539,7 +539,7 @@ async def test_concurrent_requests_per_site_are_limited() -> None:
             client = await gateway.connect()
             await client.send(request())
             await until(lambda: sites.open[KEY] == 1)
-            assert "door.site_requests_max" in json.loads((await fetch(gateway))[2])["detail"]
+            assert "gateway.site_requests_max" in json.loads((await fetch(gateway))[2])["detail"]
         nursery.cancel_scope.cancel()
 
 

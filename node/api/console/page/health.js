@@ -3,8 +3,9 @@
 import { link } from './url.js';
 import { h } from './dom.js';
 import { plural, WAIT_LABELS } from './format.js';
+import { ownedKey } from './list_view.js';
 import { condition } from './nodes.js';
-import { isUnhealthy } from './service_actions.js';
+import { isContainer, isUnhealthy } from './service_actions.js';
 import { scheduleProblem } from './views/schedules.js';
 
 const RECENT_S = 3600;
@@ -49,7 +50,8 @@ export async function loadHealth(api, health, signal) {
 /**
  * Return the findings, most severe first. A 'critical' finding is a problem. A 'warning' is intentional or temporary.
  */
-function findings(nodes, { failed = [], waiting = [], restarts = [], restarting = [], services = [], schedules = [], cluster = {} }) {
+function findings(nodes, health) {
+  const { restarts = [], services = [], schedules = [], cluster = {} } = health;
   const found = [];
   const add = (kind, count, title, detail, href) => { if (count !== 0) found.push({ kind, count, title, detail, href }); };
   const nodesIn = (wanted) => nodes.filter((node) => condition(node) === wanted);
@@ -63,30 +65,35 @@ function findings(nodes, { failed = [], waiting = [], restarts = [], restarting 
   ofNodes('critical', 'unfit', 'unhealthy', (chosen) => shortList(chosen.map((node) => `${node.name}: ${node.trouble}`)));
   if (cluster.protected && !cluster.hosts_that_may_be_lost) {
     const unreachable = cluster.members.filter((member) => !member.well).map((member) => member.node);
-    add('critical', 'no', 'further host failure tolerated', unreachable.length ? `unreachable: ${shortList(unreachable)}` : `not highly available: ${shortList(cluster.unprotected)}`, link('cluster'));
+    add('critical', '0', 'further host failures tolerated', unreachable.length ? `unreachable: ${shortList(unreachable)}` : `not highly available: ${shortList(cluster.unprotected)}`, link('cluster'));
   }
   const unhealthy = services.filter(isUnhealthy);
-  add('critical', unhealthy.length, unhealthy.length === 1 ? 'unhealthy service' : 'unhealthy services',
-    shortList(unhealthy.map((service) => `${service.name}: ${service.ready} of ${service.replicas} ready`)),
-    link('services', { is: 'unhealthy' }));
+  for (const [noun, chosen] of [['service', unhealthy.filter((each) => !isContainer(each))], ['container', unhealthy.filter(isContainer)]]) {
+    add('critical', chosen.length, `unhealthy ${noun}${chosen.length === 1 ? '' : 's'}`,
+      shortList(chosen.map((service) => `${service.name}: ${service.ready} of ${service.replicas} ready`)), link(`${noun}s`, { is: 'unhealthy' }));
+  }
+  // The instances of an unhealthy service fail, restart or wait for the same cause.
+  const reported = new Set(unhealthy.map(ownedKey));
+  const ownCause = (jobs) => jobs.filter((job) => job.asked.kind !== 'service' || !reported.has(ownedKey(job)));
+  const [failed, waiting, restarting] = [health.failed, health.waiting, health.restarting].map((jobs) => ownCause(jobs ?? []));
   const late = schedules.filter(scheduleProblem);
   add('critical', late.length, late.length === 1 ? 'unhealthy schedule' : 'unhealthy schedules',
     shortList(late.map((each) => `${each.name}: ${scheduleProblem(each)}`)),
     link('schedules', { is: 'unhealthy' }));
-  add('critical', atLeast(failed), failed.length === 1 ? 'job failed' : 'jobs failed',
+  add('critical', atLeast(failed, health.failed), failed.length === 1 ? 'job failed' : 'jobs failed',
     `in the last hour: ${shortList(failed.map((job) => job.name))}`, link('queue/ended', { state: 'failed,lost', within: RECENT_S }));
   const times = new Map();
   for (const event of restarts) times.set(event.job, (times.get(event.job) ?? 0) + 1);
   add('critical', restarting.length, restarting.length === 1 ? 'job restarting' : 'jobs restarting',
     shortList(restarting.map((job) => `${job.name}: ${plural(times.get(job.id) ?? 0, 'time')} in 15 min`)), link('queue/all', { ids: restarting.map((job) => job.id).join() }));
   const stuck = waiting.filter((job) => job.unschedulable);
-  add('critical', atLeast(stuck, waiting), stuck.length === 1 ? 'job unschedulable' : 'jobs unschedulable',
+  add('critical', atLeast(stuck, health.waiting), stuck.length === 1 ? 'job unschedulable' : 'jobs unschedulable',
     shortList(stuck.map((job) => `${job.name}: ${job.unschedulable}`), '; '), link('queue/waiting', { state: 'pending', group: 'unschedulable' }));
   ofNodes('warning', 'cordoned', 'cordoned', named);
   const queued = waiting.filter((job) => !job.unschedulable);
   const reasons = new Map();
   for (const job of queued) reasons.set(job.waits_for || 'startup', (reasons.get(job.waits_for || 'startup') ?? 0) + 1);
-  add('warning', atLeast(queued, waiting), queued.length === 1 ? 'job waiting' : 'jobs waiting',
+  add('warning', atLeast(queued, health.waiting), queued.length === 1 ? 'job waiting' : 'jobs waiting',
     [...reasons].sort((a, b) => b[1] - a[1]).map(([reason, count]) => `${count} for ${WAIT_LABELS[reason] ?? reason}`).join(', '), link('queue/waiting', { state: 'pending', group: 'queued' }));
   ofNodes('plain', 'full', 'full', () => `of ${nodes.length}, with at least 95\u00a0% committed`);
   return found;

@@ -82,6 +82,7 @@ export class LogTail {
     let text = '';
     let at = { offset: '0', ...(this.attempt && { attempt: this.attempt }) };
     let ended = false;
+    let hasGaps = false;
     this.show('', 'reading');
     while (!ended && !reading.signal.aborted) {
       try {
@@ -89,9 +90,11 @@ export class LogTail {
         const data = await response.arrayBuffer();
         at = { offset: response.headers.get('x-next-offset') ?? at.offset, attempt: response.headers.get('x-attempt') ?? at.attempt };
         ended = response.headers.get('x-ended') === '1';
-        text += missing(response.headers.get('x-gaps'));
+        const gaps = missing(response.headers.get('x-gaps'));
+        hasGaps ||= gaps !== '';
+        text += gaps;
         text = (text + decoder.decode(data, { stream: true })).slice(-BUFFER_CHARACTERS);
-        if (data.byteLength || ended) this.show(text, ended ? 'complete' : 'following');
+        if (data.byteLength || ended) this.show(text, ended ? (hasGaps ? 'incomplete' : 'complete') : 'following');
         // All available output has been read, and following is off.
         if (!this.follow && !data.byteLength) break;
       } catch (error) {

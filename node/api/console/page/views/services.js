@@ -1,12 +1,11 @@
 // The lists of services and system containers.
 
 import { ownedPath, perform } from '../actions.js';
-import { param } from '../url.js';
 import { h } from '../dom.js';
 import { bytes } from '../format.js';
 import { badge, reason, toNode } from '../components.js';
 import { listView, ownedKey } from '../list_view.js';
-import { isContainer, isUnhealthy, serviceActions, serviceLink, serviceProblem, serviceState } from '../service_actions.js';
+import { isContainer, isUnhealthy, serviceLink, serviceProblem, serviceState } from '../service_actions.js';
 
 const toService = (service) => h('a', { href: serviceLink(service) }, service.name);
 
@@ -18,8 +17,7 @@ export function services(context) {
     empty: ['Create one with ', h('code', {}, 'fofoca service deploy'), '.'],
     async fetch(signal) {
       const { data, missing } = await context.api.get('/v1/services', { signal });
-      // The health summary counts system containers as services.
-      const listed = data.filter((each) => param('is') === 'unhealthy' || !isContainer(each));
+      const listed = data.filter((each) => !isContainer(each));
       return { data: listed.sort((a, b) => isUnhealthy(b) - isUnhealthy(a)), missing };
     },
     key: ownedKey,
@@ -42,6 +40,7 @@ export function containers(context) {
     empty: ['Create one with ', h('code', {}, 'fofoca container create'), '.'],
     fetch: (signal) => context.api.get('/v1/containers', { signal }),
     key: ownedKey,
+    unhealthy: (each) => each.started && each.state !== 'running',
     columns: ['container', 'state', 'owner', 'node', 'address', 'image', '#size', 'snapshots'],
     cells: (each) => [
       toService(each), badge(each.state), each.owner, toNode(each.node), each.address, each.image,
@@ -49,7 +48,7 @@ export function containers(context) {
     ],
     actions: {
       start: { label: 'Start', when: (each) => !each.started, run: (each) => send(each, 'start', 'Start', 'The container starts on its node.') },
-      restart: { ...serviceActions(context).restart, when: (each) => each.started },
+      restart: { label: 'Restart', when: (each) => each.started, run: (each) => send(each, 'restart', 'Restart', 'The container stops, and then starts again.') },
       snapshot: { label: 'Snapshot', run: (each) => send(each, 'snapshot', 'Snapshot', 'A running container is stopped, and then started again.') },
       stop: { label: 'Stop', critical: true, when: (each) => each.started, run: (each) => send(each, 'stop', 'Stop', 'The container keeps its files.', { name: each.name }) },
     },
