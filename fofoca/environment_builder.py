@@ -6,6 +6,7 @@ It runs in a work directory with the files of `SOURCE`, and creates `PACKAGES`, 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -52,6 +53,10 @@ def main() -> None:
         # uv retains the versions in an existing output file wherever the requirements allow them.
         options = ("--quiet", "--no-header")
         _run(uv, "pip", "compile", *options, REQUIREMENTS, "--constraint", CONSTRAINTS, "--output-file", VERSIONS)
+        with open(VERSIONS, encoding="utf-8") as file:
+            named = [line for line in file if re.match(r"[\w.-]+(\[.*\])?(==| @ )", line)]
+        with open(VERSIONS, "w", encoding="utf-8") as file:  # uv rejects a wheel's path or URL as a constraint.
+            file.writelines(named)
     lists = ("--requirement", REQUIREMENTS, "--constraint", CONSTRAINTS if has_hashes else VERSIONS)
     _run(uv, "pip", "install", "--target", target, "--compile-bytecode", *lists)
 

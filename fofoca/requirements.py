@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from urllib.parse import unquote
 
 from fofoca.errors import InvalidArgument
 
@@ -20,6 +21,8 @@ _DISTRIBUTIONS = (".whl", ".tar.gz", ".zip")
 _FILES = (".txt", ".in", ".toml", ".lock")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _REQUIREMENT = re.compile(rf"{_NAME.pattern}\s*(\[[^]]*]\s*)?($|[<>(;@]|[=!~]=|--hash)|[a-z+]+://|--?[a-z]")
+_FILE_URL = re.compile(rf"(?:{_NAME.pattern}\s*@\s*)?file://(/[^#;]+\.whl)(?:#\S*)?")
+"""The form in which `pip freeze` lists a local wheel."""
 _INCLUDE = re.compile(r"(?:-([rc])|--(r)equirement[\s=]|--(c)onstraint[\s=])\s*(.+)")
 
 
@@ -96,6 +99,8 @@ class _Reader:
                 joined = ""
 
     def add(self, line: str, base: Path, target: list[str], source: str) -> None:
+        if (local := _FILE_URL.fullmatch(line)) and os.path.isfile(unquote(local[1])):
+            line = unquote(local[1])
         if include := _INCLUDE.fullmatch(line):
             self.read_file(base / include[4], self.result.constraints if "c" in include.groups()[:3] else target)
         elif line.endswith(_DISTRIBUTIONS) and "://" not in line:

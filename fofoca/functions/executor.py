@@ -37,6 +37,8 @@ Value = TypeVar("Value")
 BATCHES_PER_SLOT = 2
 """More batches would balance uneven calls better, but each batch costs a container and an interpreter."""
 BATCHES_MAX = 10_000
+BUFFERED = "_buffered"
+"""The end of the token of a job that runs only a part of a map."""
 RESERVED_OPTIONS = ("array", "nodes", "tasks_per_node", "kind", "reuse", "dependency", "kill_on_invalid_dep")
 PER_CALL_OPTIONS = ("retries", "time", "artifact", "artifacts", "hold", "begin", "fields")
 """The options whose meaning would change if calls shared a job."""
@@ -243,7 +245,7 @@ class Executor(concurrent.futures.Executor):
 
         def submit_next() -> Results[Any]:
             count = None if buffersize is None else buffersize * (chunksize or 1)
-            job, batches = self._map(fn, islice(items, count), chunksize, return_exceptions)
+            job, batches = self._map(fn, islice(items, count), chunksize, return_exceptions, bool(buffersize))
             results = Results[Any](job, batches, deadline, return_exceptions=return_exceptions)
             results._submit_next = submit_next if batches and buffersize else None
             return results
@@ -251,7 +253,12 @@ class Executor(concurrent.futures.Executor):
         return submit_next()
 
     def _map(
-        self, fn: Callable[..., Any], items: Iterable[tuple[Any, ...]], chunksize: int | None, keep_going: bool
+        self,
+        fn: Callable[..., Any],
+        items: Iterable[tuple[Any, ...]],
+        chunksize: int | None,
+        keep_going: bool,
+        is_buffered: bool,
     ) -> tuple[Job | None, list[Batch]]:
         no_keywords: dict[str, Any] = {}
         calls = [(args, no_keywords) for args in items]
@@ -259,7 +266,7 @@ class Executor(concurrent.futures.Executor):
             return None, []
         self._require_open()
         size = chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
-        shape = MapShape(os.urandom(8).hex(), len(calls), size)
+        shape = MapShape(os.urandom(8).hex() + BUFFERED * is_buffered, len(calls), size)
         needs, references = dict[Future[Any], int](), self._jobs.references()
         chunks = (calls[start : start + size] for start in range(0, len(calls), size))
         function, *sections = (pickling.dumps(each, needs, Future, references) for each in (fn, *chunks))
@@ -298,6 +305,11 @@ class Executor(concurrent.futures.Executor):
         status = job.status()
         shape = MapShape.of(status.raw["asked"]["command"])
         sizes = dict(enumerate(shape.batch_sizes())) if shape else {task.index: 0 for task in job.tasks()}
+        if shape and shape.token.endswith(BUFFERED):
+            warn_caller(
+                f"Job {job.id} has only one part of a map with buffersize=, so the other values are omitted. "
+                "To attach to a whole map, create it without buffersize=."
+            )
         sources = {job: [task.index for task in job.tasks()]}
         if missing := sizes.keys() - set(sources[job]):
             for other in sorted(self.client.jobs(name=status.name, owner=status.owner), key=lambda each: -each.id):

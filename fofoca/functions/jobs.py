@@ -96,7 +96,9 @@ class Jobs:
         with self._lock:
             _ = self._common_uploads
             self._add_modules(modules)
-        if path := self._upload_changes.first_change(throttle=throttle):
+        if path := self._upload_changes.first_change(throttle=throttle) or self._modules.changes.first_change(
+            throttle=throttle
+        ):
             warn_caller(
                 f"{path} has changed since this Executor uploaded its files, and its calls still receive the earlier "
                 "files. Create a new Executor to upload them again."

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 
+from fofoca.functions.upload_changes import UploadChanges
 from fofoca.operations import warn_caller
 
 ENTRIES_MAX, BYTES_MAX = 20_000, 32 << 20
@@ -23,7 +24,8 @@ class LocalModules:
 
     def __init__(self) -> None:
         self.sources: dict[str, bytes] = {}
-        self._seen = {"", "__main__", "fofoca", *sys.stdlib_module_names}
+        self._seen = {"", "__main__", "fofoca"}
+        self.changes = UploadChanges(())
 
     def add(self, names: Iterable[str]) -> bool:
         """Add modules, each with its whole top-level package. Return whether `sources` has changed."""
@@ -31,7 +33,7 @@ class LocalModules:
         while pending:
             if (name := pending.pop()) not in self._seen:
                 self._seen.add(name)
-                sources = self._read(name)
+                sources = _warn_if_replaced(name) if name in sys.stdlib_module_names else self._read(name)
                 self.sources |= sources
                 pending += (each for source in sources.values() for each in _imports(source))
         return len(self.sources) > count
@@ -47,12 +49,22 @@ class LocalModules:
         try:
             size_bytes = sum(map(len, self.sources.values())) + sum(path.stat().st_size for path in paths.values())
             if len(entries) <= ENTRIES_MAX and size_bytes <= BYTES_MAX:
+                self.changes.add(paths.values())
                 return {target: path.read_bytes() for target, path in paths.items()}
             reason = f"it exceeds {ENTRIES_MAX:,} files or {BYTES_MAX >> 20} MiB of code"
         except OSError as error:
             reason = f"{error.filename} cannot be read ({error.strerror})"
         warn_caller(f"The module {name} is not sent to the tasks, because {reason}. {advice}")
         return {}
+
+
+def _warn_if_replaced(name: str) -> dict[str, bytes]:
+    """Warn if an own module has the name of a standard one. It is not sent, because the task would ignore it."""
+    path = getattr(sys.modules.get(name), "__file__", None) or ""
+    is_standard = os.path.realpath(path).startswith(os.path.dirname(os.path.realpath(os.__file__)))
+    if path.endswith(".py") and not is_standard and not _INSTALLED.search(path):
+        warn_caller(f"The tasks import the standard library's {name} instead of {path}. Rename your module.")
+    return {}
 
 
 def _entries(name: str) -> Iterator[tuple[str, Path]]:

@@ -14,19 +14,25 @@ CHECK_TIME_FRACTION_MAX = 0.1
 
 
 class UploadChanges:
-    """Compares the sizes and modification times of files with those at the time of its creation.
+    """Compares the sizes and modification times of files with those at the time when they were added.
 
     Removed files are ignored, because a caller may upload a temporary directory. Python's bytecode caches are
     ignored, because an import in the client creates them.
     """
 
     def __init__(self, paths: Iterable[str | os.PathLike[str]]) -> None:
-        self._roots = [os.path.realpath(each) for each in paths]
-        self._versions = dict(_file_versions(self._roots))
+        self._roots: list[str] = []
+        self._versions: dict[str, tuple[int, int]] = {}
         self._next_check = time.monotonic() + CHECK_INTERVAL_S
+        self.add(paths)
+
+    def add(self, paths: Iterable[str | os.PathLike[str]]) -> None:
+        roots = [os.path.realpath(each) for each in paths]
+        self._versions |= _file_versions(roots)
+        self._roots += roots
 
     def first_change(self, *, throttle: bool) -> str | None:
-        """Return the path of a modified or new file. After it has returned a path, it always returns None.
+        """Return the path of a modified or new file. The files that were added so far are then no longer checked.
 
         With `throttle`, the files are not checked if the previous check was recent.
         """

@@ -209,11 +209,11 @@ class WarmPool:
     def _connect(self, job: Job, node: str, uploads: set[str]) -> Session:
         try:
             return Session(self._jobs, job, node, uploads)
-        except ApiProblem:
+        except ApiProblem as error:
             if any(each.name == node and each.labels.get("runtime") == "process" for each in self._jobs.client.nodes()):
                 expected = f"Warm workers need containers, but node {node} runs plain processes. Omit keep_warm."
                 raise InvalidArgument("keep_warm", self._keep_s, expected) from None
-            raise
+            raise self._explain(job, error) from None
 
     def _fail_start(self, worker: _Worker, error: Exception) -> None:
         """Try again, continue with fewer workers, or fail the waiting calls if no worker is left."""
@@ -282,7 +282,8 @@ class WarmPool:
         """Queue the call of a lost worker again, or fail it."""
         if (call := worker.call) is not None and not call.is_cancelled:
             call.attempts += 1
-            reason = self._explain(worker, error) if call.attempts >= ATTEMPTS_MAX else None
+            assert worker.job is not None
+            reason = self._explain(worker.job, error) if call.attempts >= ATTEMPTS_MAX else None
             with self._changed:
                 worker.call, call.future._is_started = None, False
                 if reason is None:
@@ -292,12 +293,11 @@ class WarmPool:
                 call.receiver.fail(reason)
         self._remove(worker)
 
-    def _explain(self, worker: _Worker, error: Exception) -> Exception:
+    def _explain(self, job: Job, error: Exception) -> Exception:
         """Return the reason for which the worker's job has failed, or else the error of its session."""
-        assert worker.job is not None
         try:
-            worker.job.wait(EXIT_WAIT_S)
-            status, (task,) = self._jobs.run(self._jobs.operations.tasks(worker.job.id))
+            job.wait(EXIT_WAIT_S)
+            status, (task,) = self._jobs.run(self._jobs.operations.tasks(job.id))
         except ClientError:
-            return error if isinstance(error, ApiProblem) else JobFailed(worker.job.id, "lost", str(error))
+            return error if isinstance(error, ApiProblem) else JobFailed(job.id, "lost", str(error))
         return crash_of(status, task)

@@ -80,22 +80,30 @@ class _Initializer:
     """Runs the initializer once, and shares the global variables that it uses with the calls.
 
     cloudpickle gives the functions of each pickle new global variables, with the values that they have in the client.
+    Those replace the process's own values only if the client has changed them in the meantime.
     """
 
     def __init__(self) -> None:
         self._is_done = False
         self._namespaces: dict[str, dict[str, Any]] = {}
         self._owned: list[tuple[dict[str, Any], str]] = []
+        self._received: dict[tuple[int, str], object] = {}
 
     def run(self) -> None:
         if not self._is_done and os.path.exists(_path(INITIALIZER)):
             with open(_path(INITIALIZER), "rb") as file:
                 unpickler = _Unpickler(file, [])
                 function, args = unpickler.load()
-            function(*args)
             for each in unpickler.definitions:
                 if (namespace := getattr(each, "__globals__", None)) is not None:
                     self._namespaces[namespace.get("__name__", "")] = namespace
+            self._received = {
+                (id(namespace), name): _comparable(value)
+                for namespace in self._namespaces.values()
+                for name, value in namespace.items()
+                if not name.startswith("__")
+            }
+            function(*args)
             self._owned = [(namespace, name) for namespace in self._namespaces.values() for name in namespace]
         self._is_done = True
 
@@ -104,6 +112,25 @@ class _Initializer:
 
     def snapshot(self) -> list[tuple[dict[str, Any], str, object]]:
         return [(namespace, name, namespace[name]) for namespace, name in self._owned if name in namespace]
+
+    def restore(self, namespace: dict[str, Any], name: str, own: object) -> None:
+        """Undo the effect of unpickling on a variable, unless the client has changed its value."""
+        key = id(namespace), name
+        if key in self._received and namespace[name] is not own:
+            previous, self._received[key] = self._received[key], _comparable(namespace[name])
+            if previous != self._received[key]:
+                return
+        namespace[name] = own
+
+
+def _comparable(value: Any, depth: int = 0) -> object:
+    """Return an immutable copy of the plain data in a value. Other objects compare equal if their types' names do."""
+    if value is None or isinstance(value, (bool, int, float, complex, str, bytes)):
+        return type(value).__name__, value if value == value else "nan"
+    if depth < 8 and isinstance(value, (list, tuple, dict, set, frozenset)) and len(value) <= 10_000:
+        items = (_comparable(each, depth + 1) for each in (value.items() if isinstance(value, dict) else value))
+        return frozenset(items) if isinstance(value, (set, frozenset)) else tuple(items)
+    return value.__code__ if isinstance(value, type(_comparable)) else type(value).__name__
 
 
 _initializer = _Initializer()
@@ -125,7 +152,7 @@ class _Unpickler(pickle.Unpickler):
             value = super().load()
         finally:
             for namespace, name, own in saved:
-                namespace[name] = own
+                _initializer.restore(namespace, name, own)
         for each in self.definitions:  # `multiprocessing` pickles them by name.
             if each.__module__ == "__main__" and each.__qualname__.isidentifier():
                 setattr(sys.modules["__main__"], each.__qualname__, each)
@@ -551,10 +578,20 @@ def _set_up(client_paths: list[str]) -> None:
     sys.path[:1] = [_path(DIRECTORY + "/lib"), _ROOT]
     # The sent modules come last, because an original on a shared file system also has its data files.
     sys.path += [path for path in (*client_paths, _path(MODULES)) if path not in sys.path]
+    for name in os.listdir(MODULES) if os.path.isdir(MODULES) else ():
+        _report_shadowing(name.removesuffix(".py"))
     for name in THREAD_VARIABLES if THREADS in os.environ else ():
         os.environ.setdefault(name, os.environ[THREADS])
     # The functions of the client's main script are published in this module, and must not replace the worker's.
     sys.modules["__worker__"], sys.modules["__main__"] = sys.modules["__main__"], type(sys)("__main__")
+
+
+def _report_shadowing(name: str) -> None:
+    import importlib.machinery
+
+    origin = getattr(importlib.machinery.PathFinder.find_spec(name), "origin", None) or ""
+    if name != "fofoca" and (origin.startswith(_path(PACKAGES)) or "-packages/" in origin):
+        sys.stderr.write(f"fofoca: warning: The task imports {origin} instead of your own module {name}.\n")
 
 
 def _exit_despite_threads(exit_code: int) -> None:

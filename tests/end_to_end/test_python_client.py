@@ -279,6 +279,8 @@ def test_pip_builds_once_with_the_clients_versions_from_the_operators_index(
         pools = [library.Executor(client, cpu=0.1, pip=["demo-app"]) for _ in range(2)]
     assert [each.submit(versions).result(TIMEOUT_S) for each in pools] == [["1", "1"]] * 2
     assert len([each for each in client.jobs() if each.name.startswith("pip-")]) == 1
+    (local,) = tmp_path.glob("index/*/demo_app-1-*.whl")
+    assert library.Executor(client, cpu=0.1, pip=[str(local)]).submit(versions).result(TIMEOUT_S) == ["1", "2"]
     with pytest.raises(library.JobFailed, match=r"cannot install the packages: .*demo-missing"):
         library.Executor(client, cpu=0.1, pip=["demo-missing"]).submit(abs, 1)
     Path("requirements.txt").write_text("demo-app  # unpinned\n")
@@ -294,6 +296,29 @@ def test_pip_builds_once_with_the_clients_versions_from_the_operators_index(
     assert "demo-core==2" in submitted.err
     job = client.job(int(submitted.out))
     assert (job.wait(TIMEOUT_S).state, job.logs()) == ("succeeded", "2\n")
+
+
+def test_initializer_keeps_its_state_unless_the_client_changes_it(client: library.Client) -> None:
+    script = {"__name__": "script", "LIMIT": 1, "MODEL": None, "CACHE": {}}
+    source = "def setup():\n global MODEL\n MODEL = CACHE['a'] = LIMIT\ndef state(): return LIMIT, MODEL, CACHE"
+    exec(source, script)
+    with library.Executor(client, cpu=0.1, initializer=script["setup"]) as pool:
+        assert pool.submit(script["state"]).result(TIMEOUT_S) == (1, 1, {"a": 1})
+        script["LIMIT"] = 2
+        assert pool.submit(script["state"]).result(TIMEOUT_S) == (2, 1, {"a": 1})
+
+
+def test_edited_module_and_partial_map_cause_warnings(client: library.Client, tmp_path, monkeypatch) -> None:
+    (source := tmp_path / "edited.py").write_text("def same(x): return x")
+    monkeypatch.syspath_prepend(tmp_path)
+    with library.Executor(client, cpu=0.1) as pool:
+        results = pool.map(importlib.import_module("edited").same, range(2), buffersize=1)
+        assert list(results) == [0, 1]
+        with pytest.warns(library.ClusterWarning, match="only one part"):
+            assert list(pool.attach_map(results.job)) == [1]
+        source.write_text("def same(x): return -x")
+        with pytest.warns(library.ClusterWarning, match="edited.py has changed"):
+            pool.submit(abs, 1)
 
 
 def test_warning_of_a_background_submission_points_to_the_call(client: library.Client) -> None:

@@ -44,7 +44,7 @@ class TrustedProxies:
             principal = self._verify(token)
             if principal.role not in _ROLES:
                 raise NotPermitted(
-                    f"X-Fofoca-Token: {principal.name} has the role {principal.role}. Use a token with the role gateway."
+                    f"X-Fofoca-Token: {principal.name} has the role {principal.role}. Use the role gateway."
                 )
             return Sender(address, trusted_proxy=True)
         by_authorization = self._authorized(fields.values("authorization"))
