@@ -212,6 +212,7 @@ def step_variables(
         "NTASKS": request.rank_count,
         "NPROCS": request.rank_count,
         "NNODES": len(names),
+        "NTASKS_PER_NODE": parsed.get("ntasks-per-node") or None,
         "CPUS_PER_TASK": parsed.get("cpus-per-task") or None,
         "CPUS_ON_NODE": request.cpus_per_task * max(request.tasks_per_node) if exact else None,
         "DISTRIBUTION": "cyclic" if request.cyclic else "block",
@@ -254,7 +255,8 @@ def encode_launch_spec(
 ) -> bytes:
     """Encode the launch specification that `srun --part` reads on the step's node with index `node_index`."""
     texts = "".join(f"{text}\0" for text in _texts(parsed, request, step, node_index, environment))
-    texts += f"d{parsed.get('chdir', directory)}\0u{umask:o}\0R{limits}\0"
+    texts += f"C{directory}\0d{os.path.join(directory, parsed.get('chdir')) if 'chdir' in parsed else directory}\0"
+    texts += f"u{umask:o}\0R{limits}\0"
     content = texts.encode("utf-8", "surrogateescape")
     return b"%d\n%b" % (len(content), content)
 

@@ -14,7 +14,7 @@ ONLY_FOR_JOBS = "workflow", "pip", "test_only"
 
 @click.command("create", cls=JobCommand, params=[each for each in submit.params if each.name not in ONLY_FOR_JOBS])
 def create(**given: Any) -> None:
-    """Create or replace a schedule. It needs --every and --name, and accepts the options of `submit`."""
+    """Create or replace a schedule. It needs --every, and accepts the options of `submit`."""
     if given["every"] is None:
         raise click.UsageError("A schedule needs --every, such as --every day@03:00.")
     assert submit.callback is not None

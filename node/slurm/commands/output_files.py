@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 
 from node.base.errors import NodeError
@@ -10,6 +11,8 @@ from node.slurm.option_parser import ParsedOptions
 from node.slurm.steps import StepRequest
 
 NO_FILES = ("", "all", "none")
+_PER_TASK = re.compile(r"%[0-9]*[tnN]")
+"""Such a name is relative to the tasks' directory, and any other to srun's (see srun_tasks.c)."""
 
 
 def truncate_output_files(
@@ -37,11 +40,11 @@ def truncate_output_files(
         "a": variables.get("SLURM_ARRAY_TASK_ID", "4294967294"), "u": variables.get("USER", ""),
         "x": variables.get("SLURM_JOB_NAME", ""),
     }  # fmt: skip
-    directory = parsed.get("chdir", directory)
+    of_tasks = os.path.join(directory, parsed.get("chdir"))
     tasks = [(rank, node_index) for node_index, ranks in enumerate(request.ranks) for rank in ranks]
     files = {
         os.path.join(
-            directory,
+            of_tasks if _PER_TASK.search(pattern.replace("%%", "")) else directory,
             expand_file_pattern(pattern, {**values, "t": str(rank), "n": str(node_index), "N": names[node_index]}),
         )
         for pattern in patterns

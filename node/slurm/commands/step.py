@@ -342,7 +342,8 @@ def _wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on
         try:
             code = part.wait()
         except (ClientError, OSError) as error:
-            print(f"srun: error: {error}", file=sys.stderr)
+            reason = "its job is ending" if isinstance(error, ApiProblem) and error.status == 404 else error
+            print(f"srun: error: Lost the step's tasks on one node: {reason}", file=sys.stderr)
         codes.append(code if code >= 0 else 128 - code)
         if codes[-1] and kill_on_failure:
             for other in parts:

@@ -437,6 +437,13 @@ def test_script_writes_to_its_output_file_itself_and_the_log_follows(ana: User, 
     assert ana.fofoca.ok("logs", task).out.split() == ["first", "1", *map(str, range(1, 200_001))]
 
 
+def test_files_of_a_step_are_in_the_same_directory_on_every_node(ana: User) -> None:
+    steps = "cd sub; srun -i in -o all cat; srun -D below -o part.%t cat ../in"
+    ana.shell("mkdir -p sub/below; echo right >sub/in; echo wrong >in")
+    ana.shell('sbatch -W -N2 --mem=50M -o /dev/null --wrap "$1"', steps)
+    assert ana.shell("cat sub/all sub/below/part.0 sub/below/part.1").out == "right\n" * 4
+
+
 def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: User) -> None:
     first = "trap 'sleep 2; echo saved >>order; exit 1' TERM; scontrol requeue $SLURM_JOB_ID; sleep 60 & wait"
     ana.write("twice.sh", f'#!/bin/bash\n[ -z "$SLURM_RESTART_COUNT" ] || exec echo again >>order\n{first}\n')

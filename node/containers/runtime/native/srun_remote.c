@@ -51,6 +51,11 @@ static void apply_directive(char *at) {
         case 'd':
             self.directory = at + 1;
             break;
+        case 'C':
+            if (chdir(at + 1) < 0) {
+                break; /* a node that lacks srun's directory uses the job's */
+            }
+            break;
         case 'i':
             self.input = at + 1;
             break;

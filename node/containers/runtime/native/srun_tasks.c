@@ -92,6 +92,26 @@ static int is_rank(const char *text, int *rank) {
     return *text && !*end;
 }
 
+/* Open the expansion of a pattern. As in Slurm, a name that differs between tasks or nodes is relative to the tasks'
+ * directory, and any other name to srun's. */
+static int open_expanded(const char *path, const char *pattern, int flags) {
+    int is_remote = 0, directory = AT_FDCWD;
+    for (const char *at = pattern; (at = strchr(at, '%')) && *(at += 1 + strspn(at + 1, "0123456789")); at++) {
+        is_remote |= !!strchr("tnN", *at);
+    }
+    if (is_remote && self.directory && *path != '/' && (directory = open(self.directory, O_PATH | O_CLOEXEC)) < 0) {
+        directory = AT_FDCWD; /* the task reports its missing directory */
+    }
+    int fd = openat(directory, path, flags, 0666);
+    if (fd < 0) {
+        fail(path);
+    }
+    if (directory >= 0) {
+        close(directory);
+    }
+    return fd;
+}
+
 /* Return the descriptor for a task's output: srun's own stream, /dev/null or a file. Tasks share a file of the same
  * name. */
 static int open_output(struct task *task, const char *pattern, int own) {
@@ -114,10 +134,7 @@ static int open_output(struct task *task, const char *pattern, int own) {
             return files[each];
         }
     }
-    int fd = open(path, flags | (self.append ? 0 : O_TRUNC), 0666);
-    if (fd < 0) {
-        fail(path);
-    }
+    int fd = open_expanded(path, pattern, flags | (self.append ? 0 : O_TRUNC));
     if (!(names[count] = strdup(path))) {
         fail(path);
     }
@@ -139,11 +156,7 @@ static int open_input(struct task *task) {
         return open("/dev/null", O_RDONLY | O_CLOEXEC);
     }
     expand(path, self.input, task);
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    if (fd < 0) {
-        fail(path);
-    }
-    return fd;
+    return open_expanded(path, self.input, O_RDONLY | O_CLOEXEC);
 }
 
 int exec_command(void) {
