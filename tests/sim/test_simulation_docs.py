@@ -61,7 +61,7 @@ def test_public_names_are_importable_and_documented() -> None:
 
 def test_python_guide_passes_as_doctest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    page = DOCS / "guides/python.md"
+    page = DOCS / "reference/simulator-examples.md"
     text = re.sub(r"```(pycon)?\n", "\n", page.read_text())
     tour = doctest.DocTestParser().get_doctest(text, {}, "the tour", str(page), 0)
     output: list[str] = []
