@@ -438,10 +438,10 @@ def test_script_writes_to_its_output_file_itself_and_the_log_follows(ana: User, 
 
 
 def test_files_of_a_step_are_in_the_same_directory_on_every_node(ana: User) -> None:
-    steps = "cd sub; srun -i in -o all cat; srun -D below -o part.%t cat ../in"
+    steps = "cd sub; srun -i in -o both cat; srun -D below -o part.%t cat ../in"
     ana.shell("mkdir -p sub/below; echo right >sub/in; echo wrong >in")
-    ana.shell('sbatch -W -N2 --mem=50M -o /dev/null --wrap "$1"', steps)
-    assert ana.shell("cat sub/all sub/below/part.0 sub/below/part.1").out == "right\n" * 4
+    ana.shell('sbatch -W -N2 --mem=50M -o steps.log --wrap "$1"', steps)
+    assert ana.shell("cat steps.log sub/both sub/below/part.0 sub/below/part.1").out == "right\n" * 4, ana.shell("grep -r . sub steps.log").out
 
 
 def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: User) -> None:
