@@ -44,8 +44,8 @@ def rules_with(**named) -> JobPolicy:
 
 
 def test_manual_names_the_bound_of_every_option_that_holds_something():
-    text = (Path(__file__).parents[3] / "docs/operations/accounting.md").read_text()
-    table = text.partition("## Bound what users choose")[2].partition("\n## ")[0]
+    text = (Path(__file__).parents[3] / "docs/reference/settings.md").read_text()
+    table = text.partition("\n## Policy\n")[2].partition("\n## ")[0]
     assert {each.name for each in OPTIONS if each.name and f"`--{each.name}`" not in table} == set(HOLD_NOTHING.split())
 
 
