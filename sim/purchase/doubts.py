@@ -21,6 +21,8 @@ from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR
 UNEXPLAINED_MAX = 0.5
 UNKNOWN_JOBS_MAX = 1 / 3
 IMPOSSIBLE_MAX = 0.05
+ESTIMATED_MAX = 0.1
+"""The share by which jobs that never started may raise the demand although no recorded wait misses the target."""
 EXCESS_MAX, RUNS_MIN = 0.02, 50
 """Suspended jobs and rounded times cause a small excess."""
 RELEVANT_SHARE = 0.1
@@ -37,6 +39,7 @@ MISSING_INPUTS = {
     "reservations, and add the limits with --assoc and --qos if you have not.",
     "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
     "waiting for resources, remove their rows.",
+    "real_demand": "If those jobs were mistakes, remove their rows. If they are pending, export again later.",
     "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --retire.",
     "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
     "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
@@ -120,19 +123,28 @@ def wait_doubts(
 
 
 def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
-    """Yield a doubt if jobs waited in vain although a replay starts them soon. `demand` includes those jobs."""
+    """Yield a doubt if a replay contradicts the waits of jobs that never started. `demand` includes those jobs."""
     work, ran = demand.source.workload, recorded.source.workload
     if len(work) == len(ran) or not work.recorded_waits_s:
         return
     replay = cache(demand.replay)
     for metric in metrics:
         waits_s, of_ran_s = (_of_jobs(each, each.recorded_waits_s, metric) for each in (work, ran))
+        count, bound_s = len(waits_s) - len(of_ran_s), max(NEGLIGIBLE_S, metric.target.bound)
+        if count and metric.statistic(waits_s) < bound_s and _core_s(work) > (1 + ESTIMATED_MAX) * _core_s(ran):
+            simulated_s = _paired_waits(work, replay().starts_s, metric)[1]
+            if metric.statistic(simulated_s) > ROUGH_FACTOR * bound_s:
+                reason = (
+                    f"The recorded waits meet the target, but much of the demand is from {count:,} jobs that never "
+                    "started. They were cancelled early or submitted at the very end, so their run times are unknown."
+                )
+                yield Doubt(reason, ["real_demand"])
+                return
         if sum(waits_s) - sum(of_ran_s) <= UNEXPLAINED_MAX * sum(waits_s):
             continue
         recorded_s, simulated_s = _paired_waits(work, replay().starts_s, metric)
         is_relevant = metric.statistic(recorded_s) > max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
         if is_relevant and sum(recorded_s) > ROUGH_FACTOR * sum(simulated_s):
-            count = len(waits_s) - len(of_ran_s)
             reason = f"{count:,} jobs waited and never started, but the described cluster had room for them."
             yield Doubt(reason, ["limits", "holds"])
             return
@@ -159,6 +171,10 @@ def idle_doubts(scenario: Scenario, metrics: Sequence[WaitTarget], starts_s: Seq
                 f"{format_wait(recorded_s)}. The nodes and settings do not explain this, and new nodes may not help."
             )
             yield Doubt(reason, ["limits", "holds"])
+
+
+def _core_s(work: Workload) -> float:
+    return sum(need * run_s for need, run_s in zip(work.needs, work.run_s, strict=True))
 
 
 def _of_jobs(work: Workload, values: Sequence[float | None], metric: WaitTarget) -> list[float]:

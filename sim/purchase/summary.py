@@ -99,7 +99,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines.append(f"This includes {_count(request.spare, 'spare node')} of each type.")
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
-    lines.append(f"With {describe_load(plan)}, {_waits(plan, best.forecast)}.")
+    lines.append(f"With {'the purchase and ' * bool(best.add)}{describe_load(plan)}, {_waits(plan, best.forecast)}.")
     lines += _verdicts(plan)
     low, high = plan.cost_range
     if low < high and plan.is_feasible:

@@ -306,9 +306,14 @@ class _Reader:
 
 
 def _element_count(job: str) -> int:
-    """Return the number of pending array elements in an ID such as `7_[1-9:2,20%4]`, or 1 for any other ID."""
-    ranges = _ELEMENTS.findall(job.partition("[")[2].partition("%")[0])
-    return sum(len(range(int(first), int(last or first) + 1, int(step or 1))) for first, last, step in ranges) or 1
+    """Return how many of the pending array elements in an ID such as `7_[1-9:2,20%4]` may start, or 1 for any other ID.
+
+    The elements beyond the throttle wait for each other, and not for resources.
+    """
+    listed, _, throttle = job.partition("[")[2].rstrip("]").partition("%")
+    ranges = _ELEMENTS.findall(listed)
+    count = sum(len(range(int(first), int(last or first) + 1, int(step or 1))) for first, last, step in ranges) or 1
+    return min(count, int(throttle) or count) if throttle.isdecimal() else count
 
 
 def _memory_mib(match: re.Match[str], need: int, nodes: int) -> int:

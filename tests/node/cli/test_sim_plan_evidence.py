@@ -49,12 +49,13 @@ def test_overloaded_cluster_misses_even_a_generous_target(fofoca):
     ("row", "count"),
     [
         (never_started(9), 1),
-        (never_started("9_[1-9:2,20%4]"), 6),
+        (never_started("9_[1-9:2,20]"), 6),
+        (never_started("9_[1-9:2,20%4]"), 4),
         (never_started(9, end=BEGIN + 600), 1),
         (never_started(9, end=BEGIN + 60), 0),
         (never_started(9, eligible="Unknown"), 0),
     ],
-    ids=["pending", "pending array", "cancelled late", "cancelled at once", "held"],
+    ids=["pending", "pending array", "throttled array", "cancelled late", "cancelled at once", "held"],
 )
 def test_jobs_that_waited_in_vain_are_demand(fofoca, row, count):
     result = plan(fofoca, [ran(1, 0, 0, HOUR), ran(2, 0, 0, HOUR), row], "--target", "max_wait<1m")
@@ -198,3 +199,10 @@ def test_queue_of_another_partition_does_not_hide_jobs_that_gave_up(fofoca):
     rows = [ran(job, 0, job * HOUR, HOUR) for job in range(12)]
     rows.append(never_started(20, end=BEGIN + 5 * HOUR).replace("|p|", "|q|"))
     assert plan(fofoca, rows, "--target", "q:max_wait<1h")["verdict"] == "cannot_tell"
+
+
+def test_batch_that_was_cancelled_early_does_not_decide_a_purchase(fofoca):
+    rows = [ran(job, job * HOUR, 0, HOUR) for job in range(24)]
+    rows += [never_started(100 + job, end=BEGIN + 600) for job in range(50)]
+    result = plan(fofoca, rows, "--target", "p95_wait<2h")
+    assert (result["verdict"], result["doubts"][0]["missing"]) == ("cannot_tell", ["real_demand"])
