@@ -62,6 +62,8 @@ def test_every_documented_command_exists_with_its_options() -> None:
         text = page.read_text().replace("\\\n", " ")
         for line in re.findall(r"(?:^ *|`|\$ |\$\(|bin/)fofoca ([a-z][^`\n]*)", text, re.MULTILINE):
             words = re.split(r" #|[;|&]| [<>]", re.sub(r"'[^']*'|\"[^\"]*\"", "QUOTED", line))[0].split()
+            if words[0] == "job" and re.match(r"[0-9A-Z$]", "".join(words[1:2])):
+                words.insert(1, "show")  # its default verb
             command: click.Command = program
             while isinstance(command, click.Group) and words and not words[0].startswith("-"):
                 subcommand = command.get_command(click.Context(command), words.pop(0))

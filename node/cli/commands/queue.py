@@ -205,7 +205,7 @@ def _counts(tasks: dict[str, int]) -> str:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with times in whole milliseconds.")
 @connect.connection_options
 def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
-    """Show the resources that finished attempts reserved and used, summed by day, user, account or job."""
+    """Show the resources that tasks have reserved and used, summed by day, user, account or job."""
     chosen = keys.split(",")
     unknown = next((key for key in chosen if key not in KEYS), None)
     if unknown is not None:
