@@ -441,7 +441,7 @@ def test_files_of_a_step_are_in_the_same_directory_on_every_node(ana: User) -> N
     steps = "cd sub; srun -i in -o both cat; srun -D below -o part.%t cat ../in"
     ana.shell("mkdir -p sub/below; echo right >sub/in; echo wrong >in")
     ana.shell('sbatch -W -N2 --mem=50M -o steps.log --wrap "$1"', steps)
-    assert ana.shell("cat steps.log sub/both sub/below/part.0 sub/below/part.1").out == "right\n" * 4, ana.shell("grep -r . sub steps.log").out
+    assert ana.shell("cat steps.log sub/both sub/below/part.0 sub/below/part.1").out == "right\n" * 4
 
 
 def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: User) -> None:
