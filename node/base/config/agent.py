@@ -134,7 +134,8 @@ def load(path: Path) -> AgentConfig:
 
 def from_tables(tables: Mapping[str, Any]) -> AgentConfig:
     sections = {section.section: section for section in all_sections()}
-    return AgentConfig(**{name: sections[name].read(each) for name, each in known_entries(tables, sections).items()})
+    values: dict[str, Any] = {name: sections[name].read(each) for name, each in known_entries(tables, sections).items()}
+    return AgentConfig(**values)
 
 
 def all_sections() -> list[type[Section]]:
