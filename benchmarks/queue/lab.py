@@ -79,9 +79,11 @@ def command() -> str:
 
 @contextmanager
 def lab(nodes: int, cpus: int, runtime: str) -> Iterator[Client]:
-    """Start a lab, yield a client for its first node, and remove the lab afterwards."""
+    """Start a lab, yield a client for its first node, and remove the lab afterwards.
+
+    Like any lab of three or more nodes, it is highly available unless FOFOCA_LAB_HA is 0 or etcd is missing.
+    """
     os.environ.setdefault("FOFOCA_LAB", "bench")
-    os.environ.setdefault("FOFOCA_LAB_HA", "0")
     options = ["--nodes", str(nodes), "--cpu", str(cpus), "--memory", "8G", "--runtime", runtime]
     subprocess.run([command(), "lab", "up", *options], check=True, stdout=subprocess.DEVNULL)
     try:

@@ -41,6 +41,7 @@ def main() -> None:
     parser.add_argument("--connections", type=int, default=32)
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
+    os.environ["FOFOCA_LAB_HA"] = "0"  # The second measurement enables it.
     with lab(3, 16, "process") as client:
         rows = {"local": measure(client, options.jobs, options.connections)}
         subprocess.run([command(), "cluster", "protect"], check=True, stdout=subprocess.DEVNULL)

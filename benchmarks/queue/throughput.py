@@ -1,14 +1,15 @@
 """Measure the throughput of an array of short jobs on eight nodes, compared with Slurm, HyperQueue and raw LXC.
 
     python benchmarks/queue/throughput.py [--jobs 10000] [--containers 1000] [--rounds 3] [--json]
-        [--runtimes process,lxc,sbatch] [--kinds array,separate,reuse,network] [--hyperqueue PYTHON]
+        [--runtimes process,lxc,sbatch] [--kinds array,separate,reuse,no-network] [--hyperqueue PYTHON]
 
 Every job runs /bin/true on one processor, and each node has 16. The time is measured from submission until the last job
 finishes.
 
-- Fofoca receives one array through the API of the first of eight agents, each with a ledger on disk. The array is
-  durable before the response. With LXC, --kinds selects the rows. `array` gives each task a new container
-  without a network, and `network` gives it the default network too. `separate` submits each task as its own job, with
+- Fofoca receives one array through the API of the first of eight agents, which are highly available unless
+  FOFOCA_LAB_HA is 0. The array is durable before the response. With LXC, --kinds selects the rows. `array` gives each
+  task a new container with the default network, and `no-network` omits the network.
+  `separate` submits each task as its own job, with
   one request per job. `reuse` runs the array with --reuse.
 - The posix_spawn limit is the rate of loops that do nothing but start /bin/true.
 - Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
@@ -18,7 +19,7 @@ finishes.
   files are turned off, because Fofoca creates none for a silent task either. The client has its own process, because
   the workers fork their process for each task and would otherwise copy the client's memory.
 - Raw LXC runs `lxc-execute` eight at a time, with the configuration that Fofoca's runtime writes (overlay, limits,
-  seccomp, no network). Everything else is prepared beforehand.
+  seccomp, a veth pair on a bridge). Everything else is prepared beforehand.
 
 The systems run one after the other. The rounds with containers alternate between Fofoca and raw LXC, because a virtual
 machine's speed drifts within minutes. The idle agents cost raw LXC about 2% of the machine. The output shows the
@@ -55,16 +56,17 @@ from goals import Goal, as_json, show
 from lab import Client, agents_cpu_s, job, lab
 
 from node.base.host.cgroups import remove_tree
+from node.containers.network.bridges import ensure_bridge, remove_interface
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
 
 sys.path.append(str(Path(__file__).parents[1] / "runtime"))
-from start_overhead import make_image, raw_lxc_runtime, spec
+from start_overhead import BRIDGE, make_image, raw_lxc_runtime, spec
 
 NODES, SBATCH_NODES, CPUS = 8, 4, 16
 AT_ONCE = 8
-CONTAINER: dict[str, object] = {"image": "busybox", "network": "none"}
+CONTAINER: dict[str, object] = {"image": "busybox"}
 RAW_COUNT = 320
 """The number of containers in a round of raw LXC. All of them are prepared at once."""
 SCRIPTS = 1000
@@ -256,7 +258,7 @@ def run_separately(client: Client, jobs: int, fields: dict[str, object]) -> floa
 
 LXC_KINDS = {
     "array": ("fofoca, lxc", run_array, CONTAINER),
-    "network": ("fofoca, lxc, network", run_array, {"image": CONTAINER["image"]}),
+    "no-network": ("fofoca, lxc, no network", run_array, {**CONTAINER, "network": "none"}),
     "separate": ("fofoca, lxc, separate jobs", run_separately, CONTAINER),
     "reuse": ("fofoca, lxc, --reuse", run_array, {**CONTAINER, "reuse": True}),
 }
@@ -279,10 +281,12 @@ def raw_lxc(rounds: int, watched: Watched = nullcontext, count: int = RAW_COUNT)
     """Measure raw `lxc-execute`. The context manager from `watched` is active while the containers run."""
     top = Path(tempfile.mkdtemp(prefix="fofoca-bench."))
     top.chmod(0o711)
+    ensure_bridge(BRIDGE, "10.213.0.1/16")
     try:
         rates, cpu_s, host_s = zip(*trio.run(_raw_rounds, top, rounds, watched, count), strict=True)
         return {**summary(list(rates), count), **cpu_columns(sum(cpu_s), sum(host_s), count * rounds)}
     finally:
+        remove_interface(BRIDGE)
         shutil.rmtree(top)
 
 
@@ -299,7 +303,8 @@ async def _raw_round(
     runtime: LxcRuntime, image: Path, number: int, watched: Watched, count: int
 ) -> tuple[float, float, float]:
     """Return one round's rate, its own CPU time and the machine's, excluding preparation and cleanup."""
-    containers = [spec(f"r.{number}.{index}", image, network=False) for index in range(count)]
+    addresses = (f"10.213.{1 + index // 250}.{1 + index % 250}/16" for index in range(count))
+    containers = [spec(f"r.{number}.{index}", image, True, address=each) for index, each in enumerate(addresses)]
     for container in containers:
         await runtime.prepare(container)
     begin, before, host_s = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN), host_cpu_s()
@@ -336,11 +341,12 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
         return [Goal(f"{ours}, jobs/s", rows[ours]["jobs_per_s"], bound, f"{times:g} x {rival}", at_least=True)]
 
     return [
+        *compare("fofoca, process", "posix_spawn limit", 0.8),
         *compare("fofoca, process", "hyperqueue", 2.0),
         *compare("fofoca, lxc, --reuse", "hyperqueue", 1.5),
         *compare("fofoca, sbatch", "slurm", 10.0),
         *compare("fofoca, lxc", "raw lxc-execute", 1.1),
-        *compare("fofoca, lxc, separate jobs", "raw lxc-execute", 0.8),
+        *compare("fofoca, lxc, separate jobs", "raw lxc-execute", 0.9),
     ]
 
 
