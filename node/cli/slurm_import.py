@@ -46,12 +46,23 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
     has_members = any(kind == "association" for kind, _ in (*settings, *tree.settings))
     if settings["policy", "default"]["require_association"] and not has_members:
         skipped.append("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)")
+    skipped += _ensure_default_partition(settings, tree)
     skipped += close_references(settings, tree.settings)
     attach_to_root(settings, tree)
     if any(kind == "partition" and fields["default"] for (kind, _), fields in settings.items()):
         for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
             settings["partition", name] = tree.fields("partition", name) | {"default": False}
     return settings, skipped
+
+
+def _ensure_default_partition(settings: Settings, tree: AccountTree) -> Iterator[str]:
+    """Choose a default partition if there is none. A job without a partition could use the nodes of all of them."""
+    imported = {name: fields for (kind, name), fields in settings.items() if kind == "partition"}
+    earlier = [name for name in tree.names("partition") if tree.fields("partition", name).get("default")]
+    if imported and not any(each["default"] for each in imported.values()) and set(earlier) <= imported.keys():
+        name = next(iter(earlier or imported))
+        imported[name]["default"] = True
+        yield f"the lack of a default partition (jobs without a partition use {name}, instead of being rejected)"
 
 
 def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountTree) -> Iterator[str]:

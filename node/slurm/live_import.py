@@ -55,6 +55,8 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         for reason in ["a missing Nodes="] * ("nodes" not in pairs) + zeros:
             settings["partition", name]["open"] = False
             yield f"partition {name}: {reason} (it admits no job, so it is closed)"
+        if (state := pairs.get("state", "").upper()) in ("DRAIN", "INACTIVE"):
+            yield f"partition {name}: State={state} (it is closed, so submitted jobs wait instead of being rejected)"
         yield from _unused(f"partition {name}: ", "partitionname", pairs)
     yield from _unused("", "", site.rules)
     yield from site.not_taken_live

@@ -239,6 +239,7 @@ class Home(Component):
     # --- User requests
 
     def on_settings(self, fx: Effects) -> None:
+        self._changed.update(dict.fromkeys(job.id for job in self._meters.on_settings(fx)))
         self.quotas.on_settings()
         self._review_unfinished(fx)
         self.reserved_nodes.reconcile(fx)

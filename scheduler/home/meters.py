@@ -1,8 +1,8 @@
 """Meter what each attempt holds while it runs. `usage.py` adds up the intervals that this module closes.
 
-An attempt's time is divided into intervals, in each of which it holds a constant amount. A resize closes an interval,
-and so does the passing of `INTERVAL_S`, which bounds the usage that is lost with a home's disk. The time for which the
-node has frozen the attempt belongs to no interval.
+An attempt's time is divided into intervals, in each of which it holds a constant amount. A resize or new billing
+weights close an interval. So does the passing of `INTERVAL_S`, which bounds the usage that is lost with a home's disk.
+The time for which the node has frozen the attempt belongs to no interval.
 
 Until an attempt exits, its time is the home's estimate. The node's result then corrects the last interval, so the total
 does not depend on message delays, clock differences or restarts of the home.
@@ -27,6 +27,7 @@ from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.task import AllocationId, Resize, Result
 from scheduler.model.usage import UsageTotals
+from scheduler.settings.billing import billing_weights
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.shared import Component, Shared
 
@@ -67,6 +68,8 @@ class Meters(Component):
         self._stored: set[AllocationId] = set()
         self._awaited: dict[int, dict[AllocationId, Meter]] = {}
         """By job, the attempts that were counted before their results arrived."""
+        self._weights: dict[str, Mapping[str, float]] = {}
+        """By partition, the billing weights with which the open intervals began."""
         counters.open_intervals = self._open_intervals
 
     def restore(self, fx: Effects, rows: Rows) -> None:
@@ -84,6 +87,22 @@ class Meters(Component):
         """Start an attempt's meter. Only its node has the start time of an attempt from before this home's restart."""
         reported_unix_s = job.started_unix_s.get(id_.index) if id_.index in job.resumed else None
         self._live.setdefault(id_, Meter(reported_unix_s or self._wall.unix_s(now)))
+        self._weights_of(job)
+
+    def _weights_of(self, job: Job) -> Mapping[str, float]:
+        partition = job.spec.queueing.partition
+        if partition not in self._weights:
+            self._weights[partition] = billing_weights(self._settings, partition)
+        return self._weights[partition]
+
+    def on_settings(self, fx: Effects) -> list[Job]:
+        """Close the intervals whose billing weights have changed, at their old rate, and return their jobs."""
+        new = {partition: billing_weights(self._settings, partition) for partition in self._weights}
+        changed = {partition for partition, weights in new.items() if weights != self._weights[partition]}
+        ids = [id_ for id_ in self._live if self._jobs[id_.job].spec.queueing.partition in changed] if changed else []
+        jobs = [self._close(fx, id_) for id_ in ids]
+        self._weights = new
+        return jobs
 
     def held_s(self, now: float, job: Job, id_: AllocationId) -> float:
         """Estimate for how long a live attempt has held its resources."""
@@ -196,7 +215,10 @@ class Meters(Component):
         for id_, meter in self._live.items():
             job = self._jobs[id_.job]
             length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
-            yield job, interval_usage(self._settings, job.spec, self._amount(job, id_.index, meter), length_s, None, 0)
+            yield (
+                job,
+                interval_usage(self._weights_of(job), job.spec, self._amount(job, id_.index, meter), length_s, None, 0),
+            )
 
     def _count(
         self,
@@ -210,7 +232,7 @@ class Meters(Component):
         node: str = "",
     ) -> Meter:
         amount, length_s = self._amount(job, id_.index, meter, node), held_s - meter.counted_s
-        self._counters.add(fx, job, interval_usage(self._settings, job.spec, amount, length_s, result, attempts))
+        self._counters.add(fx, job, interval_usage(self._weights_of(job), job.spec, amount, length_s, result, attempts))
         return meter.until(held_s, amount) if result is None else meter
 
     @staticmethod

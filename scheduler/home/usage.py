@@ -29,7 +29,7 @@ from scheduler.model.settings import Account
 from scheduler.model.task import Result
 from scheduler.model.usage import UsageTotals as UsageTotals
 from scheduler.settings.associations import charged_account, qos_setting, usage_reset_unix_s
-from scheduler.settings.billing import billing_milli
+from scheduler.settings.billing import rate_milli
 from scheduler.settings.quotas import usage_factor
 from scheduler.settings.store import ClusterSettings
 
@@ -205,12 +205,12 @@ def charges_s(
 
 
 def interval_usage(
-    settings: ClusterSettings, spec: JobSpec, amount: Resources, run_s: float, result: Result | None, attempts: int
+    weights: Mapping[str, float], spec: JobSpec, amount: Resources, run_s: float, result: Result | None, attempts: int
 ) -> UsageTotals:
     """Return the usage of one interval. `run_s` is negative if it corrects an estimate that was too long."""
     run_ms = round(run_s * 1000)
     cpu_milli, memory_bytes = occupied(spec, amount, result.whole_node if result is not None else None)
-    cores_milli = billing_milli(settings, spec.queueing.partition, Resources(cpu_milli, memory_bytes, amount.extra))
+    cores_milli = rate_milli(weights, Resources(cpu_milli, memory_bytes, amount.extra))
     extra = (each for each in amount.extra if each[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
     return UsageTotals(
         attempts=attempts,

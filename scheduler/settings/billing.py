@@ -18,12 +18,15 @@ def billing_weights(settings: ClusterSettings, partition_name: str) -> Mapping[s
 
 
 def billing_milli(settings: ClusterSettings, partition_name: str, amount: Resources) -> int:
+    return rate_milli(billing_weights(settings, partition_name), amount)
+
+
+def rate_milli(weights: Mapping[str, float], amount: Resources) -> int:
     """Return the billing rate of an allocation, in thousandths.
 
     The rate is the weighted sum of the resources.
     Without weights, it is the greater of the cores and the memory at `MEMORY_PER_CORE_BYTES` per core.
     """
-    weights = billing_weights(settings, partition_name)
     if not weights:
         return max(amount.cpu_milli, amount.memory_bytes * 1000 // MEMORY_PER_CORE_BYTES)
     return round(1000 * amount.weighted_sum(weights))

@@ -39,6 +39,13 @@ def test_restricted_partition_is_not_open_to_all(rule, tmp_path: Path):
     assert partition.get("users") == ["root"] or not partition["open"]
 
 
+def test_site_without_a_default_partition_gets_one(tmp_path: Path):
+    (path := tmp_path / "slurm.conf").write_text("NodeName=n[1-2]\nPartitionName=a Nodes=n1\nPartitionName=b Nodes=n2")
+    settings, skipped = site_settings(str(path), None, None, NOTHING)
+    assert [settings["partition", name]["default"] for name in "ab"] == [True, False]
+    assert any("default partition" in each for each in skipped)
+
+
 def test_dump_is_converted_and_its_unsupported_words_are_listed():
     settings, skipped = read_dump(DUMP, NOTHING)
     assert skipped == ["GrpWall (line 6)"]

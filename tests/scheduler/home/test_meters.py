@@ -17,11 +17,10 @@ from scheduler.model.events import CancelJob, HoldJob, MessagesReceived, Requeue
 from scheduler.model.job import ArrayRange, Constraint, OnLost, Operator, State
 from scheduler.model.messages import Ended
 from scheduler.model.resources import Resources
-from scheduler.model.settings import User
+from scheduler.model.settings import Ranking, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result
-from scheduler.settings.store import ClusterSettings
 from sim.faults.host import Host
 from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 
@@ -211,7 +210,7 @@ def test_outage_of_a_host_is_not_charged() -> None:
 def test_exclusive_script_is_charged_for_what_limits_count(variable: str, amount: tuple[int, int]) -> None:
     spec = sized(1000, env=((variable, "1"),), queueing=Queueing(exclusive=True))
     result = Result(whole_node=(4000, 4096 * MIB))
-    used = interval_usage(ClusterSettings(), spec, spec.request, 1.0, result, 1)
+    used = interval_usage({}, spec, spec.request, 1.0, result, 1)
     assert (used.core_ms, used.memory_mib_s * MIB) == amount
 
 
@@ -245,3 +244,15 @@ def test_earlier_attempt_of_a_gang_keeps_a_member_that_was_silent_after_a_restar
         request(cluster, "n1", RequeueJob(job))
     cluster.run(200)
     assert [[each.node for each in task.previous] for task in cluster.agent("n1").job(job).tasks] == [["n1"], ["n2"]]
+
+
+def test_new_billing_weights_apply_only_to_later_time() -> None:
+    cluster = Cluster(run_mean_s=1e9)
+    request(cluster, "n1", SetSetting("default", Ranking(billing={"cpu": 10.0})))
+    job = cluster.submit("n1", sized(1000))
+    cluster.run(100)
+    request(cluster, "n1", SetSetting("default", Ranking(billing={"cpu": 1.0})))
+    cluster.run(100)
+    request(cluster, "n1", CancelJob(job, 0.0))
+    (row,) = cluster.agent("n1").parts.home.usage.rows()
+    assert row.used.charged_ms / 1000 == pytest.approx(10 * 100 + 101.5, abs=20)
