@@ -126,7 +126,7 @@ def test_every_directive_is_imported_or_listed(tmp_path: Path):
     assert settings["partition", "p"]["memory_per_cpu_bytes"] == 7150 << 20
     policy = settings["policy", "default"]
     assert (policy["require_association"], policy["stop_grace_max_s"], policy["bursting"]) == (True, 60, False)
-    assert [each.split()[0] for each in skipped] == ["partition", "prolog=/x", "novel=1", "the"]
+    assert [each.split()[0] for each in skipped] == ["partition", "prolog=/x", "novel=1", "the", "the"]
 
 
 def test_repeated_import_keeps_the_rules_that_an_operator_added(tmp_path: Path):

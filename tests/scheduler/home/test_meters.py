@@ -248,10 +248,14 @@ def test_earlier_attempt_of_a_gang_keeps_a_member_that_was_silent_after_a_restar
 
 def test_new_billing_weights_apply_only_to_later_time() -> None:
     cluster = Cluster(run_mean_s=1e9)
-    request(cluster, "n1", SetSetting("default", Ranking(billing={"cpu": 10.0})))
+    request(
+        cluster, "n1", SetSetting("ranking/default", Ranking(billing={"cpu": 10.0}), cluster.world.hosts["n1"].unix())
+    )
     job = cluster.submit("n1", sized(1000))
     cluster.run(100)
-    request(cluster, "n1", SetSetting("default", Ranking(billing={"cpu": 1.0})))
+    request(
+        cluster, "n1", SetSetting("ranking/default", Ranking(billing={"cpu": 1.0}), cluster.world.hosts["n1"].unix())
+    )
     cluster.run(100)
     request(cluster, "n1", CancelJob(job, 0.0))
     (row,) = cluster.agent("n1").parts.home.usage.rows()
