@@ -11,6 +11,7 @@ import click
 
 from node.cli.grammar import ALIASES, ENTRIES, SECTIONS, STANDARD_VERBS, VERB_ALIASES, VERBS
 
+FORMAT_OPTIONS, ALL_OPTIONS = ("-o", "--output", "--format"), ("-a", "--all")
 JOB_HELP = """Manage jobs. A job is named by its ID, by its name, or by `last` for your newest job.
 
 `fofoca job ID` is short for `fofoca job show ID`."""
@@ -102,10 +103,27 @@ def _resolve(group: click.Group, ctx: click.Context, args: list[str]) -> tuple[s
     if not args or args[0].startswith("-"):
         return None
     if (command := group.get_command(ctx, args[0])) is not None:
-        return args[0], command, args[1:]
+        return args[0], command, _translate_options(command, args[1:])
     if ctx.resilient_parsing:
         return None
     raise click.NoSuchCommand(args[0], possibilities=_candidates(group), ctx=ctx)
+
+
+def _translate_options(command: click.Command, args: list[str]) -> list[str]:
+    """Replace Docker's and kubectl's options for output, unless the command has such an option or runs a command."""
+    own = {name for each in command.params for name in each.opts}
+    if "--json" not in own or "command" in own or isinstance(command, click.Group):
+        return args
+    translated: list[str] = []
+    for word in args:
+        option = translated[-1] if translated and word == "json" else word.removesuffix("=json") * ("=" in word)
+        if option in FORMAT_OPTIONS and option not in own:
+            translated[len(translated) - (word == "json") :] = ["--json"]
+        elif word in ALL_OPTIONS and word not in own and command.name in ("ls", "list", "ps", "jobs", "nodes"):
+            translated += ["--wide"] * (command.name == "jobs")  # Other lists never omit stopped objects.
+        else:
+            translated.append(word)
+    return translated
 
 
 def _candidates(group: click.Group) -> list[str]:

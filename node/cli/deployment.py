@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -120,10 +120,12 @@ class Deployment:
         wait_for_service(status, self.owner, detach=self.context.params["detach"], as_json=self.as_json)
 
 
-def deploy_project(deployments: Sequence[Deployment], *, plan: bool = False, **fields: Any) -> None:
+def deploy_project(
+    deployments: Sequence[Deployment], *, plan: bool = False, recreated: Collection[str] = (), **fields: Any
+) -> None:
     """Deploy services as one operation, or only print the plan. `fields` are further fields of `ProjectBody`."""
     first, given = deployments[0], deployments[0].context.params
-    services = [each.service for each in deployments]
+    services = [msgspec.structs.replace(each.service, force_recreate=each.name in recreated) for each in deployments]
     body = ProjectBody(services, detach=given["detach"], shared_volumes=given["shared_volumes"], **fields)
     request = partial(API.deploy_project, first.project, msgspec.to_builtins(body), owner=first.owner)
     TERMINAL.changes_nothing = plan

@@ -61,6 +61,7 @@ class ServiceControl:
         by: str = "",
         shared_volumes: bool = False,
         like: str = "",
+        retained: int = 0,
     ) -> ServiceView:
         """Deploy a service, and return once that is durable. With `plan`, only report what would happen.
 
@@ -84,6 +85,7 @@ class ServiceControl:
             by,
             operator=operator,
             shared_volumes=shared_volumes,
+            retained=retained,
         )
         view = await self._home.deploy(event)
         return replace(view, warnings=(*view.warnings, *warnings))
@@ -100,14 +102,16 @@ class ServiceControl:
         networking = replace(spec.networking, hostname=name, mac="", publish=())
         return replace(spec, files=replace(spec.files, volumes=mounts), networking=networking)
 
-    def restart_event(self, key: str, by: str) -> DeployService:
+    def restart_event(self, key: str, by: str, retained: int = 0) -> DeployService:
         """Return the event that replaces all instances of a service with the same specification.
 
         May raise UnknownService.
         """
         service, spec = self.show(key).service, self.spec_of(key)
         assert spec is not None
-        return DeployService(service.owner, service.name, spec, None, None, time.time(), by=by, force_restart=True)
+        return DeployService(
+            service.owner, service.name, spec, None, None, time.time(), by=by, force_restart=True, retained=retained
+        )
 
     def show(self, key: str) -> ServiceView:
         return self.machine.service(key, trio.current_time())

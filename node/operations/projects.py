@@ -36,7 +36,8 @@ class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `name` is its short name, and `definition` is the body of `PUT /v1/services/{name}`. `depends_on` names the services
     that stop after it. `awaited` is the state that it must reach before the following services are deployed. A service
-    that must complete runs as a job, by default with its full name.
+    that must complete runs as a job, by default with its full name. `force_recreate` replaces its instances even if
+    nothing has changed.
     """
 
     name: str
@@ -44,6 +45,7 @@ class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     depends_on: list[str] = []
     awaited: Literal["", "service_started", "service_healthy", "service_completed_successfully"] = ""
     job_name: str = ""
+    force_recreate: bool = False
 
     @property
     def runs_once(self) -> bool:
@@ -68,15 +70,13 @@ class ProjectBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     The project's other services are unchanged, unless `remove` has their full names.
 
-    With `detach`, the operation does not wait for services on which no other depends. `force_recreate` also replaces
-    the instances of unchanged services. `shared_volumes` accepts several writers of one volume. `require_nodes` refuses
-    a service that no node could run.
+    With `detach`, the operation does not wait for services on which no other depends. `shared_volumes` accepts
+    several writers of one volume. `require_nodes` refuses a service that no node could run.
     """
 
     services: Annotated[list[ProjectService], msgspec.Meta(min_length=1, max_length=SERVICES_MAX)]
     remove: list[str] = []
     detach: bool = False
-    force_recreate: bool = False
     shared_volumes: bool = False
     require_nodes: bool = True
 
@@ -153,6 +153,11 @@ def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
             plan = plans[each.name] = yield from _check_service(each, owner, replaced, body.shared_volumes)
         except ApiProblem as error:
             raise reworded(error, str(error), service=each.name) from None
+        if each.force_recreate and any(one["action"] == "keep" for one in plan["instances"]):
+            plan["instances"] = [
+                {**one, "action": one["action"].replace("keep", "replace")} for one in plan["instances"]
+            ]
+            plan["version"] = max(plan["failed_version"] or 0, *plan["versions"]) + 1
         replaced.add(plan["name"])
         bodies.append(each.as_job() | ({} if each.runs_once else {"name": plan["name"], "replicas": plan["replicas"]}))
     failures = [
@@ -211,7 +216,7 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
         if each.runs_once:
             steps += [RunOnce(each.name, each.as_job(), f"{key}-{len(steps)}" if key else None), AwaitJob(each.name)]
             continue
-        steps.append(Deploy(each.name, each.definition, body.shared_volumes, body.force_recreate, owner=owner))
+        steps.append(Deploy(each.name, each.definition, body.shared_volumes, each.force_recreate, owner=owner))
         if each.awaited == "service_healthy" or (each.awaited and not body.detach):
             steps.append(AwaitServices((each.name,), only_started=each.awaited == "service_started", owner=owner))
     names = {each.name: checked.services[each.name]["name"] for each in body.services if not each.runs_once}

@@ -600,6 +600,8 @@ class DeployService(ServiceEvent, frozen=True, gc=False):
     """Whether the request comes from an operator, who may see other users' services."""
     shared_volumes: bool = False
     """Whether several instances may write to one user volume."""
+    retained: int = 0
+    """A stored version that must remain, because a rollback of the service's project needs it."""
 
 
 class ScaleService(ServiceEvent, frozen=True, gc=False):

@@ -260,9 +260,9 @@ class ServiceRequests(Component):
         if present == event.spec and not event.force_restart:
             return replace(old, replicas=replicas, at_once=at_once)
         number = max(old.version, old.failed, *(each.number for each in old.versions)) + 1
-        needed = [each for each in old.versions if each.number in (old.version, old.proven)]
+        needed = [each for each in old.versions if each.number in (old.version, old.proven, event.retained)]
         others = [each for each in old.versions if each not in needed and each.spec != event.spec]
-        free_slots = VERSION_HISTORY_MAX - 1 - len(needed)
+        free_slots = max(0, VERSION_HISTORY_MAX - 1 - len(needed))
         stored = sorted([*needed, *others[len(others) - free_slots :]], key=lambda each: each.number)
         versions = (*stored, ServiceVersion(number, event.spec))
         size = len(msgspec.msgpack.encode(versions))

@@ -146,6 +146,11 @@ def test_project_owns_its_directories_and_networks_and_rolls_back(lab: CommandLi
         assert "the update order is stop-first" in lab.ok(*compose, "up").err + lab.ok("events").out
         assert lab.ok(*compose, "exec", "-T", "app", "ls", "/srv").out == "new\n"
         lab.ok("compose", "-p", "apart", "rollback")
+        for value in "abc":  # These would displace the version that the project refers to.
+            lab.ok("service", "deploy", "apart-far", "--detach", "--env", f"TRY={value}")
+        lab.ok("compose", "-p", "apart", "rollback")
+        planned = lab.ok(*compose, "up", "--plan", "--force-recreate", "--no-deps", "near").out
+        assert "replace" in planned
         assert [lab.ok(*compose, "exec", "-T", each, "ls", "/srv").out for each in ("db", "app")] == ["old\n"] * 2
     finally:
         lab(*compose, "down")

@@ -32,7 +32,7 @@ from scheduler.model.job_warning import warning_fields
 from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, check_no_time_limit, service_key
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.used_options import require_version
-from scheduler.services.projects import adoption_risks
+from scheduler.services.projects import adoption_risks, project_of
 from scheduler.services.shared_volumes import SharedVolume, shared_volume_risks
 
 NAME_LENGTH_MAX = 100
@@ -136,6 +136,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             plan=plan,
             operator=caller.operator,
             like=like,
+            retained=_version_in_project(context, key),
         )
         return await _with_consent(
             context, key, specs[0], lambda shared: deploy_spec(by=caller.name, shared_volumes=shared)
@@ -212,7 +213,21 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
 async def restart(context: RequestContext) -> Any:
     """Replace all instances of a service with a rolling update."""
     services, by = context.services, context.principal.name
-    return await _change(context, lambda key: services.jobs.request(services.services.restart_event(key, by)))
+    return await _change(
+        context,
+        lambda key: services.jobs.request(services.services.restart_event(key, by, _version_in_project(context, key))),
+    )
+
+
+def _version_in_project(context: RequestContext, key: str) -> int:
+    """Return the service's version in the last successful deployment of its project, or 0."""
+    services, operations = context.services.services, context.services.operations
+    if operations is None or services.spec_of(key) is None:
+        return 0
+    service = services.show(key).service
+    project = operations.projects.get(f"{service.owner}/{name}") if (name := project_of(service)) else None
+    member = project.versions[-1].members.get(service.name) if project is not None else None
+    return member.stored_version(service) if member is not None else 0
 
 
 @route(

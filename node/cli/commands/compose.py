@@ -66,7 +66,7 @@ def compose() -> None:
 @click.option("--plan", "--dry-run", "plan", is_flag=True, help="Show what would happen, without changing anything.")
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N instances instead of the number in the file.")
 @build_option
-@click.option("--force-recreate", is_flag=True, help="Also replace the instances of unchanged services.")
+@click.option("--force-recreate", is_flag=True, help="Replace the named services, or all, even if unchanged.")
 @no_deps_option
 @orphans_option
 @copy_option
@@ -94,7 +94,7 @@ def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orp
     if not remove_orphans:
         _warn_about_orphans(project)
     remove = list(map(project.full_name, removed))
-    deploy_project(deployments, plan=plan, remove=remove, force_recreate=flags["force_recreate"])
+    deploy_project(deployments, plan=plan, remove=remove, recreated=(named or names) * flags["force_recreate"])
     for name in removed if plan else ():
         print(f"{name}:\n  remove")
 

@@ -22,8 +22,6 @@ from node.command_support.exit_codes import CommandError
 from node.operations import containers
 from node.operations.program import API, Plan, Program
 
-NAME = "container_name"
-
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
 
@@ -39,17 +37,10 @@ def container() -> None:
     """
 
 
-class CreateCommand(job.JobCommand):
+class CreateCommand(job.NamedJobCommand):
     """A command that takes the container's name, followed by the options of `submit`."""
 
     only_in_full_help = (*job.JobCommand.only_in_full_help, "name", "array", "time", "nodes")
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[NAME] = args[0] if args and not args[0].startswith("-") else ""
-        return super().parse_args(ctx, args[1:] if ctx.meta[NAME] else args)
-
-    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
-        return ["NAME", *super().collect_usage_pieces(ctx)]
 
 
 @container.command("create", cls=CreateCommand, short_help="Create a stopped container.")
@@ -61,7 +52,7 @@ def create(command: tuple[str, ...], **given: Any) -> None:
     Without a command, the container runs the image's /sbin/init.
     """
     context = click.get_current_context()
-    if not (name := context.meta[NAME]):
+    if not (name := context.meta[job.NAME]):
         raise click.UsageError("The name is missing. Specify it first, as in `fofoca container create box`.", context)
     body = job_body.body_of(command, given) | {"name": name}
     job_body.reject_empty_values(context, given)

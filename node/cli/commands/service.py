@@ -39,7 +39,7 @@ LIST_REDUCTIONS = (
 )  # fmt: skip
 EXPLAINED_MAX = 20
 """The maximum number of services for which `ls` queries each service's controller for details."""
-NAME, FILE_COMMAND, PER_SERVICE_ARGS, FIRST = "service_name", "service_file", "each_service", "first_word"
+FILE_COMMAND, PER_SERVICE_ARGS, FIRST = "service_file", "each_service", "first_word"
 PROJECT, AWAITED, COPIES = "service_project", "service_awaited", "service_copies_folders"
 DEPENDS_ON = "service_depends_on"
 
@@ -67,7 +67,7 @@ def service() -> None:
     """
 
 
-class DeployCommand(job.JobCommand):
+class DeployCommand(job.NamedJobCommand):
     """A command that takes the service name, followed by the options of `submit`.
 
     A service file can supply any missing values.
@@ -81,12 +81,10 @@ class DeployCommand(job.JobCommand):
     also_in_short_help = ("health_http",)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        named = bool(args) and not args[0].startswith("-")
         ctx.meta[FIRST] = not args
-        ctx.meta[NAME] = args[0] if named else ""
         words = list(args)
         try:
-            rest = super().parse_args(ctx, args[1:] if named else args)
+            rest = super().parse_args(ctx, args)
         except SeveralServices as several:
             ctx.meta[PER_SERVICE_ARGS] = [[name, *words] for name in several.names]
             return []
@@ -122,9 +120,6 @@ class DeployCommand(job.JobCommand):
         first = ctx.resilient_parsing and ctx.meta.get(FIRST)
         return [*([click.Argument(["name"], type=SERVICE)] if first else ()), *super().get_params(ctx)]
 
-    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
-        return ["NAME", *super().collect_usage_pieces(ctx)]
-
 
 class FileOption(click.Option):
     """The --file option. It is processed first, so it reads --project and --copy-folders directly from the raw
@@ -141,9 +136,9 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     if paths and not context.resilient_parsing:
         copies = context.meta[COPIES]
         from_file = read_service_file(
-            paths, context.meta[NAME], context.meta[PROJECT], context.command, copy_directories=copies
+            paths, context.meta[job.NAME], context.meta[PROJECT], context.command, copy_directories=copies
         )
-        context.meta[NAME], context.meta[FILE_COMMAND], context.default_map, context.meta[PROJECT] = from_file[:4]
+        context.meta[job.NAME], context.meta[FILE_COMMAND], context.default_map, context.meta[PROJECT] = from_file[:4]
         context.meta[AWAITED], context.meta[DEPENDS_ON] = from_file.awaited, from_file.depends_on
 
 
@@ -233,7 +228,7 @@ def deploy(plan: bool, **_options: Any) -> None:
 
 def _deployment(context: click.Context) -> Deployment:
     """Return the request that a parsed `deploy` command makes. Raises CommandError for a missing external volume."""
-    name, given = context.meta[NAME], context.params
+    name, given = context.meta[job.NAME], context.params
     if not name:
         raise click.UsageError(
             "The service name is missing. Specify it first, as in `fofoca service deploy web --image shop`.", context
@@ -370,7 +365,15 @@ def _print_service(status: dict[str, Any]) -> None:
     output.print_warnings(status)
 
 
-@service.command("scale", short_help="Change the number of instances.")
+class ScaleCommand(click.Command):
+    """A command that also accepts Docker's `NAME=N`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        words = (each.split("=") if re.fullmatch(r"[a-z][\w-]*=[0-9]+", each) else [each] for each in args)
+        return super().parse_args(ctx, [each for parts in words for each in parts])
+
+
+@service.command("scale", cls=ScaleCommand, short_help="Change the number of instances.")
 @name_argument
 @click.argument("replicas", type=click.IntRange(0), metavar="N")
 @shared_option

@@ -27,6 +27,8 @@ ALIASES = {
     "rlimit": ("--ulimit",),
 }
 """Additional names for options, as users of docker and sbatch type them."""
+NAME = "workload_name"
+"""The key of the context's `meta` under which `NamedJobCommand` stores the name."""
 SUBMISSION_OPTIONS = (
     click.option("--gpus", metavar="[TYPE:]N", help="Number of GPUs for each task, such as 2 or a100:2."),
     click.option("--args", is_flag=True, help="Pass the arguments after -- to the image's entrypoint."),
@@ -148,6 +150,22 @@ class JobCommand(click.Command):
         before = len(original_args) - len(ctx.params["command"]) - 1
         ctx.meta[DASHES] = before >= 0 and original_args[before] == "--"
         return rest
+
+
+class NamedJobCommand(JobCommand):
+    """A command whose first argument is a name. It also accepts Docker's form, `--name NAME IMAGE [COMMAND]`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[NAME] = first = args[0] if args and not args[0].startswith("-") else ""
+        rest, given = super().parse_args(ctx, args[1:] if first else args), ctx.params
+        if not ctx.meta[NAME] and given["name"]:
+            ctx.meta[NAME] = given["name"]
+            if given["command"] and not given["image"] and not ctx.meta[DASHES]:
+                given["image"], given["command"] = given["command"][0], given["command"][1:]
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return ["NAME", *super().collect_usage_pieces(ctx)]
 
 
 @cache

@@ -543,7 +543,7 @@ def _make_node(
         task_history=TaskHistory(lambda: usage),
         volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict), registry=SimpleNamespace(of=lambda owner: [])),
         services=SimpleNamespace(all_of=lambda owner: []),
-        operations=SimpleNamespace(all=list),
+        operations=SimpleNamespace(all=list, projects={}),
         files=None,
         registries=None,  # tests supply their own or use a lab
         secrets=None,

@@ -72,3 +72,17 @@ def test_ambiguous_name_cancels_nothing(fofoca, named):
     result = fofoca("job", "cancel", "sweep")
     assert (result.code, "1002, 1001" in result.err) == (2, True)
     assert {each[0] for each in named.requests} == {"GET"}
+
+
+@pytest.mark.parametrize("words", ["ps -a -o json", "job ls --format json", "jobs --all --format=json"])
+def test_dockers_options_for_lists_work(fofoca, agent, words):
+    agent.prepare("GET", "/v1/jobs", [])
+    assert fofoca(*words.split()).out.strip() == "[]"
+
+
+def test_service_can_be_created_and_scaled_as_in_docker(fofoca, agent):
+    fofoca("service", "create", "--name", "web", "-p", "8080:80", "busybox", "httpd", "-f")
+    _, path, body = agent.requests[0]
+    assert (path.partition("?")[0], body["image"], body["argv"]) == ("/v1/services/web", "busybox", ["httpd", "-f"])
+    fofoca("service", "scale", "web=3")
+    assert agent.requests[-1][2] == {"replicas": 3}
