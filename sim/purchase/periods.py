@@ -6,6 +6,7 @@ A target must hold in a stated share of the periods, because an average over a l
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
 from math import ceil, floor, sqrt
 from random import Random
@@ -24,6 +25,7 @@ WEEK_BLOCKS_MIN = 8
 """A history of this many weeks is drawn by week, which preserves runs of busy days."""
 PAIRS_MIN = 3
 ROUNDING = 1e-9
+SLOT_S, SLOTS = 900.0, 9
 
 
 class Periods(NamedTuple):
@@ -40,6 +42,8 @@ class Periods(NamedTuple):
     block_days: int = 1
     noise: float = 0.0
     """The standard deviation of the logarithm of the factor by which a drawn block is scaled."""
+    lead_s: float = 0.0
+    """The time by which the first block begins before the first job."""
 
     @property
     def edges_s(self) -> list[float]:
@@ -65,7 +69,7 @@ class Periods(NamedTuple):
             for job in self.blocks[block]:
                 copies = int(factor + (phase + job * GOLDEN_RATIO) % 1)
                 jobs += [job] * copies
-                times_s += [work.submit_s[job] - self.first_s + (index - block) * block_s] * copies
+                times_s += [work.submit_s[job] - self.first_s + self.lead_s + (index - block) * block_s] * copies
         drawn = work.select(jobs)
         drawn.submit_s, drawn.recorded_waits_s = times_s, []
         return drawn, warm_up * block_s
@@ -78,12 +82,23 @@ def periods_of(work: Workload) -> Periods:
     if days < 2:
         return Periods(first_s, span_s, 0, 1)
     block_days = WEEK_DAYS if days >= WEEK_BLOCKS_MIN * WEEK_DAYS else 1
-    blocks = split(work, [first_s + each * block_days * DAY_S for each in range(days // block_days + 1)])[:-1]
+    lead_s = _lead_s(work)
+    blocks = split(work, [first_s - lead_s + each * block_days * DAY_S for each in range(days // block_days + 1)])[:-1]
     parts, weeks = 1, span_s / DAY_S / WEEK_DAYS
     if days >= 2 * WEEK_DAYS - 1:
         length = max(1, min(WEEKS_MAX, floor(weeks / PERIODS_WANTED), floor(weeks * PERIOD_JOBS_MAX / len(work))))
         days, parts = length * WEEK_DAYS, round(weeks / length)
-    return Periods(first_s, span_s, days, parts, blocks, block_days, _noise(work, blocks))
+    return Periods(first_s, span_s, days, parts, blocks, block_days, _noise(work, blocks), lead_s)
+
+
+def _lead_s(work: Workload) -> float:
+    """Return how long before the first job's time of day there is a quieter time, at which to divide the days.
+
+    A history often begins with a job of a daily burst. A boundary there would put two such bursts into some days.
+    """
+    counts = Counter(round((work.submit_s[0] - each) % DAY_S / SLOT_S) % (DAY_S // SLOT_S) for each in work.submit_s)
+    quietest = min(range(SLOTS), key=counts.__getitem__)
+    return quietest * SLOT_S if 2 * counts[quietest] < counts[0] and counts[0] * DAY_S > 4 * len(work) * SLOT_S else 0.0
 
 
 def _noise(work: Workload, blocks: Sequence[range]) -> float:

@@ -212,6 +212,12 @@ def _cautions(plan: PurchasePlan) -> list[str]:
             f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
             "the quieter time before. If the rise is permanent, plan with the recent history alone."
         )
+    load = max((each.share for each in plan.loads[-1] if each.kind == BATCH), default=1.0)
+    if basis.jobs_unserved and plan.recommendation.add and load < NOTABLE_SHARE and plan.verdict != CANNOT_TELL:
+        lines.append(
+            f"Caution: the load with the purchase is only {load:.0%}. It may be sized for one large submission among "
+            "the jobs that never started. Compare a plan without that submission."
+        )
     overloaded = [each.partition for each in plan.loads[-1] if each.kind == BATCH and each.share >= 1]
     if plan.meets_targets and (overloaded or plan.recommendation.forecast.unstable):
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))

@@ -206,3 +206,9 @@ def test_batch_that_was_cancelled_early_does_not_decide_a_purchase(fofoca):
     rows += [never_started(100 + job, end=BEGIN + 600) for job in range(50)]
     result = plan(fofoca, rows, "--target", "p95_wait<2h")
     assert (result["verdict"], result["doubts"][0]["missing"]) == ("cannot_tell", ["real_demand"])
+
+
+def test_daily_burst_is_not_doubled_if_the_first_one_was_late(fofoca):
+    submits = [(day * DAY + 150 * (day == 0), job) for day in range(6) for job in range(4)]
+    rows = [ran(at_s + job, at_s + job, job // 2 * HOUR, HOUR) for at_s, job in submits]
+    assert plan(fofoca, rows, "--target", "p95_wait<30m")["recommendation"]["add"] == {"new": 2}
