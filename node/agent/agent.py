@@ -26,7 +26,7 @@ from pathlib import Path
 import trio
 
 from cluster.replication.failover import failover_states
-from node.agent import api_setup
+from node.agent import api_setup, volume_backups
 from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
 from node.agent.etcd_wait import EtcdWait
@@ -512,13 +512,14 @@ class Agent:
         """Re-encrypt stored secrets and renew the etcd certificates after the cluster's keys have changed."""
         nursery.start_soon(base.registries.reencrypt)
         nursery.start_soon(base.secrets.reencrypt)
+        nursery.start_soon(base.credentials.reencrypt)
         if base.protection is not None:
             nursery.start_soon(base.protection.rotate_certificates)
 
     async def _serve(self, base: BaseParts, parts: SchedulerParts) -> None:
         services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._location)
-        if self._failover_host:
-            services = replace(services, is_failover_agent=True)
+        backups = volume_backups.assemble(self._directory.backups, base, parts)
+        services = replace(services, is_failover_agent=bool(self._failover_host), volume_backups=backups)
         listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
             load = api_setup.application(services)
@@ -539,6 +540,8 @@ class Agent:
                 self._manager.notify("READY=1")
                 tune_garbage_collector()
                 serving.start_soon(collect_garbage_periodically)
+                serving.start_soon(backups.run)
+                serving.start_soon(volume_backups.restore_automatically, base, parts, backups, send)
             await self._stop.wait()
             base.events.finish()
             serving.cancel_scope.cancel()

@@ -70,6 +70,7 @@ def services(
         secrets=base.secrets,
         volumes=base.volumes,
         volume_transfers=base.volume_transfers,
+        credentials=base.credentials,
         operations=base.operations,
         peers=base.peers,
         address=address,

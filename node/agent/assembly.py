@@ -91,6 +91,7 @@ from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_throttle import GossipThrottle
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
+from node.store.credentials import Credentials
 from node.store.previous_release import PreviousReleaseBridge
 from node.store.store import Store
 from node.store.stored_secrets import PURPOSE as STORED_SECRETS
@@ -221,6 +222,7 @@ class Assembly:
             images=await self._images(ImageNames(store), peers, members, hosts, client, runtime),
             registries=SharedRegistries(allowed, client),
             secrets=StoredSecrets(store, box),
+            credentials=Credentials(store, box),
             operations=Operations(store, SecretBox(gossip.key_ring, OPERATIONS.name), peers.name),
             volumes=volumes,
             instance_volumes=instance_volumes,

@@ -43,6 +43,8 @@ class DataDirectory:
         """Notifications that have not been sent yet (node.agent.notify.notifier)."""
         self.user_volumes = root / "volumes"
         """Volumes created by users (node.containers.volumes.user_volumes)."""
+        self.backups = root / "backups"
+        """The backup repositories of other nodes' volumes (node.backup.volumes.repositories)."""
         self.tokens = root / "tokens"
         """Tokens that were used or revoked (node.store.token_registry)."""
         self.images = root / "images"

@@ -43,6 +43,7 @@ from node.peers.events.cluster import ClusterEvents
 from node.peers.gossip import GossipService
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
+from node.store.credentials import Credentials
 from node.store.previous_release import PreviousReleaseBridge
 from node.store.store import Store
 from node.store.stored_secrets import StoredSecrets
@@ -75,6 +76,7 @@ class BaseParts:
     images: ImageExchange
     registries: SharedRegistries
     secrets: StoredSecrets
+    credentials: Credentials
     volumes: UserVolumes
     instance_volumes: InstanceVolumes
     volume_transfers: VolumeTransfers

@@ -19,13 +19,13 @@ from node.base import logs
 from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, TooLarge
 from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
-from node.operations import containers, project_versions
+from node.operations import containers, project_versions, restores
 from node.operations.program import CANCELLED, FAILED, Activity, Pause, Plan, Program, Request, Step, perform, problem
 from node.operations.volumes import abandon_transfer
 from node.store.store import Store
 from node.store.tables import Kind, Table
 
-__all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive"]
+__all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive", "restores"]
 
 OPERATIONS = Kind("operations", Operation)
 PROJECTS = Kind("projects", project_versions.Project)

@@ -76,18 +76,19 @@ def require_node(name: str) -> Program[Document]:
     return nodes[name]
 
 
-def _transfer(name: str, owner: str | None, body: Document, memo: Document) -> Program[Document]:
-    """Run a copy or a move on the volume's node, and return its final status."""
+def run_transfer(name: str, owner: str | None, body: Document, memo: Document) -> Program[Document]:
+    """Run a transfer that needs no data from the client, and return its final status."""
+    verb = "back up" if body["kind"] == "backup" else body["kind"]
     status: Document = yield API.transfer_volume(name, body, owner=owner)
     path = memo[TRANSFER] = f"/v1/nodes/{status['node']}/transfers/{status['id']}"
     while status["state"] == "running":
         yield Activity(f"{name}: {format_size(status['bytes'])} transferred" if status["bytes"] else "copying")
         if (status := (yield from unless_missing(API.get(path, wait=1)))) is None:
-            raise problem(f"The agent that had to {body['kind']} the volume {name} was restarted.", TEMPORARY)
+            raise problem(f"The agent that had to {verb} the volume {name} was restarted.", TEMPORARY)
     del memo[TRANSFER]
     if status["state"] != "succeeded":
         code = TEMPORARY if status.get("is_temporary") else FAILED
-        raise problem(f"Cannot {body['kind']} the volume {name}: {status['error'].rstrip('.')}.", code)
+        raise problem(f"Cannot {verb} the volume {name}: {status['error'].rstrip('.')}.", code)
     for text in status["warnings"]:
         yield warning(f"{name}: {text}")
     return status
@@ -117,7 +118,7 @@ class CopyVolume(Step, frozen=True):
     def perform(self, memo: Document) -> Program[None]:
         for name in (self.source, self.target):
             yield from await_release(name, self.owner)
-        yield from _transfer(self.source, self.owner, {"kind": "copy", "to": self.target, "replace": True}, memo)
+        yield from run_transfer(self.source, self.owner, {"kind": "copy", "to": self.target, "replace": True}, memo)
         if self.done:
             yield result(self.done)
 
@@ -135,7 +136,7 @@ class MoveVolume(Step, frozen=True):
 
     def perform(self, memo: Document) -> Program[None]:
         if (yield from await_release(self.name, self.owner)).get("node") != self.node:
-            status = yield from _transfer(self.name, self.owner, {"kind": "move", "node": self.node}, memo)
+            status = yield from run_transfer(self.name, self.owner, {"kind": "move", "node": self.node}, memo)
             yield result(f"{describe_volume(self.name)}: moved from {status['node']} to {status['target']}")
 
 

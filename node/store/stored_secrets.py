@@ -45,17 +45,40 @@ SECRETS = EntryKind(
 )
 
 
-class StoredSecrets:
-    """The secrets of all users."""
+class EncryptedEntries:
+    """Encrypted values that follow a rotation of the cluster key."""
 
-    def __init__(self, store: Store, box: SecretBox) -> None:
-        self._map = Entries(store, SECRETS)
+    def __init__(self, store: Store, kind: EntryKind[StoredSecret], box: SecretBox) -> None:
+        self._map = Entries(store, kind)
         self._box = box
 
     def of(self, owner: str) -> list[StoredSecret]:
         """Return `owner`'s secrets, or all secrets if `owner` is empty."""
         existing = (each for each in self._map.entries() if each.sealed and owner in ("", each.owner))
         return sorted(existing, key=lambda each: each.key)
+
+    async def reencrypt(self, *, confirm: bool = False) -> None:
+        """Encrypt all secrets with the primary key. With `confirm`, raise Conflict unless they are durable."""
+        self._map.merge(
+            [
+                StoredSecret(each.owner, each.name, sealed, each.version + 1)
+                for each in self.of("")
+                if (sealed := self._box.reencrypt(each.sealed, each.key)) is not None
+            ]
+        )
+        if confirm and (secrets := self.of("")) and (reason := (await self._map.offer(secrets)).not_durable):
+            raise Conflict(f"The stored secrets are not yet durable: {reason}.")
+
+    def _find(self, owner: str, name: str) -> StoredSecret | None:
+        entry = self._map.entry(f"{owner}/{name}")
+        return entry if entry is not None and entry.sealed else None
+
+
+class StoredSecrets(EncryptedEntries):
+    """The secrets of all users."""
+
+    def __init__(self, store: Store, box: SecretBox) -> None:
+        super().__init__(store, SECRETS, box)
 
     def content(self, owner: str, name: str) -> bytes:
         """Return a secret's plaintext. Raises InvalidValue if it does not exist or cannot be decrypted."""
@@ -83,22 +106,6 @@ class StoredSecrets:
         removed = []
         await self._map.put(StoredSecret(owner, name), lambda: removed.append(self._require(owner, name)))
         return removed[-1]
-
-    async def reencrypt(self, *, confirm: bool = False) -> None:
-        """Encrypt all secrets with the primary key. With `confirm`, raise Conflict unless they are durable."""
-        self._map.merge(
-            [
-                StoredSecret(each.owner, each.name, sealed, each.version + 1)
-                for each in self.of("")
-                if (sealed := self._box.reencrypt(each.sealed, each.key)) is not None
-            ]
-        )
-        if confirm and (secrets := self.of("")) and (reason := (await self._map.offer(secrets)).not_durable):
-            raise Conflict(f"The stored secrets are not yet durable: {reason}.")
-
-    def _find(self, owner: str, name: str) -> StoredSecret | None:
-        entry = self._map.entry(f"{owner}/{name}")
-        return entry if entry is not None and entry.sealed else None
 
     def _require(self, owner: str, name: str) -> StoredSecret:
         if (entry := self._find(owner, name)) is None:

@@ -8,10 +8,12 @@ import msgspec
 import trio
 from starlette.responses import Response
 
+from cluster.volume_backups import BackupState
 from node.api.framework import node_documents
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_images
+from node.api.storage.volumes import backup_fields
 from node.backup import archive
 from node.base.errors import InvalidValue, NotFound
 
@@ -34,13 +36,16 @@ class BackupRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SingleCopyDocument(msgspec.Struct, frozen=True):
     """A volume (named OWNER/NAME), an image, or some uploads or artifacts (named OWNER) that only `node` stores.
 
-    `lost` means that `node` is no longer a host of the cluster.
+    `lost` means that `node` is no longer a host of the cluster. A volume with backups is listed only if it is lost or
+    they are not up to date. `backup` is then their state, and `backup_unix_s` is the time of the latest one.
     """
 
     kind: Literal["volume", "image", "files"]
     name: str
     node: str
     lost: bool = False
+    backup: BackupState = BackupState.NONE
+    backup_unix_s: float | None = None
 
 
 @route("POST /v1/cluster/backup", responses=(ResponseType(MEDIA_TYPE),), admins="back up the cluster")
@@ -74,10 +79,12 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
     """
     services, principal = context.services, context.principal
     volumes = services.volumes.registry.of("" if principal.operator else principal.name)
-    copies = [
-        SingleCopyDocument("volume", each.key, each.node, node_documents.is_former_host(services, each.node))
-        for each in volumes
-    ]
+    copies = []
+    for volume in volumes:
+        is_lost = node_documents.is_former_host(services, volume.node)
+        copy = SingleCopyDocument("volume", volume.key, volume.node, is_lost, **backup_fields(context, volume.key))
+        if is_lost or copy.backup is not BackupState.OK:
+            copies.append(copy)
     for image in await list_images(context):
         holders = [each.node for each in image.copies if each.percent == 100]
         if len(holders) == 1 and image.name and not services.images.can_pull(image.digest):

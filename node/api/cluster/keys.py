@@ -27,7 +27,7 @@ from scheduler.model.risk import Risk, RiskCode
 if TYPE_CHECKING:
     from node.containers.images.registry.shared import SharedRegistries
     from node.peers.key_rotation import KeyRotation
-    from node.store.stored_secrets import StoredSecrets
+    from node.store.stored_secrets import EncryptedEntries
 
 NEW = "new"
 KEY_ID = re.compile(r"[0-9a-f]{4}", re.ASCII)
@@ -84,8 +84,12 @@ async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
             await trio.sleep(pause_s)
             findings = await dependents.reencrypt()
     remaining = findings.merged()
-    for label, table in (("the stored secrets", services.secrets), ("the registry logins", services.registries)):
-        if not await _is_confirmed(label, table):
+    for label, table in (
+        ("the stored secrets", services.secrets),
+        ("the registry logins", services.registries),
+        ("the passwords of backups and the keys of certificates", services.credentials),
+    ):
+        if table is not None and not await _is_confirmed(label, table):
             remaining.append(label)
     if nodes := sorted({*unreachable, *findings.silent, *findings.unsupported}):
         remaining.append(f"any jobs with secrets that were submitted through {abbreviate_list(nodes, 5)}")
@@ -96,7 +100,7 @@ async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
     return [Risk(RiskCode.IN_USE, danger, remedy, "--force")]
 
 
-async def _is_confirmed(label: str, table: StoredSecrets | SharedRegistries) -> bool:
+async def _is_confirmed(label: str, table: EncryptedEntries | SharedRegistries) -> bool:
     """Return whether a table is durable under the primary key. This retries, because etcd may be changing leaders."""
     for pause_s in (0.0, *REPLICATION_PAUSES_S):
         await trio.sleep(pause_s)

@@ -15,6 +15,7 @@ import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from cluster.volume_backups import BackupState
 from node.api.framework import node_documents
 from node.api.framework.services import Services
 from node.base.host.inventory import Pressure, read_pressure
@@ -45,6 +46,7 @@ class NodeCollector:
         yield from self._high_availability()
         yield from self._queue()
         yield from self._service_states()
+        yield from self._volume_backups()
         for name, count in measures.counts.items():
             yield _counter(name, f"{name.replace('_', ' ').capitalize()} since the agent started.", count)
         yield _histogram(
@@ -118,6 +120,12 @@ class NodeCollector:
         yield _gauge("queue_oldest_wait_seconds", help_text, queue_length.oldest_wait_s)
         help_text = "Wait time of the oldest job for which there is free capacity, or 0 if there is none."
         yield _gauge("queue_startable_wait_seconds", help_text, queue_length.startable_wait_s)
+
+    def _volume_backups(self) -> Iterator[Metric]:
+        if (backups := self._services.volume_backups) is not None:
+            states = Counter(backups.catalogue.state(each.key) for each in self._services.volumes.registry.of(""))
+            help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
+            yield _labelled_gauge("backup", "volumes", help_text, {each.value: states[each] for each in BackupState})
 
     def _service_states(self) -> Iterator[Metric]:
         """Yield the service metrics.

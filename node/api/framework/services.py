@@ -38,6 +38,7 @@ from scheduler.settings.user_bounds import with_strict_defaults
 
 if TYPE_CHECKING:
     from node.backup.collector import BackupCollector
+    from node.backup.volumes.runner import VolumeBackups
     from node.containers.allocations.sessions.exec_sessions import ExecSessions
     from node.containers.allocations.task_logs.log_reading import LogReader
     from node.containers.files.exchange import FileExchange
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from node.operations.runner import Operations
     from node.peers.key_rotation import KeyRotation
     from node.peers.rpc import Peers
+    from node.store.credentials import Credentials
     from node.store.stored_secrets import StoredSecrets
     from node.version.monitor import VersionMonitor
 from scheduler.model.spec.user import HostUser
@@ -132,6 +134,8 @@ class Services:
     removed_hosts: Mapping[str, Host] = field(default_factory=dict)
     is_failover_agent: bool = False
     volume_transfers: VolumeTransfers | None = None
+    volume_backups: VolumeBackups | None = None
+    credentials: Credentials | None = None
     operations: Operations | None = None
     version_monitor: VersionMonitor | None = None
     keys: KeyRotation | None = None

@@ -15,11 +15,13 @@ from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.storage.volumes import require_volume
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.containers.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
+from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
 
 if TYPE_CHECKING:
+    from node.backup.volumes.runner import VolumeBackups
     from node.containers.volumes.transfers import VolumeTransfers
 
 NEW_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
@@ -32,21 +34,25 @@ class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `node` is the destination of a move, or of an import that creates the volume. By default, Fofoca chooses it. `to`
     is the volume that a copy creates on the same node. With `replace`, that volume may exist, and loses its files.
+    `backup` is the ID of the backup that a restore uses.
     """
 
-    kind: Literal["export", "import", "move", "copy"]
+    kind: Literal["export", "import", "move", "copy", "backup", "restore"]
     node: str = ""
     to: str = ""
     replace: bool = False
+    backup: str = ""
 
 
 @route("POST /v1/volumes/{name}/transfers", OF_USER, responses=STATUS)
 async def start(context: RequestContext, body: TransferBody) -> Any:
-    """Start to export, import, move or copy a volume. The transfer is cancelled after a minute without requests."""
+    """Start to export, import, move, copy, back up or restore a volume. A minute without requests cancels it."""
     services, owner, name = context.services, context.owner_named(), context.path("name")
     _check(context, body)
     await services.volumes.refresh_if_unknown(owner, (name,))
-    if body.kind == "import" and not services.volumes.registry.get(owner, name):
+    if body.kind == "restore":
+        node = await _restore_destination(context, body, owner, name)
+    elif body.kind == "import" and not services.volumes.registry.get(owner, name):
         _check_name("name", name)
         node = services.node if context.forwarded else await services.volumes.destination(owner, name, body.node)
     else:
@@ -63,9 +69,31 @@ async def start(context: RequestContext, body: TransferBody) -> Any:
     return await at_node(context, start_here, node)
 
 
+async def _restore_destination(context: RequestContext, body: TransferBody, owner: str, name: str) -> str:
+    """Return the node for a restore. A volume whose host is reachable is restored there, where its tasks are known."""
+    volumes = context.services.volumes
+    _backups(context).catalogue.require(f"{owner}/{name}")
+    if context.forwarded:
+        return context.services.node
+    if (node := volumes.registry.node_of(owner, name)) not in volumes.hosts():
+        return await volumes.destination(owner, name, body.node)
+    if body.node not in ("", node):
+        raise Conflict(f"Cannot restore {name} on {body.node}: it is on {node}. Omit --node, or move the volume first.")
+    return node
+
+
+def _backups(context: RequestContext) -> VolumeBackups:
+    assert context.services.volume_backups is not None, "every agent has them"
+    return context.services.volume_backups
+
+
 def _check(context: RequestContext, body: TransferBody) -> None:
-    if body.node and body.kind not in ("import", "move"):
-        raise InvalidValue("node", body.node, "Only an import or a move has a destination node.")
+    if body.kind in ("backup", "restore"):
+        context.services.cluster_version.require(CURRENT, "volume backups")
+    if not re.fullmatch("[0-9a-f]{8,64}" if body.kind == "restore" else "", body.backup):
+        raise InvalidValue("backup", body.backup[:80], "A restore needs the ID of a backup, and no other kind has one.")
+    if body.node and body.kind not in ("import", "move", "restore"):
+        raise InvalidValue("node", body.node, "Only an import, a move or a restore has a destination node.")
     if body.node and body.node not in (nodes := [each.name for each in context.services.jobs.machine.nodes()]):
         raise NotFound(f"There is no node {body.node!r}.{did_you_mean(body.node, nodes)}")
     if body.kind == "copy":
@@ -81,10 +109,14 @@ def _check_name(field: str, name: str) -> None:
 
 async def _start(context: RequestContext, body: TransferBody, owner: str, name: str) -> Transfer:
     volumes, transfers, here = context.services.volumes, _transfers(context), context.services.node
+    if body.kind == "restore":
+        return _backups(context).start_restore(owner, name, body.backup)
     volumes.require_present(owner, name)
     if body.kind == "import":
         return await _check_overwrite(context, transfers.import_(owner, name))
     entry = require_volume(context, owner, name)
+    if body.kind == "backup":
+        return _backups(context).start_backup(entry)
     if body.kind == "export":
         return transfers.export(entry)
     if body.kind == "move":

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from cluster.volume_backups import BackupState
 from node.api.framework import node_documents
 from node.api.framework.forward import at_node, collect_from_all
 from node.api.framework.node_documents import is_former_host
@@ -33,7 +34,8 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     `missing` is true if the node is running but does not have the volume's directory. `unreachable` is
     true if the node's host did not report the volume. `stopping` lists the tasks of `used_by` that are shutting down.
     `job_names` has the name of the service or job of each task in `used_by`. `id` stays the same when the volume
-    moves, and differs for a later volume of the same name.
+    moves, and differs for a later volume of the same name. `backup` is the state of its backups, and `backup_unix_s` is
+    the time of the latest one.
     """
 
     name: str
@@ -48,6 +50,8 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     stopping: list[str] = []
     job_names: dict[str, str] = {}
     id: str = ""
+    backup: BackupState = BackupState.NONE
+    backup_unix_s: float | None = None
 
 
 @route("GET /v1/volumes", OWNER, CACHE, headers=MISSING)
@@ -71,7 +75,16 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
         )
         for each in known
     }
-    return [(recorded | reported | local)[each.key] for each in known]
+    documents = recorded | reported | local
+    return [msgspec.structs.replace(documents[each.key], **backup_fields(context, each.key)) for each in known]
+
+
+def backup_fields(context: RequestContext, key: str) -> dict[str, Any]:
+    """Return the fields `backup` and `backup_unix_s` for a volume's document."""
+    if (backups := context.services.volume_backups) is None:
+        return {}
+    latest = backups.catalogue.status(key).latest
+    return {"backup": backups.catalogue.state(key), "backup_unix_s": latest.unix_s if latest else None}
 
 
 @route(

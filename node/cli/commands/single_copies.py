@@ -30,13 +30,21 @@ def describe(copies: list[Any] | None) -> list[str]:
         return []
     by_node: dict[str, list[str]] = {}
     lost = [f"{each['name']} (was on {each['node']})" for each in copies if each.get("lost")]
-    for each in (each for each in copies if not each.get("lost")):
+    behind = [f"{each['name']} ({each['backup']})" for each in copies if each.get("backup") in ("late", "failing")]
+    for each in (each for each in copies if not each.get("lost") and not each.get("backup_unix_s")):
         kind = "uploads or artifacts of" if each["kind"] == "files" else each["kind"]
         by_node.setdefault(each["node"], []).append(f"{kind} {each['name']}")
     lines = ["Losing a host's disk loses the task logs and events that are stored there."]
     if by_node:
         lines.append("It also loses this data, which has no second copy:")
     lines += (f"  {node}: {abbreviate_list(names, NAMES_SHOWN_MAX)}" for node, names in sorted(by_node.items()))
+    if behind:
+        names = abbreviate_list(behind, NAMES_SHOWN_MAX)
+        lines.append(f"The backups of these volumes are late or failing: {names}. Run `fofoca volume backup ls`.")
+    if hosts := sorted({each["node"] for each in copies if each.get("lost") and each.get("backup_unix_s")}):
+        lines += (
+            f"To restore the volumes of {host}, run `fofoca volume restore --lost-host {host}`." for host in hosts
+        )
     if lost:
         lines += [
             f"The hosts of these volumes are no longer in the cluster: {abbreviate_list(lost, NAMES_SHOWN_MAX)}.",

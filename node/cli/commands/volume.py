@@ -12,6 +12,7 @@ import click
 
 from node.cli import output, volume_transfer
 from node.cli.archive_input import read_archive
+from node.cli.commands import volume_backup
 from node.cli.commands.cp import TarWriter
 from node.cli.names import NODE
 from node.cli.operating import evaluate
@@ -31,7 +32,14 @@ def volume() -> None:
     """
 
 
+volume.add_command(volume_backup.backup)
+volume.add_command(volume_backup.restore)
+
+
 def _note(listed: dict[str, Any]) -> str:
+    if listed.get("backup_unix_s") and volumes.is_unavailable(listed):
+        age = output.age(listed["backup_unix_s"])
+        return f"unavailable on {listed['node']}; `fofoca volume restore {listed['name']}` restores data {age} old"
     if listed.get("missing"):
         return f"missing on {listed['node']}; restore it, or run `fofoca volume rm --lost {listed['name']}`"
     if listed.get("lost"):

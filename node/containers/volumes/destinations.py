@@ -40,7 +40,7 @@ def candidates(
     """
     services = (view.service for view in machine.services(owner, now))
     names, specs = related([spec for each in services if (spec := each.spec_of(each.version))], stored, name)
-    hosts = {each.name: each.report for each in machine.nodes() if _is_reachable_host(each)}
+    hosts = {each.name: each.report for each in machine.nodes() if is_reachable_host(each)}
     elsewhere = [each for each in names if stored.get(each) not in (None, stored.get(name))]
     for other in sorted(elsewhere, key=lambda each: (_is_snapshot(each), stored[each], each)):
         if stored[other] in hosts:
@@ -60,7 +60,7 @@ def candidates(
     return nodes
 
 
-def _is_reachable_host(node: NodeStatus) -> bool:
+def is_reachable_host(node: NodeStatus) -> bool:
     return node.state is Membership.ALIVE and not failover_host(node.report)
 
 

@@ -135,7 +135,12 @@ async def unpack(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
 async def copy(source: Path, target: Path) -> None:
     """Copy a directory that no task uses, and flush the copy. Raises Conflict on failure."""
     await _run(["cp", "-aT", "--reflink=auto", "--", str(source), str(target)])
-    await _run(["sync", "--file-system", str(target)])
+    await flush(target)
+
+
+async def flush(directory: Path) -> None:
+    """Make the files in a directory durable. Raises Conflict on failure."""
+    await _run(["sync", "--file-system", str(directory)])
 
 
 async def _run(command: list[str], communicate: Callable[[trio.Process], Awaitable[None]] | None = None) -> list[str]:

@@ -31,6 +31,7 @@ from node.containers.volumes.transfer import (
     TransferDocument,
     TransferState,
     copy,
+    flush,
     pack,
     unpack,
 )
@@ -150,6 +151,49 @@ class VolumeTransfers:
             transfer = self._start(entry.owner, entry.name, locks, partial(self._move, entry, target))
         transfer.status.target = target
         return transfer
+
+    def start(self, owner: str, name: str, work: Callable[[Transfer], Awaitable[None]]) -> Transfer:
+        """Start a transfer that locks the volume itself."""
+        return self._start(owner, name, ExitStack(), work)
+
+    def restore(self, owner: str, name: str, id_: str, fetch: Callable[[Path], Awaitable[Path]]) -> Transfer:
+        """Start to replace a volume on any node with a new copy on this one. Its earlier files are set aside.
+
+        `fetch` receives an empty directory, and returns the subdirectory that it has filled. The copy is committed
+        like that of a move, so a failure leaves either the earlier volume or the complete copy.
+        """
+        volumes, path = self._volumes, self._root / owner / name
+        former = volumes.registry.entry(f"{owner}/{name}") or UserVolume(owner, name, "", 0)
+
+        async def work(transfer: Transfer) -> None:
+            entry = volumes.registry.next_entry(owner, name, self._peers.name, time.time())
+            entry = msgspec.structs.replace(entry, id=id_, created=True, moved_from=former.node or entry.node)
+            staged, received = (
+                await self._stage(owner, staging.PARTIAL + name),
+                staging.received_path(self._root, entry),
+            )
+            try:
+                files = await fetch(staged)
+                await flush(files)
+                await trio.Path(files).rename(received)
+            finally:
+                await _discard(staged)
+            with trio.CancelScope(shield=True):
+                # Until the files are set aside, the volume does not count as missing, so the copy is not installed.
+                await volumes.commit_move(former, entry)
+                if volumes.has_directory(owner, name) and await trio.Path(received).exists():
+                    aside = await volumes.set_aside(path)
+                    transfer.status.warnings.append(f"its earlier files are now the volume {aside.name}")
+                volumes.require_present(owner, name)
+                await volumes.mark_entries_created([volumes.registry.get(owner, name)], replaced=True)
+
+        if not volumes.has_directory(owner, name):
+            volumes.check_quota(owner)
+        elif volumes.is_present(owner, name):
+            volumes.require_unused(owner, name)
+        with ExitStack() as locks:
+            locks.enter_context(volumes.locked(owner, name, "restored"))
+            return self._start(owner, name, locks, work)
 
     def _start(self, owner: str, name: str, locks: ExitStack, work: Callable[[Transfer], Awaitable[None]]) -> Transfer:
         """Run `work` in the background, and release the locks when it has finished."""

@@ -40,7 +40,7 @@ from node.base.errors import (
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import NAME, VolumeError
 from node.containers.volumes import directories, staging, subdirectories
-from node.containers.volumes.destinations import candidates
+from node.containers.volumes.destinations import candidates, is_reachable_host
 from node.containers.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
 from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode
 from node.peers.rpc import Peers
@@ -318,6 +318,13 @@ class UserVolumes:
             f"Cannot place the volume {name}: {reason.rstrip('.')}. Choose another node, or try again later."
         )
 
+    def hosts(self) -> list[str]:
+        """Return the reachable hosts that can store volumes."""
+        if self._machine is None:
+            return []
+        reachable = {each.name for each in self._machine.nodes() if is_reachable_host(each)}
+        return [each for each in _providers(self._machine) if each in reachable]
+
     async def register_here(self, owner: str, name: str) -> str:
         """Assign a volume to this node unless it exists, and return its node."""
         return self.registry.node_of(owner, name) or await self._claim(owner, name, self._peers.name)
@@ -534,19 +541,25 @@ class UserVolumes:
             self._report_if_missing(entry)
         await self.mark_entries_created(changed)
 
+    async def set_aside(self, path: Path) -> UserVolume:
+        """Turn the directory of a volume into a separate volume, and return its entry."""
+        siblings = os.listdir(path.parent)
+        entry = self.registry.renamed_entry(path.parent.name, path.name, self._peers.name, siblings, time.time())
+        await self.registry.offer([entry])  # first, or the directory could be left without an entry
+        await trio.to_thread.run_sync(rename_in_place, path, entry.name)
+        return entry
+
     async def _rename_if_superseded(self, path: Path) -> None:
         """Rename a directory that is no longer the volume of its name. Tasks that have it mounted are not affected."""
         owner, name, me = path.parent.name, path.name, self._peers.name
         if self._exclusive_activity(owner, name):
             return
-        if not self.registry.is_superseded(owner, name, me) or name not in (siblings := os.listdir(path.parent)):
+        if not self.registry.is_superseded(owner, name, me) or name not in os.listdir(path.parent):
             return
-        entry = self.registry.renamed_entry(owner, name, me, siblings, time.time())
-        await self.registry.offer([entry])  # first, or the directory could be left without an entry
-        await trio.to_thread.run_sync(rename_in_place, path, entry.name)
+        entry = await self.set_aside(path)
         current_node = self.registry.node_of(owner, name)
         reason = (
-            f"was created twice, and the one on {current_node} is used"
+            f"was created twice or restored, and the one on {current_node} is used"
             if current_node
             else f"was deleted while {me} still had its files"
         )

@@ -16,6 +16,9 @@ function state(volume) {
   return badge(volume.name.startsWith('container.') ? 'container stopped' : 'unused');
 }
 
+const BACKUP_TONES = { ok: 'running', late: 'lost', failing: 'failed' };
+const backup = ({ backup: name = 'none' }) => badge(name, BACKUP_TONES[name]);
+
 const users = ({ used_by: tasks, job_names: names = {} }) => h('span', { class: 'buttons' },
   tasks.slice(0, USERS_SHOWN).map((task) => h('a', { href: link(`jobs/${parseInt(task, 10)}`) }, names[task] ?? task)),
   tasks.length > USERS_SHOWN && `and ${tasks.length - USERS_SHOWN} more`);
@@ -28,8 +31,8 @@ export function volumes(context) {
     empty: ['A job or service with ', h('code', {}, '--volume NAME:PATH'), ' creates one.'],
     fetch: (signal) => context.api.list('/v1/volumes', { signal }),
     key: ownedKey,
-    columns: ['volume', 'state', 'owner', 'node', '#size', 'used by'],
-    cells: (volume) => [volume.name, state(volume), volume.owner, toNode(volume.node), volume.size_bytes === null ? '' : bytes(volume.size_bytes), users(volume)],
+    columns: ['volume', 'state', 'owner', 'node', '#size', 'used by', 'backup'],
+    cells: (volume) => [volume.name, state(volume), volume.owner, toNode(volume.node), volume.size_bytes === null ? '' : bytes(volume.size_bytes), users(volume), backup(volume)],
     actions: {
       remove: {
         label: 'Delete', critical: true,

@@ -1,0 +1,95 @@
+"""The decisions of volume backups: when one is due, which ones are retained, and whether a volume is protected."""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Sequence
+
+import msgspec
+
+INTERVAL_S_MIN, INTERVAL_S_MAX = 10.0, 366 * 86_400.0
+RETRY_S = 60.0
+LATE_S_MIN = 300.0
+AUTO_RESTORE_S_MIN = 30.0
+PERIOD_S = {"h": 3_600, "d": 86_400, "w": 7 * 86_400, "m": 30 * 86_400}
+KEEP = re.compile(r"[1-9][0-9]{0,2}[hdwm](,[1-9][0-9]{0,2}[hdwm]){0,3}")
+
+
+class BackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """How one volume is backed up. It outlives the volume, so that a deleted volume can be restored."""
+
+    repository: str
+    """The random name of the volume's restic repository."""
+    volume_id: str
+    """The volume that is backed up. A later, empty volume of the same name must not displace its backups."""
+    every_s: float
+    """The interval, or 0 for backups on request only."""
+    keep: str
+    since_unix_s: float
+    before: str = ""
+    s3_url: str = ""
+    """The bucket that holds the repository, or "" if another node does."""
+    auto_restore_s: float = 0.0
+    """How long the volume's host must have failed before the volume is restored elsewhere, or 0 for never."""
+
+
+class Backup(msgspec.Struct, frozen=True):
+    """A complete backup. `unix_s` is the time of its data, and `pause_s` is how long the volume's tasks were frozen."""
+
+    id: str
+    unix_s: float
+    pause_s: float
+
+
+class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a volume's latest attempt, which the volume's node records."""
+
+    node: str = ""
+    """The node that stores the repository."""
+    latest: Backup | None = None
+    attempt_unix_s: float = 0.0
+    error: str = ""
+
+
+class BackupState(enum.StrEnum):
+    """Whether a volume's backups are up to date. `none` means that the volume has no backup schedule."""
+
+    NONE = "none"
+    PENDING = "pending"
+    OK = "ok"
+    LATE = "late"
+    FAILING = "failing"
+
+
+def is_due(policy: BackupPolicy, status: BackupStatus, unix_s: float) -> bool:
+    """Return whether to start a backup. An attempt in the future means that the clock was set back."""
+    wait_s = min(RETRY_S, policy.every_s) if status.error else policy.every_s
+    is_changed = bool(status.error) and status.attempt_unix_s < policy.since_unix_s
+    return bool(policy.every_s) and (is_changed or not 0 <= unix_s - status.attempt_unix_s < wait_s)
+
+
+def state_of(policy: BackupPolicy | None, status: BackupStatus, unix_s: float) -> BackupState:
+    if policy is None:
+        return BackupState.NONE
+    if status.error:
+        return BackupState.FAILING
+    since_unix_s = status.latest.unix_s if status.latest else policy.since_unix_s
+    if policy.every_s and unix_s - since_unix_s > policy.every_s + max(policy.every_s, LATE_S_MIN):
+        return BackupState.LATE
+    return BackupState.OK if status.latest else BackupState.PENDING
+
+
+def retained(backups: Sequence[Backup], keep: str) -> set[str]:
+    """Return the IDs of the backups that a rule such as `24h,7d` retains.
+
+    Hours retain every backup, and the other units retain the last one of each period. Ages count from the newest
+    backup, so a volume whose backups have stopped loses none.
+    """
+    ordered = sorted(backups, key=lambda each: each.unix_s)
+    ids: set[str] = set()
+    for rule in keep.split(","):
+        period_s = PERIOD_S[rule[-1]]
+        recent = [each for each in ordered if ordered[-1].unix_s - each.unix_s < int(rule[:-1]) * period_s]
+        ids.update({each.id if rule[-1] == "h" else each.unix_s // period_s: each.id for each in recent}.values())
+    return ids

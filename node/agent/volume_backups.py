@@ -1,0 +1,62 @@
+"""Assemble a node's volume backups, and restore the volumes of failed hosts whose owners have opted in."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trio
+
+from node.agent.parts import BaseParts, SchedulerParts
+from node.backup.volumes.catalogue import BackupCatalogue
+from node.backup.volumes.runner import VolumeBackups
+from node.base import logs
+from node.base.errors import NodeError
+from node.base.security.tokens import Principal, Role
+from node.operations.program import API
+from node.operations.runner import Caller, Send
+
+CHECK_S, RETRY_S = 5.0, 300.0
+
+log = logs.get("backups")
+
+
+def assemble(directory: Path, base: BaseParts, parts: SchedulerParts) -> VolumeBackups:
+    def is_gone(host: str) -> bool:
+        return host in base.hosts.removed() or not base.hosts.is_known(host)
+
+    volumes, set_frozen = base.volumes, parts.runner.freezer.set_frozen
+    catalogue = BackupCatalogue(directory, volumes.registry, base.credentials, base.peers, volumes.hosts, is_gone)
+    return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, set_frozen)
+
+
+async def restore_automatically(base: BaseParts, parts: SchedulerParts, backups: VolumeBackups, send: Send) -> None:
+    """On the queue leader, start a restore for each volume whose host has failed for longer than its policy allows.
+
+    This needs high availability. Without a quorum to decide, both sides of a partition would restore.
+    """
+    catalogue, is_wanted = backups.catalogue, trio.Event()
+    catalogue.policies.subscribe(
+        lambda changes: is_wanted.set() if any(each and each.auto_restore_s for each in changes.values()) else None
+    )
+    await is_wanted.wait()
+    due_s: dict[str, float] = {}
+    while True:
+        await trio.sleep(CHECK_S)
+        now_s, reachable = trio.current_time(), base.volumes.hosts()
+        due_s = {
+            key: due_s.get(key, now_s + policy.auto_restore_s)
+            for key, policy in catalogue.policies.items()
+            if policy.auto_restore_s and base.volumes.registry.node_of(*key.split("/", 1)) not in ("", *reachable)
+        }
+        if parts.driver.machine.leader != base.peers.name or not base.store.has_quorum_writes:
+            continue
+        restoring = {(each.owner, each.subject) for each in base.operations.all() if not each.is_finished}
+        for key in [key for key, at_s in due_s.items() if at_s <= now_s]:
+            (owner, _, name), due_s[key] = key.partition("/"), now_s + RETRY_S
+            try:
+                if (owner, name) not in restoring:
+                    await send(
+                        Caller(Principal(owner, Role.USER)), API.post("/v1/volume-restores", {"volumes": [name]})
+                    )
+            except NodeError as error:
+                log.warning("cannot restore a volume automatically", volume=key, why=str(error))

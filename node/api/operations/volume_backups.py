@@ -1,0 +1,155 @@
+"""Endpoints to schedule, list and restore the backups of user volumes. A backup on request is a volume transfer."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+
+from cluster import volume_backups as rules
+from cluster.volume_backups import Backup, BackupState
+from node.api.framework.parameters import OF_USER, OWNER
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.api.operations.tracking import OperationDocument, start
+from node.api.storage.volumes import require_volume
+from node.base.errors import Conflict, InvalidValue
+from node.operations.restores import VOLUMES_MAX, RestoreBody, plan_restore
+from scheduler.model.cluster_version import CURRENT
+from scheduler.model.formatting import abbreviate_list
+
+if TYPE_CHECKING:
+    from node.backup.volumes.catalogue import BackupCatalogue
+
+_S3_URL = re.compile(r"https?://[A-Za-z0-9.:\[\]-]{1,255}(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){1,8}")
+_S3_KEY = re.compile(r"[!-~]{1,256}")
+
+
+class BackupPolicyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Changes to a volume's backup policy. An omitted field keeps its value.
+
+    `every_s` is the interval, or 0 for backups on request only. `keep` is a retention rule such as `24h,7d,4w`.
+    `before` is a shell command that runs in a task of the volume. `auto_restore_s` is how long the volume's host must
+    have failed before the volume is restored elsewhere, or 0 for never.
+    """
+
+    every_s: float | None = None
+    keep: str | None = None
+    before: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
+    auto_restore_s: float | None = None
+
+
+class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The backup policy and state of a volume. `repository` is a node or an S3 address. `error` explains `failing`."""
+
+    name: str
+    owner: str
+    state: BackupState
+    every_s: float
+    keep: str
+    before: str
+    auto_restore_s: float
+    repository: str
+    repository_id: str
+    latest: Backup | None
+    error: str
+
+
+class BackupStorageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The S3 bucket for new repositories and its keys. With an empty `s3_url`, other nodes store them."""
+
+    s3_url: str = ""
+    access_key_id: str = ""
+    secret_access_key: str = ""
+
+
+class BackupStorageDocument(msgspec.Struct, frozen=True):
+    """The S3 bucket for new repositories. `s3_url` is empty if other nodes store them."""
+
+    s3_url: str
+
+
+def _catalogue(context: RequestContext) -> BackupCatalogue:
+    context.services.cluster_version.require(CURRENT, "volume backups")
+    assert context.services.volume_backups is not None, "every agent has them"
+    return context.services.volume_backups.catalogue
+
+
+def _key(context: RequestContext) -> str:
+    return f"{context.owner_named()}/{context.path('name')}"
+
+
+def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
+    (owner, _, name), policy, status = key.partition("/"), catalogue.require(key), catalogue.status(key)
+    return BackupPolicyDocument(
+        **{field: getattr(policy, field) for field in BackupPolicyBody.__struct_fields__},
+        name=name,
+        owner=owner,
+        state=catalogue.state(key),
+        repository=policy.s3_url or status.node,
+        repository_id=policy.repository,
+        latest=status.latest,
+        error=status.error,
+    )
+
+
+@route("GET /v1/volume-backups", OWNER)
+async def list_policies(context: RequestContext) -> list[BackupPolicyDocument]:
+    """List the volumes that have a backup policy, including deleted ones. Operators see those of all users."""
+    catalogue, owner = _catalogue(context), context.owner_filter()
+    return [_document(catalogue, key) for key, _ in catalogue.policies.items() if owner in ("", key.partition("/")[0])]
+
+
+@route("GET /v1/volumes/{name}/backups", OF_USER)
+async def list_backups(context: RequestContext) -> list[Backup]:
+    """List the backups in a volume's repository, oldest first."""
+    return await _catalogue(context).backups(_key(context))
+
+
+@route("PATCH /v1/volumes/{name}/backups", OF_USER)
+async def set_policy(context: RequestContext, body: BackupPolicyBody) -> BackupPolicyDocument:
+    """Create or change a volume's backup policy. The first backup starts at once."""
+    for field, least_s in (("every_s", rules.INTERVAL_S_MIN), ("auto_restore_s", rules.AUTO_RESTORE_S_MIN)):
+        if (seconds := getattr(body, field)) and not least_s <= seconds <= rules.INTERVAL_S_MAX:
+            raise InvalidValue(field, seconds, f"Use a time from {least_s:g} seconds to a year, or 0 for never.")
+    if body.keep is not None and not rules.KEEP.fullmatch(body.keep):
+        raise InvalidValue("keep", body.keep[:80], "List up to four numbers with the unit h, d, w or m, as in 24h,7d.")
+    if "\0" in (body.before or ""):
+        raise InvalidValue("before", "(not shown)", "A command cannot contain a NUL character.")
+    catalogue, volume = _catalogue(context), require_volume(context, context.owner_named(), context.path("name"))
+    if not volume.id:
+        raise Conflict(f"Cannot back up the volume {volume.name} until its node {volume.node} has reported it.")
+    changes = {field: value for field, value in msgspec.structs.asdict(body).items() if value is not None}
+    await catalogue.set_policy(volume.key, volume.id, changes)
+    return _document(catalogue, volume.key)
+
+
+@route("DELETE /v1/volumes/{name}/backups", OF_USER)
+async def remove_policy(context: RequestContext) -> BackupPolicyDocument:
+    """Delete a volume's backup policy and all its backups. Files in an S3 bucket remain, but become unreadable."""
+    document = _document(catalogue := _catalogue(context), _key(context))
+    await catalogue.remove(_key(context))
+    return document
+
+
+@route("PUT /v1/backup-storage", operators="choose the storage of backups")
+async def set_storage(context: RequestContext, body: BackupStorageBody) -> BackupStorageDocument:
+    """Choose the storage of new backup repositories, or replace the keys of a bucket."""
+    if (url := body.s3_url.rstrip("/")) and not _S3_URL.fullmatch(url):
+        raise InvalidValue("s3_url", url.rpartition("@")[2][:100], "Use the form https://HOST/BUCKET[/PREFIX].")
+    for field in ("access_key_id", "secret_access_key") if url else ():
+        if not _S3_KEY.fullmatch(getattr(body, field)):
+            raise InvalidValue(field, "(not shown)", "Use 1 to 256 printable characters.")
+    await _catalogue(context).set_storage(url, body.access_key_id, body.secret_access_key)
+    return BackupStorageDocument(url)
+
+
+@route("POST /v1/volume-restores", OF_USER, status=202)
+async def restore(context: RequestContext, body: RestoreBody) -> OperationDocument:
+    """Restore volumes from their backups. Their services are stopped meanwhile. Earlier files are set aside."""
+    if bool(body.volumes) == bool(body.lost_host) or len(body.volumes) > VOLUMES_MAX or not all(body.volumes):
+        raise InvalidValue("volumes", len(body.volumes), f"Name either 1 to {VOLUMES_MAX} volumes or a lost host.")
+    subject = abbreviate_list(body.volumes, 5) if body.volumes else f"the volumes of {body.lost_host[:100]}"
+    owner = context.owner_named() if context.is_given("owner") else None
+    return await start(context, "restore", subject, plan_restore(body, owner))

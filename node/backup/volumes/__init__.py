@@ -1,0 +1,1 @@
+"""Backups of user volumes with restic. cluster/volume_backups.py makes the decisions."""

@@ -1,0 +1,186 @@
+"""The cluster's record of volume backups, and access to their repositories from any node."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+import msgspec
+import trio
+
+from cluster.volume_backups import Backup, BackupPolicy, BackupState, BackupStatus, state_of
+from node.backup.volumes.repositories import CONFIG, RemoteRepository, RepositoryHost
+from node.backup.volumes.restic import Restic
+from node.base import logs
+from node.base.errors import Busy, Conflict, NotFound, PeerError
+from node.containers.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
+from node.peers.rpc import Peers, call_all
+from node.store.credentials import Credentials
+from node.store.tables import Kind, Table
+
+POLICIES, STATUSES = Kind("backup-policies", BackupPolicy), Kind("backup-statuses", BackupStatus)
+STORAGE = Kind("backup-storage", str)
+"""The object `default` is the S3 address for new repositories."""
+PASSWORDS, S3_KEYS = "restic", "s3"
+LIST_TIMEOUT_S = 20.0
+
+log = logs.get("backups")
+
+
+class BackupCatalogue:
+    """Backup policies by OWNER/NAME, and their repositories.
+
+    `hosts` returns the reachable hosts that store volumes. `is_gone` returns whether a host has left for good.
+    """
+
+    def __init__(
+        self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
+        hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool],
+    ) -> None:  # fmt: skip
+        self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
+        self.storage = Table(registry.store, STORAGE)
+        self.work = directory / "work"
+        self._registry, self._credentials, self._peers = registry, credentials, peers
+        self.hosts, self._is_gone = hosts, is_gone
+        self._listings = trio.CapacityLimiter(2)
+        RepositoryHost(directory, peers, self._writer_of)
+
+    def _writer_of(self, repository: str) -> str:
+        keys = (key for key, policy in self.policies.items() if policy.repository == repository)
+        return next((self._registry.node_of(*key.split("/", 1)) for key in keys), "")
+
+    def status(self, key: str) -> BackupStatus:
+        policy = self.policies.get(key)
+        return (policy and self.statuses.get(policy.repository)) or BackupStatus()
+
+    def state(self, key: str) -> BackupState:
+        return state_of(self.policies.get(key), self.status(key), time.time())
+
+    def require(self, key: str) -> BackupPolicy:
+        if (policy := self.policies.get(key)) is None:
+            name = key.partition("/")[2][:200]
+            raise NotFound(f"The volume {name} has no backups. Schedule them with `fofoca volume backup set {name}`.")
+        return policy
+
+    async def set_policy(self, key: str, volume_id: str, changes: dict[str, object]) -> None:
+        """Create a volume's policy with a new repository, or change some of its fields."""
+        owner, name = key.partition("/")[0], secrets.token_hex(16)
+        if (current := self.policies.get(key)) is None:
+            if sum(each.startswith(f"{owner}/") for each, _ in self.policies.items()) >= VOLUMES_PER_OWNER_MAX:
+                raise Conflict(
+                    f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Run `fofoca volume backup rm`."
+                )
+            await self._credentials.put(PASSWORDS, name, secrets.token_hex(32).encode())
+        default = current or BackupPolicy(
+            repository=name, volume_id="", every_s=3600, keep="24h,7d,4w", since_unix_s=0,
+            s3_url=self.storage.get("default") or "",
+        )  # fmt: skip
+        changes = {**changes, "volume_id": volume_id, "since_unix_s": time.time()}
+        await self.policies.update(key, lambda old: msgspec.structs.replace(old or default, **changes))
+
+    async def set_storage(self, url: str, key_id: str, secret: str) -> None:
+        """Choose the bucket for new repositories. The keys of earlier buckets remain for their repositories."""
+        if url:
+            await self._credentials.put(S3_KEYS, url, msgspec.json.encode((key_id, secret)))
+        await self.storage.update("default", lambda _: url or None)
+
+    async def remove(self, key: str) -> None:
+        """Delete a policy, its password, and its repository on every reachable host."""
+        policy = self.require(key)
+        await self.policies.update(key, lambda _: None)
+        self.statuses.offer_soon(policy.repository, None)
+        await self._credentials.remove(PASSWORDS, policy.repository)
+
+        async def destroy(node: str) -> None:
+            try:
+                await RemoteRepository(self._peers, node, policy.repository).destroy()
+            except (PeerError, Busy) as error:
+                log.warning("cannot delete a repository", node=node, repository=policy.repository, why=str(error))
+
+        await call_all(self.hosts(), destroy)
+
+    async def backups(self, key: str) -> list[Backup]:
+        """Return a volume's backups, oldest first. Raises NotFound or Conflict."""
+        with trio.move_on_after(LIST_TIMEOUT_S):
+            async with self._listings:
+                if self.require(key).s3_url and not self.status(key).attempt_unix_s:
+                    return []
+                restic = await self.open(key)
+                return [] if restic is None else (await restic.snapshots())[0]
+        raise Conflict(f"The backup repository did not respond within {LIST_TIMEOUT_S:g} s. Try again.")
+
+    async def open(self, key: str) -> Restic | None:
+        """Return a volume's repository, or None if no node has one. Raises Conflict if its node is unreachable."""
+        policy, node = self.require(key), self.status(key).node
+        if policy.s3_url:
+            return self._restic(policy, "")
+
+        async def has_repository(host: str) -> bool:
+            try:
+                return await RemoteRepository(self._peers, host, policy.repository).size(CONFIG) is not None
+            except (PeerError, Busy) as error:
+                if host == node:
+                    raise Conflict(f"The backup repository on {node} is unavailable: {error}") from None
+                log.info("cannot search a node for a repository", node=host, why=str(error))
+                return False
+
+        hosts = self.hosts()
+        if node in hosts and await has_repository(node):
+            return self._restic(policy, node)
+        # After a cluster restore, an operator can have copied the repository to any host.
+        found = await call_all((each for each in hosts if each != node), has_repository)
+        if holders := sorted(host for host, is_there in found.items() if is_there):
+            return self._restic(policy, holders[0])
+        if node and node not in hosts and not self._is_gone(node):
+            raise Conflict(
+                f"The backup repository is on {node}, which is unreachable. If that host is permanently gone, run "
+                f"`fofoca cluster remove {node}`, and the next backup starts a new repository."
+            )
+        return None
+
+    async def open_for_writing(self, key: str) -> Restic:
+        """Return the repository of a local volume. It is created, or moved off this node, if necessary."""
+        policy, restic, me = self.require(key), await self.open(key), self._peers.name
+        if restic is not None and isinstance(restic.location, str):
+            if self.status(key).latest is None:
+                await _initialize_bucket(restic)
+            return restic
+        source = restic.location if restic is not None else None
+        if restic is not None and isinstance(source, RemoteRepository) and source.node != me:
+            return restic
+        if not (others := [each for each in self.hosts() if each != me]):
+            raise Conflict(
+                "no other host that stores volumes is reachable. Add a host, or use `fofoca volume backup storage`"
+            )
+        counts = [status.node for _, status in self.statuses.items()]
+        node = min(others, key=lambda each: (counts.count(each), each))
+        restic = self._restic(policy, node)
+        if isinstance(source, RemoteRepository):
+            await source.copy_to(RemoteRepository(self._peers, node, policy.repository))
+            await source.destroy()
+        else:
+            await restic.run("init")
+        self.statuses.offer_soon(policy.repository, msgspec.structs.replace(self.status(key), node=node))
+        return restic
+
+    def _restic(self, policy: BackupPolicy, node: str) -> Restic:
+        if (password := self._credentials.get(PASSWORDS, policy.repository)) is None:
+            raise Conflict("The password of the backup repository is unavailable. Was its cluster key removed?")
+        env = {"RESTIC_PASSWORD": password.decode()}
+        if node:
+            return Restic(RemoteRepository(self._peers, node, policy.repository), env, self.work)
+        # Without keys, restic would request some from a cloud's metadata service.
+        if (keys := self._credentials.get(S3_KEYS, policy.s3_url)) is None:
+            raise Conflict(f"The cluster has no keys for {policy.s3_url}. Run `fofoca volume backup storage`.")
+        env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"] = msgspec.json.decode(keys)
+        return Restic(f"s3:{policy.s3_url}/{policy.repository}", env, self.work)
+
+
+async def _initialize_bucket(restic: Restic) -> None:
+    try:
+        await restic.run("init")
+    except Conflict as error:
+        if "already" not in str(error):  # An earlier attempt can have failed after this step.
+            raise

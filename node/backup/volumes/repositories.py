@@ -1,0 +1,149 @@
+"""The restic repositories that a node stores for the volumes of other nodes.
+
+The files are encrypted by restic, and travel in calls between nodes. No node opens another port for them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+import trio
+
+from node.base.errors import Conflict
+from node.base.host.durable_file import sync_directory
+from node.containers.volumes import staging
+from node.peers.rpc import Peers
+
+METHOD = "backups.file"
+TIMEOUT_S = 30.0
+CHUNK_BYTES = 1 << 20
+FREE_BYTES_MIN = 1 << 30
+"""The free space below which a node accepts no more data, so that backups cannot fill the disk of its ledger."""
+CONFIG = "config"
+DIRECTORIES = ("keys", "data", "index", "snapshots", "locks")
+NAME = re.compile(rf"{CONFIG}|({'|'.join(DIRECTORIES)})/([0-9a-f]{{64}})?")
+_REPOSITORY = re.compile(r"[0-9a-f]{32}")
+Action = Literal["size", "list", "read", "write", "delete", "destroy"]
+
+
+class FileCall(msgspec.Struct, frozen=True):
+    """An action on one file or directory of a repository. A write without data completes the file."""
+
+    repository: str
+    action: Action
+    name: str
+    offset: int = 0
+    length: int = 0
+    data: bytes = b""
+
+
+class RepositoryHost:
+    """Serves the repositories in `directory`. `writer_of` returns the only node that may change a repository."""
+
+    def __init__(self, directory: Path, peers: Peers, writer_of: Callable[[str], str]) -> None:
+        self._directory, self._writer_of = directory, writer_of
+        peers.register(METHOD, self._on_call)
+
+    async def _on_call(self, sender: str, payload: bytes) -> bytes:
+        call = msgspec.msgpack.decode(payload, type=FileCall)
+        if not (_REPOSITORY.fullmatch(call.repository) and NAME.fullmatch(call.name)):
+            raise Conflict("the name is not that of a repository's file")
+        # A host that was given up can still be running, and must not add its outdated data as the newest backup.
+        if call.action in ("write", "delete") and self._writer_of(call.repository) != sender:
+            raise Conflict(f"the volume is no longer on {sender}")
+        try:
+            return msgspec.msgpack.encode(await trio.to_thread.run_sync(self._perform, call))
+        except OSError as error:
+            raise Conflict(f"cannot {call.action} a file of the repository: {error.strerror or error}") from None
+
+    def _perform(self, call: FileCall) -> object:
+        root = self._directory / call.repository
+        directory, _, name = call.name.rpartition("/")
+        # This is the layout of a local repository, so restic can also read the directory without Fofoca.
+        path = root / directory / (name[:2] if directory == "data" else "") / name
+        match call.action:
+            case "size":
+                return path.stat().st_size if path.is_file() else None
+            case "list":
+                files = path.glob("*/[0-9a-f]*" if directory == "data" else "[0-9a-f]*")
+                return {each.name: each.stat().st_size for each in files}
+            case "read":
+                with path.open("rb") as file:
+                    return os.pread(file.fileno(), min(call.length, CHUNK_BYTES), call.offset)
+            case "write":
+                _write(root, path, call)
+            case "delete":
+                path.unlink(missing_ok=True)
+            case "destroy":
+                staging.delete(root)
+        return None
+
+
+def _write(root: Path, path: Path, call: FileCall) -> None:
+    is_new = not path.parent.exists()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if call.name.startswith("data/") and shutil.disk_usage(root).free < FREE_BYTES_MIN:
+        raise OSError(f"less than {FREE_BYTES_MIN >> 30} GiB of its disk is free")
+    partial = path.with_name(f".{path.name}")
+    with partial.open("r+b" if call.offset else "wb") as file:
+        file.seek(call.offset)
+        file.write(call.data)
+        if not call.data:
+            os.fsync(file.fileno())
+    if not call.data:
+        partial.rename(path)
+        for directory in (path.parent, *((path.parent.parent, root.parent, root.parent.parent) if is_new else ())):
+            sync_directory(directory)
+
+
+class RemoteRepository:
+    """A repository on a node. The methods raise PeerError or Busy."""
+
+    def __init__(self, peers: Peers, node: str, name: str) -> None:
+        self._peers, self.node, self._name = peers, node, name
+
+    async def _call(self, action: Action, name: str, offset: int = 0, length: int = 0, data: bytes = b"") -> bytes:
+        call = msgspec.msgpack.encode(FileCall(self._name, action, name, offset, length, data))
+        return await self._peers.call(self.node, METHOD, call, TIMEOUT_S)
+
+    async def size(self, name: str) -> int | None:
+        """Return a file's size in bytes, or None if it does not exist."""
+        size: int | None = msgspec.msgpack.decode(await self._call("size", name))
+        return size
+
+    async def sizes(self, directory: str) -> dict[str, int]:
+        return msgspec.msgpack.decode(await self._call("list", directory), type=dict[str, int])
+
+    async def read(self, name: str, start: int, end: int) -> AsyncIterator[bytes]:
+        for offset in range(start, end, CHUNK_BYTES):
+            yield msgspec.msgpack.decode(await self._call("read", name, offset, end - offset), type=bytes)
+
+    async def write(self, name: str, chunks: AsyncIterator[bytes]) -> None:
+        """Store a file atomically and durably."""
+        offset, pending = 0, b""
+        async for chunk in chunks:
+            if len(pending := pending + chunk) >= CHUNK_BYTES:
+                await self._call("write", name, offset, data=pending)
+                offset, pending = offset + len(pending), b""
+        if pending:
+            await self._call("write", name, offset, data=pending)
+        await self._call("write", name, offset + len(pending))
+
+    async def delete(self, name: str) -> None:
+        await self._call("delete", name)
+
+    async def destroy(self) -> None:
+        await self._call("destroy", CONFIG)
+
+    async def copy_to(self, target: RemoteRepository) -> None:
+        """Copy the repository. Its configuration is copied last, because that file marks a repository as complete."""
+        for directory in DIRECTORIES:
+            for name, size in (await self.sizes(f"{directory}/")).items():
+                await target.write(f"{directory}/{name}", self.read(f"{directory}/{name}", 0, size))
+        await target.write(CONFIG, self.read(CONFIG, 0, await self.size(CONFIG) or 0))

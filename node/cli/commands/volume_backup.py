@@ -1,0 +1,151 @@
+"""`fofoca volume backup` and `fofoca volume restore`."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import Any
+
+import click
+
+from fofoca.api import quoted
+from fofoca.quantities import parse_duration
+from fofoca.timestamps import parse_since
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.client_parsers import adapted
+from node.cli import output
+from node.cli.names import NODE
+from node.cli.operating import evaluate, operate
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from node.operations.program import API
+from node.operations.volumes import run_transfer
+from scheduler.model.formatting import format_duration
+
+OWNER = click.option("--owner", metavar="NAME", help="Owner of the volume (operators only).")
+_OPTIONS = {"every_s": "--every", "keep": "--keep", "before": "--before", "auto_restore_s": "--auto-restore"}
+_print_backups = output.table(
+    BACKUP="id",
+    TIME=lambda each: time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(int(each["unix_s"]) + 1)),
+    AGE=lambda each: output.age(each["unix_s"]),
+    PAUSE=lambda each: f"{each['pause_s']:.2f}s",
+)  # The time is rounded up, so that `--at` with the printed time selects this backup.
+_print_policies = output.table(
+    VOLUME="name", OWNER="owner", STATE="state",
+    EVERY=lambda each: format_duration(each["every_s"]) if each["every_s"] else "on request", KEEP="keep",
+    LATEST=lambda each: each["latest"] and output.age(each["latest"]["unix_s"]),
+    PAUSE=lambda each: each["latest"] and f"{each['latest']['pause_s']:.2f}s",
+    REPOSITORY="repository", NOTE="error",
+)  # fmt: skip
+
+
+def _path(name: str) -> str:
+    return f"/v1/volumes/{quoted(name)}/backups"
+
+
+def _seconds(text: str | None, option: str) -> float | None:
+    return None if text is None else 0.0 if text in ("0", "never") else adapted(parse_duration)(text, option)
+
+
+@click.group()
+def backup() -> None:
+    """Back up volumes to another node or to S3.
+
+    The volume of the system container NAME is container.NAME.
+    """
+
+
+@backup.command("set", short_help="Schedule the backups of a volume.")
+@click.argument("name")
+@click.option("--every", metavar="TIME", help="Interval, or `never` for backups on request only. At first, 1h.")
+@click.option("--keep", metavar="RULE", help="Retention in hours, days, weeks and months. At first, 24h,7d,4w.")
+@click.option("--before", metavar="COMMAND", help="Run this shell command in a task of the volume before each backup.")
+@click.option("--auto-restore", metavar="TIME", help="Restore elsewhere once the host has failed for TIME, or `never`.")
+@OWNER
+@connect.connection_options
+@output.json_option(lambda policy: _print_policies([policy]))
+def set_(
+    name: str, every: str | None, keep: str | None, before: str | None, auto_restore: str | None, owner: str | None
+) -> Any:
+    """Schedule the backups of a volume, or change the given options. The first backup starts at once."""
+    times = {"every_s": _seconds(every, "--every"), "auto_restore_s": _seconds(auto_restore, "--auto-restore")}
+    try:
+        return connect.agents().patch(_path(name), {"keep": keep, "before": before, **times}, owner=owner).json()
+    except ApiProblem as problem:
+        if (option := _OPTIONS.get(problem.document.get("field", ""))) is None:
+            raise
+        raise InvalidValue(option, problem.document.get("value"), problem.document["expected"]) from None
+
+
+@backup.command("ls", short_help="List backup schedules, or a volume's backups.")
+@click.argument("name", required=False)
+@OWNER
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@connect.connection_options
+def list_(name: str | None, owner: str | None, as_json: bool) -> None:
+    """List the backups of the volume NAME. Without NAME, list the state of each volume that has backups."""
+    listed = connect.agents().get(_path(name) if name else "/v1/volume-backups", owner=owner).json()
+    (output.print_json if as_json else _print_backups if name else _print_policies)(listed)
+
+
+@backup.command("create", short_help="Back up a volume now.")
+@click.argument("name")
+@OWNER
+@connect.connection_options
+@output.json_option(lambda created: _print_backups([created]))
+def create(name: str, owner: str | None) -> Any:
+    """Back up a volume now, and wait for the result. Run `fofoca volume backup set` first."""
+    evaluate(run_transfer(name, owner, {"kind": "backup"}, {}))
+    return connect.agents().get(_path(name), owner=owner).json()[-1]
+
+
+@backup.command("rm", short_help="Delete all backups of a volume.")
+@click.argument("name")
+@click.option("--force", is_flag=True, help="Confirm that all backups of the volume are deleted.")
+@OWNER
+@connect.connection_options
+def remove(name: str, force: bool, owner: str | None) -> None:
+    """Delete the schedule and all backups of a volume. The volume itself remains."""
+    if not force:
+        raise CommandError(
+            f"This would delete all backups of {name}. Add --force to confirm. To only stop the schedule, run "
+            f"`fofoca volume backup set {name} --every never`."
+        )
+    policy = connect.agents().delete(_path(name), owner=owner).json()
+    if "://" in policy["repository"]:
+        print(
+            f"The backups are now unreadable. Delete their files at {policy['repository']}/{policy['repository_id']}."
+        )
+
+
+@backup.command("storage", short_help="Choose S3 or other nodes for new backups.")
+@click.argument("url", metavar="URL|nodes")
+@connect.connection_options
+def storage(url: str) -> None:
+    """Store new backup repositories in the S3 bucket https://HOST/BUCKET, or on other nodes (operators only).
+
+    The bucket's keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Existing repositories do not move.
+    """
+    keys = {each: os.environ.get(f"AWS_{each.upper()}", "") for each in ("access_key_id", "secret_access_key")}
+    if url != "nodes" and not all(keys.values()):
+        raise CommandError("The bucket's keys are missing. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
+    connect.agents().put("/v1/backup-storage", {} if url == "nodes" else {"s3_url": url, **keys})
+
+
+@click.command("restore", short_help="Restore volumes from their backups.")
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@click.option("--lost-host", metavar="NODE", default="", help="Restore all unavailable volumes of this host.")
+@click.option("--at", metavar="TIME", help="Use the last backup up to this time or age, such as 2h.")
+@click.option("--node", type=NODE, metavar="NODE", default="", help="Restore onto this node.")
+@OWNER
+@connect.connection_options
+def restore(names: tuple[str, ...], lost_host: str, at: str | None, node: str, owner: str | None) -> None:
+    """Restore volumes from their backups, and restart the services that mount them.
+
+    No files are deleted. The earlier files of a volume become the volume NAME-on-NODE.
+    """
+    if bool(names) == bool(lost_host):
+        raise click.UsageError("Specify either the names of volumes or --lost-host.")
+    at_unix_s = None if at is None else adapted(parse_since)(at, time.time(), "--at")
+    body = {"volumes": names, "lost_host": lost_host, "at_unix_s": at_unix_s, "node": node}
+    operate(API.post("/v1/volume-restores", body, owner=owner))

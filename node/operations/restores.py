@@ -1,0 +1,106 @@
+"""The plan that restores volumes from their backups, and restarts the services that mount them."""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+
+from cluster.operations import When
+from fofoca.api import quoted
+from node.base.errors import ApiProblem
+from node.operations.program import API, FAILED, Document, Plan, Program, Step, problem, result, user_name, warning
+from node.operations.services import AwaitServices, Scale
+from node.operations.volumes import await_release, is_unavailable, require_node, run_transfer
+from scheduler.model.formatting import abbreviate_list, format_duration
+from scheduler.model.system_container import describe_volume
+
+VOLUMES_MAX = 200
+
+
+class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The volumes to restore: those in `volumes`, or all unavailable ones of `lost_host` that have backups.
+
+    `at_unix_s` selects the last backup up to that time. `node` is the destination. By default, an available volume
+    stays on its node, and Fofoca chooses a node for any other.
+    """
+
+    volumes: list[str] = []
+    lost_host: str = ""
+    at_unix_s: float | None = None
+    node: str = ""
+
+
+class RestoreVolume(Step, frozen=True):
+    """Replace a volume with a backup. The earlier files become a separate volume."""
+
+    name: str
+    backup: str
+    unix_s: float
+    node: str = ""
+    is_exclusive = True
+
+    @property
+    def title(self) -> str:
+        return f"restore the {describe_volume(self.name)}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        yield from await_release(self.name, self.owner)
+        body = {"kind": "restore", "node": self.node, "backup": self.backup}
+        status = yield from run_transfer(self.name, self.owner, body, memo)
+        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_s))
+        age = format_duration(max(0, round(time.time() - self.unix_s)))
+        yield result(f"{describe_volume(self.name)}: restored on {status['node']}. The data is {age} old ({taken}).")
+
+
+def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
+    """Plan a restore. For a lost host without `owner`, an operator restores the volumes of all users."""
+    if body.node:
+        yield from require_node(body.node)
+    steps: list[RestoreVolume] = []
+    if body.lost_host:
+        steps = yield from _steps_for_host(body, owner)
+    for name in dict.fromkeys(body.volumes):
+        steps.append((yield from _step(name, (yield from user_name(owner)), body)))
+    restored = {(each.owner, each.name) for each in steps}
+    services = [
+        each
+        for each in (yield API.list_services(owner=owner))
+        if each["replicas"] and any((each["owner"], name) in restored for name in each.get("volumes", ()))
+    ]
+    # A volume that was given up can already be in use again, so the services of lost volumes are stopped too.
+    stop = [Scale(each["name"], 0, owner=each["owner"]) for each in services]
+    start = [Scale(each["name"], each["replicas"], True, owner=each["owner"], when=When.ALWAYS) for each in services]
+    by_owner: list[Step] = []
+    for user in dict.fromkeys(each["owner"] for each in services):  # The memo has the services by name only.
+        own = [each for each in start if each.owner == user]
+        by_owner += [*own, AwaitServices(tuple(each.name for each in own), owner=user)]
+    return Plan([*stop, *steps, *by_owner], [each["name"] for each in services])
+
+
+def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
+    host, steps, skipped = body.lost_host, [], []
+    volumes = [each for each in (yield API.list_volumes(owner=owner)) if each["node"] == host]
+    if not (lost := [each for each in volumes if is_unavailable(each)]):
+        reason = "its volumes are available" if volumes else "it has none. Run `fofoca volume ls`"
+        raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
+    for each in lost:
+        try:
+            steps.append((yield from _step(each["name"], each["owner"], body)))
+        except ApiProblem as error:
+            if error.status not in (404, 409):
+                raise
+            skipped.append(each["name"])
+            yield warning(f"{each['owner']}'s {describe_volume(each['name'])} is not restored. {error}")
+    if not steps:
+        names = abbreviate_list(skipped, 5)
+        raise problem(f"No volume of {host} has a reachable backup: {names}. Run `fofoca volume backup ls`.", FAILED)
+    return steps
+
+
+def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
+    backups = yield API.get(f"/v1/volumes/{quoted(name)}/backups", owner=owner)
+    if not (eligible := [each for each in backups if body.at_unix_s is None or each["unix_s"] <= body.at_unix_s]):
+        reason = "no backup is that old" if backups else "no backup of it was found"
+        raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
+    return RestoreVolume(name, eligible[-1]["id"], eligible[-1]["unix_s"], body.node, owner=owner)

@@ -1,0 +1,38 @@
+"""The cluster's own encrypted values, such as the passwords of backup repositories and the keys of certificates."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from node.base.errors import Conflict
+from node.base.security.secret_box import SecretBox
+from node.store.store import Store
+from node.store.stored_secrets import SECRETS, EncryptedEntries, StoredSecret
+
+CREDENTIALS = replace(SECRETS, name="credentials")
+
+
+class Credentials(EncryptedEntries):
+    """Encrypted values by group and name. No API returns them."""
+
+    def __init__(self, store: Store, box: SecretBox) -> None:
+        super().__init__(store, CREDENTIALS, box)
+        self.subscribe = self._map.subscribe
+
+    def get(self, group: str, name: str) -> bytes | None:
+        """Return a value, or None if it does not exist or its cluster key was removed."""
+        entry = self._find(group, name)
+        return None if entry is None else self._box.decrypt(entry.sealed, entry.key)
+
+    def group(self, group: str) -> dict[str, bytes]:
+        return {each.name: value for each in self.of(group) if (value := self.get(group, each.name)) is not None}
+
+    async def put(self, group: str, name: str, value: bytes) -> None:
+        """Store a value. Raises Conflict, or an error of `Store.update`."""
+        if not self._box.has_key:
+            raise Conflict("Cannot store a password or private key: the cluster has no key. Set cluster.key_file.")
+        await self._map.put(StoredSecret(group, name, self._box.encrypt(value, f"{group}/{name}")))
+
+    async def remove(self, group: str, name: str) -> None:
+        if self._find(group, name) is not None:
+            await self._map.put(StoredSecret(group, name))
