@@ -56,6 +56,8 @@ from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
 from node.driver.host_removal import HostRemoval
 from node.driver.members import Members
+from node.gateway.ingress.controller import IngressController
+from node.gateway.ingress.directory import IngressDirectory
 from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
 from node.ledger.home_record import HomeRecord, RecordLocator
 from node.ledger.managed_etcd.ha_status import KEY as PROTECTION
@@ -519,7 +521,9 @@ class Agent:
     async def _serve(self, base: BaseParts, parts: SchedulerParts) -> None:
         services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._location)
         backups = volume_backups.assemble(self._directory.backups, base, parts)
-        services = replace(services, is_failover_agent=bool(self._failover_host), volume_backups=backups)
+        machine, is_failover = parts.driver.machine, bool(self._failover_host)
+        ingress = IngressDirectory(base.store, base.credentials, machine)
+        services = replace(services, is_failover_agent=is_failover, volume_backups=backups, ingress=ingress)
         listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
             load = api_setup.application(services)
@@ -541,6 +545,8 @@ class Agent:
                 tune_garbage_collector()
                 serving.start_soon(collect_garbage_periodically)
                 serving.start_soon(backups.run)
+                path, address_of = self._directory.ingress, parts.services.control.address_of
+                serving.start_soon(IngressController(path, ingress, machine, base.peers, address_of).run)
                 serving.start_soon(volume_backups.restore_automatically, base, parts, backups, send)
             await self._stop.wait()
             base.events.finish()

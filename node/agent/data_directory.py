@@ -45,6 +45,8 @@ class DataDirectory:
         """Volumes created by users (node.containers.volumes.user_volumes)."""
         self.backups = root / "backups"
         """The backup repositories of other nodes' volumes (node.backup.volumes.repositories)."""
+        self.ingress = root / "ingress"
+        """The files of the managed Caddy (node.gateway.ingress.caddy_process)."""
         self.tokens = root / "tokens"
         """Tokens that were used or revoked (node.store.token_registry)."""
         self.images = root / "images"

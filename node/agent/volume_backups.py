@@ -42,7 +42,9 @@ async def restore_automatically(base: BaseParts, parts: SchedulerParts, backups:
     due_s: dict[str, float] = {}
     while True:
         await trio.sleep(CHECK_S)
-        now_s, reachable = trio.current_time(), base.volumes.hosts()
+        # An agent that was stopped, as for an upgrade, has left. Its tasks still run and write to their volumes.
+        left = [name for name, state in base.gossip.states().items() if state == "left"]
+        now_s, reachable = trio.current_time(), [*base.volumes.hosts(), *left]
         due_s = {
             key: due_s.get(key, now_s + policy.auto_restore_s)
             for key, policy in catalogue.policies.items()
@@ -53,10 +55,10 @@ async def restore_automatically(base: BaseParts, parts: SchedulerParts, backups:
         restoring = {(each.owner, each.subject) for each in base.operations.all() if not each.is_finished}
         for key in [key for key, at_s in due_s.items() if at_s <= now_s]:
             (owner, _, name), due_s[key] = key.partition("/"), now_s + RETRY_S
+            request = API.post("/v1/volume-restores", {"volumes": [name]}, owner=owner)
             try:
                 if (owner, name) not in restoring:
-                    await send(
-                        Caller(Principal(owner, Role.USER)), API.post("/v1/volume-restores", {"volumes": [name]})
-                    )
+                    # As in any failover, the services start again even if the bounds for users have changed since.
+                    await send(Caller(Principal(owner, Role.OPERATOR)), request)
             except NodeError as error:
                 log.warning("cannot restore a volume automatically", volume=key, why=str(error))

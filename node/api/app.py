@@ -33,7 +33,7 @@ from node.api.jobs import advice, held_tasks, job_list, job_routes, queue, updat
 from node.api.operations import containers, drains, projects, tracking, volume_backups
 from node.api.storage import files, images, registries, secrets, volume_transfers, volumes
 from node.api.tasks import exec_sessions, log_transfer, signals, steps, task_logs, task_usage
-from node.api.workloads import schedules, service_routes, sites
+from node.api.workloads import ingress, schedules, service_routes, sites
 from node.base.errors import NotFound
 from node.peers.connections import RPC_PATH
 from node.peers.joining.invitation import PATH as JOIN_PATH

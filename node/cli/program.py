@@ -49,6 +49,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "compose": ("compose", "Services", "Manage the services of a Compose file as one project."),
     "container": ("container", "Services", "Manage system containers, which keep their files."),
     "operation": ("operation", "Services", "List, follow and cancel deployments, snapshots and moves."),
+    "ingress": ("ingress", "Services", "Serve services over HTTPS by host name."),
     "secret": ("secret", "Services", "Store secrets for jobs and services."),
     "site": ("site", "Sites", "Manage sites (apps that start on request)."),
     "app": ("app", "Sites", "List, show and validate site applications."),

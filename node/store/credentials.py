@@ -17,7 +17,6 @@ class Credentials(EncryptedEntries):
 
     def __init__(self, store: Store, box: SecretBox) -> None:
         super().__init__(store, CREDENTIALS, box)
-        self.subscribe = self._map.subscribe
 
     def get(self, group: str, name: str) -> bytes | None:
         """Return a value, or None if it does not exist or its cluster key was removed."""

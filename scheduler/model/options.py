@@ -670,6 +670,8 @@ SERVICE_OPTIONS = (
     Option("may-complete", "deploy.may_complete", FLAG, "Do not restart an instance that exits with code 0.", since=3),
     Option("stop-first", "deploy.stop_first", FLAG, "In an update, stop each instance before its replacement starts.",
            since=5),
+    Option("ingress", "deploy.ingress", many("HOST[/PATH]:PORT"), "Send HTTPS requests for a host name to PORT.",
+           since=5),
     Option("instance-volume", "deploy.volumes", many("PATH"),
            "Give each instance a private volume at PATH, which survives its restarts.", since=4),
     Option("", "deploy.image_volumes", API_ONLY,

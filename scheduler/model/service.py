@@ -267,6 +267,8 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
         spec.network,
         "A service on the host network cannot use --publish. Use the bridge network.",
     )
+    is_reachable = not spec.deploy.ingress or spec.network not in (HOST_NETWORK, "none")
+    require(is_reachable, "network", spec.network, "A service with --ingress needs the bridge network.")
     ports = [(each.protocol, each.host_port) for each in publish]
     valid = len(set(ports)) == len(ports) <= PORTS_MAX
     require(

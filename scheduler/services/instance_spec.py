@@ -59,6 +59,7 @@ def instance_spec(
     )
     life = spec.life
     ports = [each.port for each in published if each.protocol is Protocol.TCP]
+    ports += [each.port for each in spec.deploy.ingress_rules]
     port_check = life.health is None and bool(ports) and not (life.image_health and life.image_health.off)
     if port_check:
         life = replace(life, health=_port_check(spec, ports[0]))

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from node.driver.recorded_homes import RecordedHomes
     from node.driver.service_control import ServiceControl
     from node.driver.task_history import TaskHistory
+    from node.gateway.ingress.directory import IngressDirectory
     from node.gateway.sites.directory import SiteDirectory
     from node.ledger.backups import LedgerBackups
     from node.ledger.managed_etcd.high_availability import HighAvailability
@@ -135,6 +136,7 @@ class Services:
     is_failover_agent: bool = False
     volume_transfers: VolumeTransfers | None = None
     volume_backups: VolumeBackups | None = None
+    ingress: IngressDirectory | None = None
     credentials: Credentials | None = None
     operations: Operations | None = None
     version_monitor: VersionMonitor | None = None

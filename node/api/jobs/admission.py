@@ -30,7 +30,7 @@ from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.settings import Allowed
 from scheduler.model.spec.files import Volume
-from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
+from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking, Protocol
 from scheduler.model.spec.user import GROUPS_MAX, GROUPS_MAX_IN_VERSION_4, HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.settings import user_bounds
@@ -120,6 +120,8 @@ async def admit(
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE, Work.SERVICE, Work.EXTRA_RUN):
         waits += await _check_subdirectories(context, owner, specs, dry_run=dry_run)
         warnings |= dict.fromkeys(image_warnings(services, specs))
+    if kind is Work.SERVICE:
+        waits += await _claim_host_names(context, owner, specs, is_plan=is_plan)
     with _as_invalid_value():
         return await commit(specs), [*waits[:WARNINGS_MAX], *list(warnings)[:WARNINGS_MAX]]
 
@@ -184,6 +186,7 @@ def _apply_permissions(
         services.check_notify(spec, caller.operator or context.is_host_user or spec.user is not None)
     if kind is Work.SERVICE:
         services.services.check_ports(spec, operator=caller.operator)
+        _check_ingress_ports(context, spec)
     if caller.operator or caller.role is Role.DOOR:
         return spec, []
     if (
@@ -206,6 +209,28 @@ def _apply_permissions(
             f"Only operators can raise a job's priority. The priority of job {context.job.id} is {previous.priority}."
         )
     return spec, []
+
+
+def _check_ingress_ports(context: RequestContext, spec: JobSpec) -> None:
+    """A published port applies to every node, so it would take requests from the ingress nodes."""
+    for each in spec.networking.publish:
+        is_web = each.protocol is Protocol.TCP and (each.host_port or each.port) in (80, 443)
+        if is_web and context.services.ingress is not None and context.services.ingress.settings.nodes:
+            expected = f"The ingress uses ports 80 and 443. Use --ingress HOST:{each.port}, or publish another port."
+            raise InvalidValue("networking.publish", each.text, expected)
+
+
+async def _claim_host_names(
+    context: RequestContext, owner: str, specs: Sequence[JobSpec], *, is_plan: bool
+) -> list[str]:
+    """Reserve the host names of services for their owner. Return a warning if no node would serve them."""
+    if not any(each.deploy.ingress for each in specs) or (ingress := context.services.ingress) is None:
+        return []
+    for host in ingress.check(owner, specs, operator=context.principal.operator):
+        if not is_plan:
+            await ingress.claim(owner, host)
+    advice = "no node serves --ingress yet. An operator can run `fofoca ingress set --nodes NODE,...`"
+    return [] if ingress.settings.nodes else [JobWarning(advice, "")]
 
 
 async def _apply_policy(

@@ -70,7 +70,7 @@ class BackupCatalogue:
         if (current := self.policies.get(key)) is None:
             if sum(each.startswith(f"{owner}/") for each, _ in self.policies.items()) >= VOLUMES_PER_OWNER_MAX:
                 raise Conflict(
-                    f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Run `fofoca volume backup rm`."
+                    f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Delete some first."
                 )
             await self._credentials.put(PASSWORDS, name, secrets.token_hex(32).encode())
         default = current or BackupPolicy(

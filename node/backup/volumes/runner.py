@@ -89,21 +89,22 @@ class VolumeBackups:
     async def back_up(self, key: str) -> None:
         """Back up a local volume, apply its retention, and record the outcome. Raises NodeError or OSError."""
         async with self._locks.setdefault(key, trio.Lock()), self._slots:
-            repository, started_unix_s, error = self.catalogue.require(key).repository, time.time(), ""
+            started_unix_s = time.time()
             try:
                 with trio.move_on_after(BACKUP_S_MAX) as scope:
                     await self._back_up(key)
                 if scope.cancelled_caught:
                     raise Conflict("it did not finish within a day")
             except (NodeError, OSError) as failure:
-                error = str(failure)
+                self._record(key, attempt_unix_s=started_unix_s, error=str(failure))
                 raise
-            finally:
-                if self.catalogue.policies.get(key) is not None and (
-                    error or not trio.current_effective_deadline() < 0
-                ):
-                    status = replace(self.catalogue.status(key), attempt_unix_s=started_unix_s, error=error)
-                    self.catalogue.statuses.offer_soon(repository, status, announce=True)
+            self._record(key, attempt_unix_s=started_unix_s, error="")
+
+    def _record(self, key: str, **changes: object) -> None:
+        policy = self.catalogue.policies.get(key)
+        if policy is not None and self._volumes.registry.node_of(*key.split("/", 1)) == self._node:
+            status = replace(self.catalogue.status(key), **changes)
+            self.catalogue.statuses.offer_soon(policy.repository, status, announce=True)
 
     def _require_local(self, key: str) -> UserVolume:
         owner, _, name = key.partition("/")
@@ -133,8 +134,7 @@ class VolumeBackups:
         await restic.complete(snapshot, unix_s, pause_s)
         backups, incomplete = await restic.snapshots()
         node = restic.location.node if isinstance(restic.location, RemoteRepository) else ""
-        status = replace(self.catalogue.status(key), node=node, latest=backups[-1])
-        self.catalogue.statuses.offer_soon(policy.repository, status)
+        self._record(key, node=node, latest=backups[-1])
         kept = retained(backups, policy.keep)
         if expired := [*incomplete, *(each.id for each in backups if each.id not in kept)]:
             await restic.run("forget", "--prune", "--quiet", *expired[:FORGET_AT_ONCE])

@@ -43,7 +43,7 @@ def describe(copies: list[Any] | None) -> list[str]:
         lines.append(f"The backups of these volumes are late or failing: {names}. Run `fofoca volume backup ls`.")
     if hosts := sorted({each["node"] for each in copies if each.get("lost") and each.get("backup_unix_s")}):
         lines += (
-            f"To restore the volumes of {host}, run `fofoca volume restore --lost-host {host}`." for host in hosts
+            f"Restore the volumes of {host} with `fofoca volume restore --lost-host {host}`." for host in hosts
         )
     if lost:
         lines += [

@@ -282,7 +282,9 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         declared = interpolate(table_of(service).get(field_name) or {}, file.variables)
         file.environment = dict(each.split("=", 1) for each in _environment(declared, file)["env"] if "=" in each)
         for field_name, entry in table_of(service).items():
-            field = None if field_name.startswith("x-") else interpolate(entry, file.variables)
+            field = (
+                None if field_name.startswith("x-") and field_name not in FIELDS else interpolate(entry, file.variables)
+            )
             check_field(field_name, field, file)
             _check_templates(field_name, field, file)
             for option, value in _field(field_name, field, file).items():
@@ -452,6 +454,10 @@ def _published(entry: Any) -> Iterator[str]:
         yield f"{outside}{int(first) + offset}{(protocol or '').replace('/tcp', '')}{local}"
 
 
+def _ingress(value: Any, _: ComposeFile) -> Table:
+    return {"ingress": [str(each) for each in (value if isinstance(value, list) else [value])]}
+
+
 def _healthcheck(value: Any, _: ComposeFile) -> Table:
     """Translate `healthcheck`.
 
@@ -586,6 +592,7 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "environment": _environment,
     "env_file": _env_file,
     "ports": _ports,
+    "x-ingress": _ingress,
     "volumes": volumes,
     "tmpfs": tmpfs,
     "healthcheck": _healthcheck,

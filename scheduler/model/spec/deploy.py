@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from scheduler.model.spec.files import PATH_LENGTH_MAX
+from scheduler.model.spec.ingress import EXPECTED, RULES_MAX, IngressRule, parse_rule
 from scheduler.model.spec.part import Part, require
 
 ALIASES_MAX = 256
@@ -26,6 +27,12 @@ class Deploy(Part, frozen=True):
     """The image's `VOLUME` paths that are treated like `volumes`. Each deployment sets this field again."""
     stop_first: bool = False
     """Whether an update stops each instance before its replacement starts."""
+    ingress: tuple[str, ...] = ()
+    """The requests that the ingress sends to the service, as HOST[/PATH]:PORT."""
+
+    @property
+    def ingress_rules(self) -> list[IngressRule]:
+        return [rule for each in self.ingress if (rule := parse_rule(each)) is not None]
 
     @property
     def private_paths(self) -> list[str]:
@@ -38,6 +45,10 @@ def check(deploy: Deploy) -> None:
     require(count <= ALIASES_MAX, "deploy.aliases", count, f"A service can have at most {ALIASES_MAX} aliases.")
     for alias in deploy.aliases:
         require(_ALIAS.fullmatch(alias), "deploy.aliases", alias, "Use up to 63 letters, digits, '.', '_' or '-'.")
+    count = len(deploy.ingress)
+    require(count <= RULES_MAX, "deploy.ingress", count, f"A service can have at most {RULES_MAX} ingress rules.")
+    for rule in deploy.ingress:
+        require(parse_rule(rule), "deploy.ingress", rule[:300], EXPECTED)
     for path in deploy.volumes:
         is_valid = path.startswith("/") and len(path) <= PATH_LENGTH_MAX
         require(is_valid, "deploy.volumes", path, "Use an absolute path, such as /var/cache.")

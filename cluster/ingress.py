@@ -1,0 +1,63 @@
+"""The decisions of the ingress: which service gets a request, who may use a host name, and who gets certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+ISSUER_GRACE_S = 120.0
+"""How long the issuer may be unreachable. An agent's restart must not change the configuration of other nodes."""
+EVERYONE = "*"
+
+
+class IngressSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The operator's settings of the ingress.
+
+    `nodes` run Caddy. `acme_url` is the directory of an ACME server, or empty for the cluster's internal CA.
+    `acme_root` is the PEM certificate that signs that server's own, if hosts do not trust it. `domains` lists the
+    domains that each user may use. Its key `*` applies to all other users. Without an entry, any domain is allowed.
+    """
+
+    nodes: tuple[str, ...] = ()
+    acme_url: str = ""
+    acme_email: str = ""
+    acme_root: str = ""
+    domains: dict[str, tuple[str, ...]] = {}
+
+
+class Route(NamedTuple):
+    """One ingress rule of the service `owner`/`service`."""
+
+    host: str
+    path: str
+    port: int
+    owner: str
+    service: str
+
+
+def allowed_domains(settings: IngressSettings, user: str) -> tuple[str, ...] | None:
+    """Return the domains that a user may use, or None if there is no restriction."""
+    return settings.domains.get(user, settings.domains.get(EVERYONE))
+
+
+def is_within(host: str, domains: Iterable[str]) -> bool:
+    return any(host == each or host.endswith(f".{each}") for each in domains)
+
+
+def active_routes(requested: Iterable[Route], owner_of: Callable[[str], str | None]) -> list[Route]:
+    """Return the routes that receive requests, with the longest path of each host first.
+
+    Only the owner of a host name can route it. Of two equal rules, the first in `requested` applies.
+    """
+    routes: dict[tuple[str, str], Route] = {}
+    for route in requested:
+        if owner_of(route.host) == route.owner:
+            routes.setdefault((route.host, route.path.lower()), route)  # Caddy ignores the case of paths.
+    return sorted(routes.values(), key=lambda each: (each.host, -len(each.path), each.path))
+
+
+def choose_issuer(nodes: Sequence[str], unusable_s: Mapping[str, float]) -> str:
+    """Return the one node that requests and renews certificates. `unusable_s` is how long a node has been down."""
+    return next((each for each in nodes if unusable_s.get(each, 0.0) < ISSUER_GRACE_S), "")

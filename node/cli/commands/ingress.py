@@ -1,0 +1,154 @@
+"""`fofoca ingress`: host names, certificates, and the nodes that serve them."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import IO, Any
+
+import click
+
+from fofoca.api import quoted
+from node.cli import output
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+
+PEM_BYTES_MAX = 64 << 10
+PEM_FILE = click.File("rb")
+
+
+@click.group()
+def ingress() -> None:
+    """Serve services over HTTPS by host name.
+
+    `fofoca service deploy shop --image shop --ingress shop.example:8000` adds a host name.
+    """
+
+
+def _target(route: dict[str, Any]) -> str:
+    shadowed = " (shadowed by an older service)" if route["shadowed"] else ""
+    return f"{route['service']}:{route['port']}{shadowed}" if route["service"] else "unused"
+
+
+def _expiry(route: dict[str, Any]) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(route["expires_unix_s"])) if route["expires_unix_s"] else ""
+
+
+def _print_status(status: dict[str, Any]) -> None:
+    settings = status["settings"]
+    print(
+        f"Nodes: {', '.join(settings['nodes']) or 'none. An operator can run `fofoca ingress set --nodes NODE,...`.'}"
+    )
+    print(f"Certificates: {settings['acme_url'] or 'internal CA'}")
+    for user, domains in settings["domains"].items():
+        print(f"Domains of {user}: {', '.join(domains) or 'none'}")
+    _warn_about_nodes(status)
+
+
+def _warn_about_nodes(status: dict[str, Any]) -> None:
+    for node, problem in status["problems"].items():
+        print(f"fofoca: warning: The ingress on {node} has a problem: {problem}.", file=sys.stderr)
+
+
+def _read_pem(file: IO[bytes]) -> str:
+    if len(content := file.read(PEM_BYTES_MAX + 1)) > PEM_BYTES_MAX or not content.isascii():
+        raise CommandError(f"Cannot use {file.name}: it must be a PEM file of at most {PEM_BYTES_MAX >> 10} KiB.")
+    return content.decode()
+
+
+def _names(text: str) -> list[str]:
+    return [] if text == "none" else list(dict.fromkeys(filter(None, text.split(","))))
+
+
+@ingress.command("ls", short_help="List host names, targets and certificates.")
+@click.option("--owner", metavar="NAME", help="List only this user's host names.")
+@connect.connection_options
+@output.json_option(output.table(
+    HOST=lambda each: each["host"] + each["path"], OWNER="owner", TARGET=_target, CERTIFICATE="certificate",
+    ISSUER="issuer", EXPIRES=_expiry,
+))  # fmt: skip
+def list_(owner: str | None) -> Any:
+    """List your host names, their targets, and the state of their certificates. Operators see those of all users."""
+    _warn_about_nodes(connect.agents().get("/v1/ingress").json())
+    return connect.agents().get("/v1/host-names", owner=owner).json()
+
+
+@ingress.command("show", short_help="Show the settings of the ingress.")
+@connect.connection_options
+@output.json_option(_print_status)
+def show() -> Any:
+    """Show the ingress nodes and their problems, the source of certificates, and the allowed domains."""
+    return connect.agents().get("/v1/ingress").json()
+
+
+@ingress.command("set", short_help="Choose the nodes, the ACME server and users' domains.")
+@click.option("--nodes", metavar="NODE,...", help="Listen on ports 80 and 443 of these nodes, or `none`.")
+@click.option(
+    "--acme", metavar="URL", help="Get certificates from this ACME directory and accept its terms, or `none`."
+)
+@click.option("--email", metavar="ADDRESS", help="Contact address for the ACME account.")
+@click.option("--acme-root", type=PEM_FILE, metavar="FILE", help="Trust this CA for connections to the ACME server.")
+@click.option(
+    "--domains", multiple=True, metavar="USER=DOMAIN,...",
+    help="Restrict a user to these domains, to `none`, or allow `any`. The user * stands for all others.",
+)  # fmt: skip
+@connect.connection_options
+@output.json_option(_print_status)
+def set_(
+    nodes: str | None, acme: str | None, email: str | None, acme_root: IO[bytes] | None, domains: tuple[str, ...]
+) -> Any:
+    """Change the given settings (operators only). Without an ACME server, an internal CA issues the certificates."""
+    if invalid := [each for each in domains if "=" not in each]:
+        raise click.BadParameter(f"{invalid[0]!r} does not have the form USER=DOMAIN,...", param_hint="--domains")
+    pairs = (each.split("=", 1) for each in domains)
+    body = {
+        "nodes": None if nodes is None else _names(nodes),
+        "acme_url": "" if acme == "none" else acme,
+        "acme_email": email,
+        "acme_root": _read_pem(acme_root) if acme_root else "" if acme else None,
+        "domains": {user: None if names == "any" else _names(names) for user, names in pairs},
+    }
+    return connect.agents().patch("/v1/ingress", body).json()
+
+
+@ingress.command("rm", short_help="Release host names.")
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+@connect.connection_options
+def remove(hosts: tuple[str, ...]) -> None:
+    """Release host names, so that other users can use them. A name stays yours after its service is removed."""
+    for host in hosts:
+        connect.agents().delete(f"/v1/host-names/{quoted(host)}")
+
+
+@ingress.group()
+def certificate() -> None:
+    """Upload certificates, or print the root certificate of the internal CA."""
+
+
+@certificate.command("create", short_help="Upload a certificate for a host name.")
+@click.argument("host")
+@click.argument("chain", type=PEM_FILE)
+@click.argument("key", type=PEM_FILE)
+@connect.connection_options
+def create(host: str, chain: IO[bytes], key: IO[bytes]) -> None:
+    """Serve HOST with the PEM files CHAIN and KEY (operators only). Repeat the command to renew the certificate."""
+    connect.agents().put(
+        f"/v1/host-names/{quoted(host)}/certificate", {"chain": _read_pem(chain), "key": _read_pem(key)}
+    )
+
+
+@certificate.command("rm", short_help="Delete an uploaded certificate.")
+@click.argument("host")
+@connect.connection_options
+def remove_certificate(host: str) -> None:
+    """Delete the uploaded certificate of HOST (operators only). The cluster then obtains one."""
+    connect.agents().delete(f"/v1/host-names/{quoted(host)}/certificate")
+
+
+@certificate.command("show", short_help="Print the root certificate of the internal CA.")
+@connect.connection_options
+def show_root() -> None:
+    """Print the root certificate of the internal CA, which clients must trust."""
+    if not (root := connect.agents().get("/v1/ingress").json()["root_certificate"]):
+        raise CommandError("The internal CA is not in use, or has issued no certificate yet. Run `fofoca ingress ls`.")
+    print(root, end="")

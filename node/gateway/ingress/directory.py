@@ -1,0 +1,157 @@
+"""The cluster's record of the ingress: its settings, the owners of host names, and certificates."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from functools import lru_cache
+
+import msgspec
+import trio
+
+from cluster.ingress import IngressSettings, Route, allowed_domains, is_within
+from node.base.errors import Conflict, InvalidValue, NotFound, NotPermitted
+from node.gateway.ingress.caddy_config import Certificate
+from node.store.credentials import Credentials
+from node.store.store import Store
+from node.store.tables import Kind, Table
+from scheduler.model.job import JobSpec
+from scheduler.scheduler import Scheduler
+
+SETTINGS, HOST_NAMES = Kind("ingress", IngressSettings), Kind("host-names", str)
+PROBLEMS = Kind("ingress-problems", str)
+"""By node, why its Caddy does not run."""
+UPLOADED = "certificates"
+ROOT_CERTIFICATE = "pki/authorities/local/root.crt"
+NAMES_PER_OWNER_MAX = 100
+
+
+class IngressDirectory:
+    """The ingress objects of the cluster. `names` has the owner of each host name."""
+
+    def __init__(self, store: Store, credentials: Credentials, machine: Scheduler) -> None:
+        self.stored_settings, self.names = Table(store, SETTINGS), Table(store, HOST_NAMES)
+        self.problems = Table(store, PROBLEMS)
+        self.credentials, self._machine = credentials, machine
+
+    @property
+    def settings(self) -> IngressSettings:
+        return self.stored_settings.get("default") or IngressSettings()
+
+    @property
+    def storage_group(self) -> str:
+        """The group of credentials with Caddy's files. Each certificate authority has its own."""
+        return f"caddy-{hashlib.sha256(self.settings.acme_url.encode()).hexdigest()[:8]}"
+
+    def requested_routes(self) -> list[Route]:
+        """Return the rules of all services, those of the oldest service first."""
+        services = sorted(
+            (each.service for each in self._machine.services("", trio.current_time())), key=lambda each: each.born
+        )
+        return [
+            Route(*rule, service.owner, service.name)
+            for service in services
+            if (spec := service.spec_of(service.version)) is not None
+            for rule in spec.deploy.ingress_rules
+        ]
+
+    def check(self, owner: str, specs: Iterable[JobSpec], *, operator: bool) -> list[str]:
+        """Return the host names in `specs` that are not claimed yet. Raises NotPermitted or Conflict."""
+        hosts = sorted({rule.host for spec in specs for rule in spec.deploy.ingress_rules})
+        domains = None if operator else allowed_domains(self.settings, owner)
+        for host in hosts:
+            _claimed(host, owner, self.names.get(host))
+            if domains is not None and not is_within(host, domains):
+                allowed = f"only these domains: {', '.join(domains)}" if domains else "no domain"
+                raise NotPermitted(f"Cannot use the host name {host}: an operator allows {owner} {allowed}.")
+        new = [each for each in hosts if self.names.get(each) is None]
+        if new and len(new) + sum(each == owner for _, each in self.names.items()) > NAMES_PER_OWNER_MAX:
+            raise Conflict(f"A user can have {NAMES_PER_OWNER_MAX} host names. Release some with `fofoca ingress rm`.")
+        return new
+
+    async def claim(self, owner: str, host: str) -> None:
+        """Make a user the owner of a host name. Raises Conflict, or an error of `Store.update`."""
+        await self.names.update(host, lambda current: _claimed(host, owner, current))
+
+    async def release(self, host: str, user: str, *, operator: bool) -> str:
+        """Release a host name, delete its uploaded certificate, and return its former owner."""
+        if (owner := self.names.get(host)) is None or not (operator or owner == user):
+            raise NotFound(f"You have no host name {host[:253]}. Run `fofoca ingress ls`.")
+        users = [each.service for each in self.requested_routes() if (each.host, each.owner) == (host, owner)]
+        if users and owner == user:
+            raise Conflict(f"Cannot release {host}: the service {users[0]} uses it. Deploy it without that rule first.")
+        await self.names.update(host, lambda current: None if current == owner else current)
+        await self.credentials.remove(UPLOADED, host)
+        return owner
+
+    async def upload(self, host: str, certificate: Certificate) -> None:
+        """Store an operator's certificate for a host name. Raises InvalidValue if Caddy could not use it."""
+        await trio.to_thread.run_sync(_check_certificate, host, certificate)
+        await self.credentials.put(UPLOADED, host, msgspec.json.encode(certificate))
+
+    def uploaded(self) -> dict[str, Certificate]:
+        stored = self.credentials.group(UPLOADED)
+        return {host: msgspec.json.decode(each, type=Certificate) for host, each in stored.items()}
+
+    def caddy_files(self) -> dict[str, bytes]:
+        """Return the shared files of Caddy's storage by path."""
+        stored = self.credentials.group(self.storage_group).values()
+        return {path: text.encode() for each in stored for path, text in msgspec.json.decode(each).items()}
+
+    async def store_files(self, files: dict[str, bytes]) -> None:
+        """Store the files that have changed. One value holds a directory, so a certificate never lacks its key."""
+        directories: dict[str, dict[str, str]] = {}
+        for path in sorted(files):
+            directories.setdefault(path.rpartition("/")[0], {})[path] = files[path].decode(errors="replace")
+        for directory, texts in directories.items():
+            if directory.startswith("certificates/") and not _certificates_in(texts):
+                continue  # Caddy is writing these files.
+            name, value = hashlib.sha256(directory.encode()).hexdigest()[:32], msgspec.json.encode(texts)
+            if self.credentials.get(self.storage_group, name) != value:
+                await self.credentials.put(self.storage_group, name, value)
+
+    def issued(self) -> dict[str, Certificate]:
+        """Return the certificates that Caddy has obtained, by host name."""
+        return _certificates_in({path: content.decode() for path, content in self.caddy_files().items()})
+
+
+def _certificates_in(files: dict[str, str]) -> dict[str, Certificate]:
+    pairs = {
+        path.split("/")[-2]: Certificate(chain, files.get(f"{path[:-4]}.key", ""))
+        for path, chain in files.items()
+        if path.startswith("certificates/") and path.endswith(".crt")
+    }
+    return {host: each for host, each in pairs.items() if expiry_unix_s(each) is not None}
+
+
+def _claimed(host: str, owner: str, current: str | None) -> str:
+    if current not in (None, owner):
+        raise Conflict(f"The host name {host} belongs to another user. Choose another name, or ask an operator.")
+    return owner
+
+
+@lru_cache(maxsize=4096)
+def expiry_unix_s(certificate: Certificate) -> float | None:
+    """Return when a certificate expires, or None if it is malformed or does not match its key."""
+    from cryptography import x509  # slow to import
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    try:
+        leaf = x509.load_pem_x509_certificates(certificate.chain.encode())[0]
+        key = load_pem_private_key(certificate.key.encode(), None)
+        return leaf.not_valid_after_utc.timestamp() if key.public_key() == leaf.public_key() else None
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return None
+
+
+def _check_certificate(host: str, certificate: Certificate) -> None:
+    from cryptography import x509
+
+    if expiry_unix_s(certificate) is None:
+        raise InvalidValue("chain", "(not shown)", "Use a PEM certificate and its own PEM key without a passphrase.")
+    extensions = (each.value for each in x509.load_pem_x509_certificate(certificate.chain.encode()).extensions)
+    alternatives = (each for each in extensions if isinstance(each, x509.SubjectAlternativeName))
+    names = [name.lower() for each in alternatives for name in each.get_values_for_type(x509.DNSName)]
+    if host not in names and f"*.{host.partition('.')[2]}" not in names:
+        raise InvalidValue("chain", ", ".join(names)[:200], f"Use a certificate for {host}.")
