@@ -21,6 +21,7 @@ from node.base.host.cgroups import Cgroups
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.mount_calls import list_mount_points
 from node.containers.runtime.lxc.paths import LXC_LOCKS
+from node.gateway.ingress.caddy_process import CaddyProcess
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import LedgerError
 from node.ledger.replacement import read_backup
@@ -37,6 +38,7 @@ def remove_from_host(config: AgentConfig) -> None:
     """
     root = Path(config.data_dir).resolve()
     LocalMember(config, config.data_dir).process.stop()
+    CaddyProcess(DataDirectory(config.data_dir).ingress).remove()
     network.remove(config, config.data_dir)
     for mount_point in reversed(_mounts_below(root)):
         mount_calls.detach(mount_point)
@@ -56,6 +58,7 @@ def leave(config: AgentConfig, *, forget: bool) -> None:
     if not directory.was_used:
         return
     LocalMember(config, config.data_dir).wipe()
+    CaddyProcess(directory.ingress).remove()
     network.remove(config, config.data_dir)
     if forget and config.ledger.kind == "sqlite" and _is_without_jobs(directory.ledger):
         for pattern in IDENTITY_FILES:

@@ -24,8 +24,14 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts) -> VolumeB
     def is_gone(host: str) -> bool:
         return host in base.hosts.removed() or not base.hosts.is_known(host)
 
+    def is_cordoned(host: str) -> bool:
+        status = parts.driver.machine.node_status(host)
+        return status is not None and status.report is not None and not status.report.accepting
+
     volumes, set_frozen = base.volumes, parts.runner.freezer.set_frozen
-    catalogue = BackupCatalogue(directory, volumes.registry, base.credentials, base.peers, volumes.hosts, is_gone)
+    catalogue = BackupCatalogue(
+        directory, volumes.registry, base.credentials, base.peers, volumes.hosts, is_gone, is_cordoned
+    )
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, set_frozen)
 
 

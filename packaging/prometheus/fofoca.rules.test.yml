@@ -89,3 +89,14 @@ tests:
       - {series: 'fofoca_queue_leader{instance="n1"}', values: "0x10"}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="FofocaClusterSplit", alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: "{}", value: 1}]}
+  - name: volumes lack backups
+    interval: 5m
+    input_series:
+      - {series: 'fofoca_volumes{instance="n1", backup="ok"}', values: "3x300"}
+      - {series: 'fofoca_volumes{instance="n1", backup="late"}', values: "0x300"}
+      - {series: 'fofoca_volumes{instance="n1", backup="failing"}', values: "1x300"}
+      - {series: 'fofoca_volumes{instance="n1", backup="none"}', values: "2x300"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="FofocaBackupsBehind", alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: "{}", value: 1}]}
+      - {expr: 'count(ALERTS{alertname="FofocaVolumesWithoutBackup", alertstate="firing"})', eval_time: 1h, exp_samples: []}
+      - {expr: 'count(ALERTS{alertname="FofocaVolumesWithoutBackup", alertstate="firing"})', eval_time: 25h, exp_samples: [{labels: "{}", value: 1}]}

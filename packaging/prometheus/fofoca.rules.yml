@@ -83,6 +83,20 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} task attempts were retried in the last 10 minutes."
           runbook: docs/operations/troubleshooting.md#fofocatasksrestart
+      - alert: FofocaBackupsBehind
+        expr: quantile by (backup) (0.5, fofoca_volumes{backup=~"late|failing"}) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The backups of {{ $value }} volumes are {{ $labels.backup }}."
+          runbook: docs/operations/troubleshooting.md#fofocabackupsbehind
+      - alert: FofocaVolumesWithoutBackup
+        expr: quantile(0.5, fofoca_volumes{backup="none"}) > 0
+        for: 1d
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} volumes have no backups, and would be lost with their host."
+          runbook: docs/operations/troubleshooting.md#fofocavolumeswithoutbackup
       - alert: FofocaLedgerSlow
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(fofoca_ledger_commit_seconds_bucket[5m]))) > 1
         for: 10m

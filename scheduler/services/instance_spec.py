@@ -59,7 +59,8 @@ def instance_spec(
     )
     life = spec.life
     ports = [each.port for each in published if each.protocol is Protocol.TCP]
-    ports += [each.port for each in spec.deploy.ingress_rules]
+    if not spec.files.root_volume:  # A system container must run before its owner can install a server in it.
+        ports += [each.port for each in spec.deploy.ingress_rules]
     port_check = life.health is None and bool(ports) and not (life.image_health and life.image_health.off)
     if port_check:
         life = replace(life, health=_port_check(spec, ports[0]))

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 Pem = Annotated[str, msgspec.Meta(max_length=64 << 10)]
 Names = Annotated[tuple[str, ...], msgspec.Meta(max_length=100)]
 DOMAIN_USERS_MAX = 1_000
+_PEM = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _FORMS = {
     "acme_url": (re.compile(r"https://[\w.:\[\]-]{1,255}(/[\w./~-]{0,255})?", re.ASCII), "https://HOST/directory"),
     "acme_email": (re.compile(r"[\w.+-]{1,64}@[\w.-]{1,180}", re.ASCII), "NAME@DOMAIN"),
@@ -158,6 +159,8 @@ async def configure(context: RequestContext, body: IngressBody) -> IngressDocume
     directory = _directory(context)
     _check_nodes(context, [each for each in body.nodes or () if each not in directory.settings.nodes])
     _check_settings(body)
+    if body.acme_root:  # The file can also have a private key, and every user can read the settings.
+        body = msgspec.structs.replace(body, acme_root="".join(f"{each}\n" for each in _PEM.findall(body.acme_root)))
 
     def change(old: IngressSettings | None) -> IngressSettings:
         old = old or IngressSettings()

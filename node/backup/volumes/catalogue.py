@@ -37,13 +37,13 @@ class BackupCatalogue:
 
     def __init__(
         self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
-        hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool],
+        hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool], is_cordoned: Callable[[str], bool],
     ) -> None:  # fmt: skip
         self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
         self.work = directory / "work"
         self._registry, self._credentials, self._peers = registry, credentials, peers
-        self.hosts, self._is_gone = hosts, is_gone
+        self.hosts, self._is_gone, self._is_cordoned = hosts, is_gone, is_cordoned
         self._listings = trio.CapacityLimiter(2)
         RepositoryHost(directory, peers, self._writer_of)
 
@@ -69,9 +69,7 @@ class BackupCatalogue:
         owner, name = key.partition("/")[0], secrets.token_hex(16)
         if (current := self.policies.get(key)) is None:
             if sum(each.startswith(f"{owner}/") for each, _ in self.policies.items()) >= VOLUMES_PER_OWNER_MAX:
-                raise Conflict(
-                    f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Delete some first."
-                )
+                raise Conflict(f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Delete some first.")
             await self._credentials.put(PASSWORDS, name, secrets.token_hex(32).encode())
         default = current or BackupPolicy(
             repository=name, volume_id="", every_s=3600, keep="24h,7d,4w", since_unix_s=0,
@@ -141,16 +139,18 @@ class BackupCatalogue:
         return None
 
     async def open_for_writing(self, key: str) -> Restic:
-        """Return the repository of a local volume. It is created, or moved off this node, if necessary."""
+        """Return the repository of a local volume. It is created, or moved off this node or a cordoned one."""
         policy, restic, me = self.require(key), await self.open(key), self._peers.name
         if restic is not None and isinstance(restic.location, str):
             if self.status(key).latest is None:
                 await _initialize_bucket(restic)
             return restic
         source = restic.location if restic is not None else None
-        if restic is not None and isinstance(source, RemoteRepository) and source.node != me:
+        others = [each for each in self.hosts() if each != me]
+        others = [each for each in others if not self._is_cordoned(each)] or others
+        if restic is not None and isinstance(source, RemoteRepository) and source.node in others:
             return restic
-        if not (others := [each for each in self.hosts() if each != me]):
+        if not others:
             raise Conflict(
                 "no other host that stores volumes is reachable. Add a host, or use `fofoca volume backup storage`"
             )
@@ -159,10 +159,11 @@ class BackupCatalogue:
         restic = self._restic(policy, node)
         if isinstance(source, RemoteRepository):
             await source.copy_to(RemoteRepository(self._peers, node, policy.repository))
-            await source.destroy()
         else:
             await restic.run("init")
         self.statuses.offer_soon(policy.repository, msgspec.structs.replace(self.status(key), node=node))
+        if isinstance(source, RemoteRepository):
+            await source.destroy()
         return restic
 
     def _restic(self, policy: BackupPolicy, node: str) -> Restic:

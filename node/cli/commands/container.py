@@ -54,8 +54,9 @@ class CreateCommand(job.JobCommand):
 
 @container.command("create", cls=CreateCommand, short_help="Create a stopped container.")
 @job.options
+@click.option("--ingress", multiple=True, metavar="HOST[/PATH]:PORT", help="Send HTTPS requests for HOST to PORT.")
 @connect.connection_options
-def create(command: tuple[str, ...], **given: Any) -> None:
+def create(command: tuple[str, ...], ingress: tuple[str, ...], **given: Any) -> None:
     """Create a container, and choose its node. The options are those of `submit`.
 
     Without a command, the container runs the image's /sbin/init.
@@ -64,6 +65,8 @@ def create(command: tuple[str, ...], **given: Any) -> None:
     if not (name := context.meta[NAME]):
         raise click.UsageError("The name is missing. Specify it first, as in `fofoca container create box`.", context)
     body = job_body.body_of(command, given) | {"name": name}
+    if ingress:
+        body["deploy"] = {**body.get("deploy", {}), "ingress": list(ingress)}
     job_body.reject_empty_values(context, given)
     with job_body.errors_with_option_names():
         try:

@@ -42,9 +42,7 @@ def describe(copies: list[Any] | None) -> list[str]:
         names = abbreviate_list(behind, NAMES_SHOWN_MAX)
         lines.append(f"The backups of these volumes are late or failing: {names}. Run `fofoca volume backup ls`.")
     if hosts := sorted({each["node"] for each in copies if each.get("lost") and each.get("backup_unix_s")}):
-        lines += (
-            f"Restore the volumes of {host} with `fofoca volume restore --lost-host {host}`." for host in hosts
-        )
+        lines += (f"Restore the volumes of {host} with `fofoca volume restore --lost-host {host}`." for host in hosts)
     if lost:
         lines += [
             f"The hosts of these volumes are no longer in the cluster: {abbreviate_list(lost, NAMES_SHOWN_MAX)}.",

@@ -113,9 +113,7 @@ def remove(name: str, force: bool, owner: str | None) -> None:
         )
     policy = connect.agents().delete(_path(name), owner=owner).json()
     if "://" in policy["repository"]:
-        print(
-            f"The backups are now unreadable. Delete the files at {policy['repository']}/{policy['repository_id']}."
-        )
+        print(f"The backups are now unreadable. Delete the files at {policy['repository']}/{policy['repository_id']}.")
 
 
 @backup.command("storage", short_help="Choose S3 or other nodes for new backups.")

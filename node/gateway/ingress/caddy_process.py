@@ -142,6 +142,8 @@ class CaddyProcess:
 
     def remove(self) -> None:
         """Stop Caddy, and delete its keys. Raises OSError."""
+        if not self.was_started:
+            return
         for number in (signal.SIGTERM, signal.SIGKILL):
             deadline_s = time.monotonic() + TIMEOUT_S
             if self._is_running():
@@ -149,8 +151,7 @@ class CaddyProcess:
                     os.kill(self._pid, number)
             while self._is_running() and time.monotonic() < deadline_s:
                 time.sleep(POLL_S)
-        if self.was_started:
-            shutil.rmtree(self._directory)
+        shutil.rmtree(self._directory)
 
 
 def _digest(content: bytes) -> str:

@@ -44,6 +44,11 @@ ROUTES_WITHOUT_WORK = {
     "POST /v1/sites/{key}/busy",
     "POST /v1/sites/{key}/restart",
     "POST /v1/sites/{key}/wake",
+    # They configure the ingress.
+    "DELETE /v1/host-names/{name}",
+    "DELETE /v1/host-names/{name}/certificate",
+    "PATCH /v1/ingress",
+    "PUT /v1/host-names/{name}/certificate",
 }
 WORK_NAMES = {
     *("SubmitJob", "SubmitJobs", "UpdateJob", "RequeueJob", "DeployService", "ScaleService", "RollBackService"),

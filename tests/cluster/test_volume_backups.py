@@ -1,0 +1,38 @@
+"""When backups are due, which ones are retained, and how their state is reported."""
+
+from msgspec.structs import replace
+
+from cluster.volume_backups import Backup, BackupPolicy, BackupStatus, is_due, retained, state_of
+
+HOUR, DAY = 3_600, 86_400
+POLICY = BackupPolicy(repository="r", volume_id="v", every_s=900, keep="1h", since_unix_s=1_000)
+SUCCEEDED = BackupStatus(latest=Backup("a", 2_000, 0.1), attempt_unix_s=2_000)
+
+
+def test_backup_is_due_after_its_interval_or_when_the_clock_was_set_back():
+    assert is_due(POLICY, BackupStatus(), 1_000)
+    assert [is_due(POLICY, SUCCEEDED, each) for each in (1_999, 2_899, 2_900)] == [True, False, True]
+    assert not is_due(replace(POLICY, every_s=0), BackupStatus(), 10**9)
+
+
+def test_failed_backup_is_retried_after_a_minute_or_a_change_of_its_policy():
+    failed = replace(SUCCEEDED, error="full")
+    assert [is_due(POLICY, failed, each) for each in (2_059, 2_060)] == [False, True]
+    assert is_due(replace(POLICY, since_unix_s=2_001), failed, 2_002)
+
+
+def test_state_distinguishes_missing_late_and_failing_backups():
+    assert state_of(None, BackupStatus(), 0) == "none"
+    assert [state_of(POLICY, BackupStatus(), each) for each in (1_001, 2_801)] == ["pending", "late"]
+    assert [state_of(POLICY, SUCCEEDED, each) for each in (3_800, 3_801)] == ["ok", "late"]
+    assert state_of(POLICY, replace(SUCCEEDED, error="full"), 2_001) == "failing"
+
+
+def test_retention_has_every_recent_backup_and_the_last_of_each_day():
+    backups = [Backup(str(hour), hour * HOUR, 0) for hour in range(5 * 24)]
+    assert retained(backups, "2h,3d") == {"119", "118", "95", "71"}
+
+
+def test_newest_backup_is_retained_however_old_it_is():
+    assert retained([Backup("new", 400 * DAY, 0), Backup("old", 0, 0)], "1h") == {"new"}
+    assert retained([], "1h") == set()

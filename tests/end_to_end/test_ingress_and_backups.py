@@ -1,0 +1,119 @@
+"""Services get HTTPS by host name, and their volumes survive the loss of a host.
+
+The tests share one highly available lab, and the last one destroys a host.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from node.containers.runtime.factory import lxc_problems
+from tests.end_to_end.command_line import CommandLine, eventually
+from tests.end_to_end.https_lab import CURL, fetch, pebble, self_signed, user
+
+MISSING = [*lxc_problems(), *(f"no {each}" for each in ("restic", "caddy", "pebble") if shutil.which(each) is None)]
+pytestmark = pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
+
+SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "32M")
+SERVE = "mkdir -p /tmp/w/api; echo {0} | tee /tmp/w/index.html >/tmp/w/api/index.html; exec httpd -f -p 8000 -h /tmp/w"
+COUNT = (
+    "trap exit TERM; chmod 700 /d; [ -e /d/a ] && cp -p /d/a /d/z /tmp; stat -c %a /d >/tmp/mode; touch /tmp/up; "
+    "while :; do echo >>/d/a; echo >>/d/z; usleep 5000; done"
+)
+"""Appends to two files in turn, and saves the state that it found at its start."""
+
+
+@pytest.fixture(scope="module")
+def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
+    fofoca.ok("lab", "up", "--nodes", 3)
+    yield fofoca
+    fofoca("lab", "down")
+
+
+def deploy(cli: CommandLine, name: str, rule: str, text: str, *options: object) -> None:
+    cli.ok("service", "deploy", name, *SMALL, "--ingress", rule, *options, "--", "sh", "-c", SERVE.format(text))
+
+
+def test_certificate_is_issued_once_through_another_node_and_routes_survive_updates(
+    lab: CommandLine, tmp_path: Path
+) -> None:
+    ana = user(lab, "ana")
+    with pebble(lab, tmp_path, validated_node=2) as root:
+        deploy(ana, "api", "shop.example/api:8000", "api", "--detach")
+        deploy(ana, "web", "shop.example:8000", "one")
+        for node in ("n1", "n2"):
+            eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "one\n", 60)
+        eventually("the path", lambda: fetch(lab, "n2", "https://shop.example/api/", root).out == "api\n", 60)
+        assert (tmp_path / "pebble.log").read_text().count("Issued certificate serial") == 1
+        assert {(each["certificate"], each["issuer"]) for each in ana.ok("ingress", "ls", "--json").json} == {
+            ("valid", "acme")
+        }
+
+        loop = f'until [ -e {tmp_path}/done ]; do "$@" || echo failed; sleep 0.05; done'
+        request = (*CURL, "--cacert", root, "--connect-to", "::127.0.0.1:", "https://shop.example/")
+        load = lab.start("lab", "exec", "n2", "--", "sh", "-c", loop, "-", *request, output=tmp_path / "responses")
+        try:
+            deploy(ana, "web", "shop.example:8000", "two")
+            eventually("the update is served", lambda: "two" in (tmp_path / "responses").read_text())
+            lab.ok("lab", "kill", "n2")
+            assert fetch(lab, "n2", "https://shop.example/", root).out == "two\n"
+            lab.ok("lab", "start", "n2")
+        finally:
+            (tmp_path / "done").touch()
+            load.wait(60)
+        assert set((tmp_path / "responses").read_text().split()) == {"one", "two"}
+
+
+def test_host_name_belongs_to_one_user_within_the_allowed_domains(lab: CommandLine) -> None:
+    bob, eve = user(lab, "bob"), user(lab, "eve")
+    lab.ok("ingress", "set", "--domains", "eve=eve.example")
+    deploy(bob, "idle", "bob.eve.example:8000", "x", "--replicas", 0)
+    for rule, error in (("bob.eve.example/x:80", "belongs to another user"), ("x.example:80", "only these domains")):
+        assert error in eve("service", "deploy", "x", *SMALL, "--ingress", rule, "--", "true").err
+    assert "You have no host name" in eve("ingress", "rm", "bob.eve.example").err
+    assert eve.ok("ingress", "ls", "--json").json == []
+    assert eve("ingress", "set", "--domains", "eve=any").code != 0
+    assert "the service idle uses it" in bob("ingress", "rm", "bob.eve.example").err
+
+
+def test_internal_and_uploaded_certificates_are_served_by_every_node(lab: CommandLine, tmp_path: Path) -> None:
+    pem = self_signed(tmp_path / "own.pem", "DNS:own.example")
+    lab.ok("ingress", "set", "--nodes", "n1,n2", "--acme", "none")
+    assert (
+        "Use a certificate for other.example" in lab("ingress", "certificate", "create", "other.example", pem, pem).err
+    )
+    lab.ok("ingress", "certificate", "create", "own.example", pem, pem)
+    (tmp_path / "compose.yaml").write_text(
+        "name: two\nservices: {web: {image: busybox, mem_limit: 32m, x-ingress: [own.example:8000, lab.example:8000], "
+        f"command: [sh, -c, '{SERVE.format('both')}']}}}}\n"
+    )
+    lab.ok("compose", "-f", tmp_path / "compose.yaml", "up", "--detach")
+    (root := tmp_path / "root.pem").write_text(eventually("the CA", lambda: lab("ingress", "certificate", "show").out))
+    for host, trusted in (("own.example", pem), ("lab.example", root)):
+        eventually(host, lambda host=host, root=trusted: fetch(lab, "n2", f"https://{host}/", root).out == "both\n", 60)
+
+
+def test_volume_of_a_lost_host_is_restored_consistently(lab: CommandLine) -> None:
+    ana, eve = user(lab, "ana"), user(lab, "eve")
+    ana.ok("run", *SMALL, "--volume", "data:/d", "--constraint", "node=n3", "--", "true")
+    ana.ok("service", "deploy", "db", *SMALL, "--volume", "data:/d", "--", "sh", "-c", COUNT)
+    assert "volume ana/data" in lab.ok("cluster").out
+    ana.ok("volume", "backup", "set", "data", "--every", "never", "--before", "wc -l </d/z >/d/before")
+    assert ana.ok("volume", "backup", "create", "data", "--json").json["pause_s"] > 0
+    assert "volume ana/data" not in lab.ok("cluster").out
+    assert "has no backups" in eve("volume", "restore", "data").err
+    assert "Only operators" in eve("volume", "backup", "ls", "data", "--owner", "ana").err
+
+    lab.ok("lab", "kill", "n3", "--host")
+    assert "The data is" in lab.ok("volume", "restore", "--lost-host", "n3", timeout_s=180).out
+    found = "until [ -e /tmp/up ]; do usleep 10000; done; wc -l </tmp/a; wc -l </tmp/z; cat /d/before /tmp/mode"
+    first, second, before, mode = map(int, ana.ok("exec", "db", "--", "sh", "-c", found).out.split())
+    assert first - second in (0, 1)
+    assert (second >= before > 0, mode) == (True, 700)
+
+    lab.ok("lab", "start", "n3")
+    eventually("the old copy is set aside", lambda: "data-on-n3" in ana.ok("volume", "ls").out, 90)
