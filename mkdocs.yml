@@ -56,6 +56,8 @@ nav:
       - guides/compose.md
       - guides/images.md
       - guides/volumes.md
+      - guides/volume-backups.md
+      - guides/ingress.md
       - guides/system-containers.md
       - guides/operations.md
       - guides/secrets.md

@@ -10,6 +10,8 @@ import msgspec
 ISSUER_GRACE_S = 120.0
 """How long the issuer may be unreachable. An agent's restart must not change the configuration of other nodes."""
 EVERYONE = "*"
+SITES = "(sites)"
+"""The `Route.service` of a host name that leads to the gateway of sites. No service can have this name."""
 
 
 class IngressSettings(msgspec.Struct, frozen=True, kw_only=True):

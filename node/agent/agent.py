@@ -546,7 +546,8 @@ class Agent:
                 serving.start_soon(collect_garbage_periodically)
                 serving.start_soon(backups.run)
                 path, address_of = self._directory.ingress, parts.services.control.address_of
-                serving.start_soon(IngressController(path, ingress, machine, base.peers, address_of).run)
+                caddy = IngressController(path, ingress, machine, base.peers, address_of, parts.sites.config.listen)
+                serving.start_soon(caddy.run)
                 serving.start_soon(volume_backups.restore_automatically, base, parts, backups, send)
             await self._stop.wait()
             base.events.finish()

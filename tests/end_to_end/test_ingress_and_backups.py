@@ -80,7 +80,7 @@ def test_host_name_belongs_to_one_user_within_the_allowed_domains(lab: CommandLi
     assert "the service idle uses it" in bob("ingress", "rm", "bob.eve.example").err
 
 
-def test_internal_and_uploaded_certificates_are_served_by_every_node(lab: CommandLine, tmp_path: Path) -> None:
+def test_internal_and_uploaded_certificates_serve_projects_and_sites(lab: CommandLine, tmp_path: Path) -> None:
     pem = self_signed(tmp_path / "own.pem", "DNS:own.example")
     lab.ok("ingress", "set", "--nodes", "n1,n2", "--acme", "none")
     assert (
@@ -88,13 +88,22 @@ def test_internal_and_uploaded_certificates_are_served_by_every_node(lab: Comman
     )
     lab.ok("ingress", "certificate", "create", "own.example", pem, pem)
     (tmp_path / "compose.yaml").write_text(
-        "name: two\nservices: {web: {image: busybox, mem_limit: 32m, x-ingress: [own.example:8000, lab.example:8000], "
+        "name: two\nservices: {web: {image: busybox, mem_limit: 32m, "
+        "x-fofoca: {ingress: [own.example:8000, lab.example:8000]}, "
         f"command: [sh, -c, '{SERVE.format('both')}']}}}}\n"
     )
     lab.ok("compose", "-f", tmp_path / "compose.yaml", "up", "--detach")
+    lab.ok("ingress", "create", "site.example")
     (root := tmp_path / "root.pem").write_text(eventually("the CA", lambda: lab("ingress", "certificate", "show").out))
     for host, trusted in (("own.example", pem), ("lab.example", root)):
         eventually(host, lambda host=host, root=trusted: fetch(lab, "n2", f"https://{host}/", root).out == "both\n", 60)
+
+    # The gateways of a lab trust its nodes, so they would obey these headers if the ingress passed them on.
+    headers = ("-H", "X-User: sam", "-H", "X-Backend: b:u:sam:1", "-H", "X-Application: demo")
+    eventually("a response", lambda: "404" in fetch(lab, "n2", "https://site.example/", root, *headers).err)
+    assert lab.ok("site", "ls", "--json").json == []
+    lab.ok("lab", "exec", "n1", "--", *CURL, *headers, "-H", "Host: site.example", "http://10.78.0.1:8650/")
+    assert "sam" in fetch(lab, "n2", "https://site.example/", root).out
 
 
 def test_volume_of_a_lost_host_is_restored_consistently(lab: CommandLine) -> None:
@@ -114,6 +123,3 @@ def test_volume_of_a_lost_host_is_restored_consistently(lab: CommandLine) -> Non
     first, second, before, mode = map(int, ana.ok("exec", "db", "--", "sh", "-c", found).out.split())
     assert first - second in (0, 1)
     assert (second >= before > 0, mode) == (True, 700)
-
-    lab.ok("lab", "start", "n3")
-    eventually("the old copy is set aside", lambda: "data-on-n3" in ana.ok("volume", "ls").out, 90)

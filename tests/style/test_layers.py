@@ -33,7 +33,7 @@ ORDER = {
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "files | network < images < volumes < runtime < allocations",
-    "node/gateway": "ingress | sites < proxy",
+    "node/gateway": "sites < proxy < ingress",
     "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster | operations",
 }
 # Thin compatibility modules for the import paths that the released manual used.

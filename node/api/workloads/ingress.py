@@ -37,7 +37,7 @@ _FORMS = {
 
 
 class HostNameDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """One route of a host name. `service` is empty if no service uses the name.
+    """One route of a host name. `service` is empty if the name is unused, and `(sites)` if it leads to a site.
 
     `shadowed` means that an older service has the same rule. `certificate` is `none` if no node could obtain one.
     """
@@ -108,6 +108,15 @@ def _host_names(directory: IngressDirectory, owner: str | None) -> list[HostName
         )
         documents.append(document)
     return documents
+
+
+@route("PUT /v1/host-names/{name}", operators="route a host name to a site")
+async def route_to_sites(context: RequestContext) -> list[HostNameDocument]:
+    """Send the requests for a host name to the site that has this name, and list the name's routes."""
+    directory, host = _directory(context), context.path("name")
+    _check_host_name("name", host)
+    await directory.route_to_sites(context.principal.name, host)
+    return [each for each in _host_names(directory, "") if each.host == host]
 
 
 @route("DELETE /v1/host-names/{name}")

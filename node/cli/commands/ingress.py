@@ -27,7 +27,8 @@ def ingress() -> None:
 
 def _target(route: dict[str, Any]) -> str:
     shadowed = " (shadowed by an older service)" if route["shadowed"] else ""
-    return f"{route['service']}:{route['port']}{shadowed}" if route["service"] else "unused"
+    port = f":{route['port']}" if route["port"] else ""
+    return f"{route['service'] or 'unused'}{port}{shadowed}"
 
 
 def _expiry(route: dict[str, Any]) -> str:
@@ -109,6 +110,15 @@ def set_(
         "domains": {user: None if names == "any" else _names(names) for user, names in pairs},
     }
     return connect.agents().patch("/v1/ingress", body).json()
+
+
+@ingress.command("create", short_help="Serve sites under host names.")
+@click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
+@connect.connection_options
+def create_site_routes(hosts: tuple[str, ...]) -> None:
+    """Send the requests for each HOST to the site that has this name (operators only). Services use --ingress."""
+    for host in hosts:
+        connect.agents().put(f"/v1/host-names/{quoted(host)}", None)
 
 
 @ingress.command("rm", short_help="Release host names.")

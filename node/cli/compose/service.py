@@ -455,7 +455,10 @@ def _published(entry: Any) -> Iterator[str]:
 
 
 def _ingress(value: Any, _: ComposeFile) -> Table:
-    return {"ingress": [str(each) for each in (value if isinstance(value, list) else [value])]}
+    if unknown := sorted(table_of(value).keys() - {"ingress"}):
+        raise ComposeFieldError(f"{unknown[0]} is not supported. The supported key is ingress.")
+    rules = value.get("ingress") or []
+    return {"ingress": [str(each) for each in (rules if isinstance(rules, list) else [rules])] or None}
 
 
 def _healthcheck(value: Any, _: ComposeFile) -> Table:
@@ -592,7 +595,7 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "environment": _environment,
     "env_file": _env_file,
     "ports": _ports,
-    "x-ingress": _ingress,
+    "x-fofoca": _ingress,
     "volumes": volumes,
     "tmpfs": tmpfs,
     "healthcheck": _healthcheck,

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from cluster.ingress import IngressSettings, Route
+from cluster.ingress import SITES, IngressSettings, Route
 from node.base.config.addresses import join_address
+from node.gateway.proxy.site_request import HEADERS
 
 ADMIN = "unix/state/admin.sock"
 """Paths are relative to Caddy's working directory, because the path of a socket is limited to 107 bytes."""
@@ -31,7 +32,7 @@ def build(
 ) -> Json:  # fmt: skip
     """Return a node's configuration.
 
-    `upstreams` has the address of each route's service. Caddy obtains certificates for the host names in `managed`.
+    `upstreams` has each route's HOST:PORT, if known. Caddy obtains certificates for the host names in `managed`.
     It forwards ACME challenges to `issuer_address`, unless that is empty.
     """
     hosts = sorted({each.host for each in upstreams})
@@ -62,14 +63,16 @@ def build(
 
 def _proxy(route: Route, address: str) -> Json:
     paths = {"path": [route.path, f"{route.path}/*"]} if route.path else {}
-    proxy = {
+    proxy: Json = {
         "handler": "reverse_proxy",
-        "upstreams": [{"dial": join_address(address, route.port)}],
+        "upstreams": [{"dial": address}],
         # A pooled connection would stay with an instance that is about to stop.
         "transport": {"protocol": "http", "keep_alive": {"enabled": False}, "dial_timeout": "2s"},
         "load_balancing": {"try_duration": "5s"},
         "flush_interval": "10ms",
     }
+    if route.service == SITES:  # The gateway may trust this node, and would then let visitors define sites.
+        proxy["headers"] = {"request": {"delete": [*HEADERS, "X-Fofoca-*", "Forwarded", "X-Real-IP"]}}
     unavailable = {"handler": "static_response", "status_code": 503}
     return {"match": [{"host": [route.host], **paths}], "handle": [proxy if address else unavailable]}
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 import trio
 
-from cluster.ingress import active_routes, choose_issuer
+from cluster.ingress import SITES, Route, active_routes, choose_issuer
 from node.base import logs
-from node.base.config.addresses import split_address
+from node.base.config.addresses import join_address, split_address
 from node.base.errors import NodeError
 from node.containers.volumes.destinations import is_reachable_host
 from node.gateway.ingress import caddy_config
@@ -29,14 +29,18 @@ log = logs.get("ingress")
 
 
 class IngressController:
-    """`address_of` returns the permanent address of a service by its key, or "" if this node has none for it."""
+    """Manages one node's Caddy.
+
+    `address_of` returns a service's permanent address by its key, or "". `gateway` is this node's `door.listen`.
+    """
 
     def __init__(
         self, path: Path, directory: IngressDirectory, machine: Scheduler, peers: Peers,
-        address_of: Callable[[str], str],
+        address_of: Callable[[str], str], gateway: str | None,
     ) -> None:  # fmt: skip
         self._directory, self._machine, self._peers, self._address_of = directory, machine, peers, address_of
         self._caddy = CaddyProcess(path)
+        self._gateway = gateway
         self._usable_s: dict[str, float] = {}
         """When each ingress node was last reachable and without a problem."""
         self._changed = trio.Event()
@@ -70,10 +74,16 @@ class IngressController:
                 self._usable_s[node] = now_s
         return choose_issuer(nodes, {each: now_s - self._usable_s[each] for each in nodes})
 
+    def _upstream(self, route: Route) -> str:
+        if route.service == SITES:
+            return self._gateway or ""  # Caddy connects to loopback for an unspecified address.
+        address = self._address_of(f"{route.owner}/{route.service}")
+        return address and join_address(address, route.port)
+
     async def _reconcile(self) -> None:
         directory, settings, issuer = self._directory, self._directory.settings, self._issuer()
         routes = active_routes(directory.requested_routes(), directory.names.get)
-        upstreams = {each: self._address_of(f"{each.owner}/{each.service}") for each in routes}
+        upstreams = {each: self._upstream(each) for each in routes}
         hosts, uploaded = sorted({each.host for each in routes}), directory.uploaded()
         is_issuer = issuer == self._peers.name
         certificates = uploaded if is_issuer else directory.issued() | uploaded

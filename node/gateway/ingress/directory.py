@@ -9,7 +9,7 @@ from functools import lru_cache
 import msgspec
 import trio
 
-from cluster.ingress import IngressSettings, Route, allowed_domains, is_within
+from cluster.ingress import SITES, IngressSettings, Route, allowed_domains, is_within
 from node.base.errors import Conflict, InvalidValue, NotFound, NotPermitted
 from node.gateway.ingress.caddy_config import Certificate
 from node.store.credentials import Credentials
@@ -21,6 +21,8 @@ from scheduler.scheduler import Scheduler
 SETTINGS, HOST_NAMES = Kind("ingress", IngressSettings), Kind("host-names", str)
 PROBLEMS = Kind("ingress-problems", str)
 """By node, why its Caddy does not run."""
+SITE_NAMES = Kind("site-host-names", str)
+"""The host names that lead to sites, with their owners."""
 UPLOADED = "certificates"
 ROOT_CERTIFICATE = "pki/authorities/local/root.crt"
 NAMES_PER_OWNER_MAX = 100
@@ -31,7 +33,7 @@ class IngressDirectory:
 
     def __init__(self, store: Store, credentials: Credentials, machine: Scheduler) -> None:
         self.stored_settings, self.names = Table(store, SETTINGS), Table(store, HOST_NAMES)
-        self.problems = Table(store, PROBLEMS)
+        self.problems, self._sites = Table(store, PROBLEMS), Table(store, SITE_NAMES)
         self.credentials, self._machine = credentials, machine
 
     @property
@@ -44,7 +46,7 @@ class IngressDirectory:
         return f"caddy-{hashlib.sha256(self.settings.acme_url.encode()).hexdigest()[:8]}"
 
     def requested_routes(self) -> list[Route]:
-        """Return the rules of all services, those of the oldest service first."""
+        """Return the rules of all services, those of the oldest service first, and then those for sites."""
         services = sorted(
             (each.service for each in self._machine.services("", trio.current_time())), key=lambda each: each.born
         )
@@ -53,7 +55,7 @@ class IngressDirectory:
             for service in services
             if (spec := service.spec_of(service.version)) is not None
             for rule in spec.deploy.ingress_rules
-        ]
+        ] + [Route(host, "", 0, owner, SITES) for host, owner in self._sites.items()]
 
     def check(self, owner: str, specs: Iterable[JobSpec], *, operator: bool) -> list[str]:
         """Return the host names in `specs` that are not claimed yet. Raises NotPermitted or Conflict."""
@@ -73,14 +75,20 @@ class IngressDirectory:
         """Make a user the owner of a host name. Raises Conflict, or an error of `Store.update`."""
         await self.names.update(host, lambda current: _claimed(host, owner, current))
 
+    async def route_to_sites(self, owner: str, host: str) -> None:
+        """Send the requests for a host name to the site that has it."""
+        await self.claim(owner, host)
+        await self._sites.update(host, lambda _: owner)
+
     async def release(self, host: str, user: str, *, operator: bool) -> str:
         """Release a host name, delete its uploaded certificate, and return its former owner."""
         if (owner := self.names.get(host)) is None or not (operator or owner == user):
             raise NotFound(f"You have no host name {host[:253]}. Run `fofoca ingress ls`.")
         users = [each.service for each in self.requested_routes() if (each.host, each.owner) == (host, owner)]
-        if users and owner == user:
+        if (users := [each for each in users if each != SITES]) and owner == user:
             raise Conflict(f"Cannot release {host}: the service {users[0]} uses it. Deploy it without that rule first.")
         await self.names.update(host, lambda current: None if current == owner else current)
+        await self._sites.update(host, lambda _: None)
         await self.credentials.remove(UPLOADED, host)
         return owner
 

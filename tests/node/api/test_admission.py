@@ -48,6 +48,7 @@ ROUTES_WITHOUT_WORK = {
     "DELETE /v1/host-names/{name}",
     "DELETE /v1/host-names/{name}/certificate",
     "PATCH /v1/ingress",
+    "PUT /v1/host-names/{name}",
     "PUT /v1/host-names/{name}/certificate",
 }
 WORK_NAMES = {

@@ -1,0 +1,143 @@
+"""Long scenarios of backups and the ingress. CONTRIBUTING.md lists the variables that enable them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.command_line import CommandLine, eventually, stop
+from tests.end_to_end.https_lab import CURL, fetch, pebble
+
+POSTGRES, WEED = os.environ.get("FOFOCA_TEST_POSTGRES"), os.environ.get("FOFOCA_TEST_WEED")
+SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "32M")
+COMPOSE = """
+name: shop
+volumes: {data: {}}
+services:
+  db:
+    image: postgres
+    mem_limit: 512m
+    volumes: ["data:/data"]
+    environment: {PATH: "/usr/lib/postgresql/15/bin:/usr/bin:/bin:/usr/sbin"}
+    stop_signal: SIGINT
+    deploy: {placement: {constraints: ["node.hostname != n1"]}}
+    healthcheck: {test: "pg_isready -h 127.0.0.1", interval: 1s, start_period: 60s}
+    command:
+      - sh
+      - -ec
+      - |
+        as="setpriv --reuid postgres --regid postgres --init-groups"
+        if [ ! -e /data/PG_VERSION ]; then
+          chown postgres /data
+          $$as initdb --data-checksums -D /data
+          echo "host all all all trust" >>/data/pg_hba.conf
+        fi
+        exec $$as postgres -D /data -h '*' -k /tmp
+  web:
+    image: postgres
+    mem_limit: 128m
+    x-fofoca: {ingress: shop.example:8000}
+    depends_on: {db: {condition: service_healthy}}
+    deploy: {placement: {constraints: ["node.hostname == n1"]}}
+    environment: {PGHOST: db, PGUSER: postgres, PGCONNECT_TIMEOUT: "2"}
+    command:
+      - sh
+      - -ec
+      - |
+        psql -c 'create table if not exists orders (id serial primary key, text text)'
+        mkdir -p /www/cgi-bin
+        cat >/www/cgi-bin/order <<'END'
+        #!/bin/sh
+        id=$$(psql -qAtc "insert into orders (text) values (repeat('x', 1000)) returning id") || exit
+        printf '\\r\\n%s\\n' "$$id"
+        END
+        chmod +x /www/cgi-bin/order
+        exec busybox httpd -f -p 8000 -h /www
+"""
+ORDER = "https://shop.example/cgi-bin/order"
+
+
+@pytest.fixture
+def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
+    fofoca.ok("lab", "up", "--nodes", 3)
+    yield fofoca
+    fofoca("lab", "down")
+
+
+def node_of(lab: CommandLine, volume: str) -> str:
+    return str(next(each["node"] for each in lab.ok("volume", "ls", "--json").json if each["name"] == volume))
+
+
+@pytest.mark.skipif(not POSTGRES, reason="FOFOCA_TEST_POSTGRES is not set")
+def test_site_with_postgresql_survives_the_loss_of_the_database_host(lab: CommandLine, tmp_path: Path) -> None:
+    lab.ok("image", "import", "postgres", POSTGRES, timeout_s=300)
+    (tmp_path / "compose.yaml").write_text(COMPOSE)
+    with pebble(lab, tmp_path, validated_node=2) as root:
+        lab.ok("compose", "-f", tmp_path / "compose.yaml", "up", "--detach", timeout_s=300)
+        eventually("the site responds", lambda: fetch(lab, "n1", ORDER, root).out.strip(), 120)
+        loop = f'until [ -e {tmp_path}/done ]; do id=$("$@" 2>/dev/null) && echo "$id $(date +%s.%N)"; done'
+        request = (*CURL, "--max-time", 3, "--cacert", root, "--connect-to", "::127.0.0.1:", ORDER)
+        load = lab.start("lab", "exec", "n1", "--", "sh", "-c", loop, "-", *request, output=tmp_path / "orders")
+        try:
+            lab.ok("volume", "backup", "set", "shop_data", "--every", "never")
+            first, backup = (lab.ok("volume", "backup", "create", "shop_data", "--json").json for _ in range(2))
+            lab.ok("lab", "kill", lost := node_of(lab, "shop_data"), "--host")
+            start_s = time.monotonic()
+            lab.ok("volume", "restore", "--lost-host", lost, timeout_s=300)
+            eventually("the site responds again", lambda: fetch(lab, "n1", ORDER, root).out.strip(), 120)
+            print(f"MEASURED: {time.monotonic() - start_s:.0f} s, pauses {first['pause_s']}, {backup['pause_s']} s")
+        finally:
+            (tmp_path / "done").touch()
+            load.wait(60)
+    orders = re.findall(r"^(\d+) ([\d.]+)$", (tmp_path / "orders").read_text(), re.MULTILINE)
+    acknowledged = {id_ for id_, unix_s in orders if float(unix_s) < backup["unix_s"]}
+    in_db, login = ("exec", "shop-db", "--"), ("-h", "/tmp", "-U", "postgres")
+    print(f"MEASURED: {len(acknowledged)} rows")
+    assert acknowledged
+    assert acknowledged <= set(lab.ok(*in_db, "psql", *login, "-Atc", "select id from orders").out.split())
+    lab.ok(*in_db, "pg_amcheck", *login, "--install-missing", "--heapallindexed", "--database", "postgres")
+
+
+def rotate_key(lab: CommandLine) -> None:
+    (old,) = lab.ok("keys", "list", "--json").json["nodes"][0]["ids"]
+    lab.ok("keys", "use", lab.ok("keys", "add", "--new").out.strip())
+    assert lab.ok("keys", "remove", old).err == ""
+    for node in ("n1", "n2", "n3"):  # A running agent still decrypts with a removed key.
+        lab.ok("lab", "kill", node)
+        lab.ok("lab", "start", node)
+
+
+@pytest.mark.skipif(not WEED, reason="FOFOCA_TEST_WEED is not set")
+def test_container_is_restored_automatically_from_s3_after_a_key_rotation(lab: CommandLine, tmp_path: Path) -> None:
+    identity = {"name": "a", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]}
+    (tmp_path / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    options = ("-ip=10.78.0.1", f"-dir={tmp_path}", "-master.telemetry=false", "-master.volumeSizeLimitMB=64")
+    s3 = ("-s3", f"-s3.config={tmp_path}/s3.json")
+    server = lab.start("lab", "exec", "n1", "--", WEED, "server", *options, *s3, output=tmp_path / "weed.log")
+    try:
+        keys = CommandLine(lab.lab, {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"})
+        keys.ok("volume", "backup", "storage", "http://10.78.0.1:8333/backups")
+        avoid = ("--constraint", "node!=n1")
+        lab.ok("container", "create", "box", *SMALL, *avoid, "--ingress", "box.example:80", "--", "httpd", "-f")
+        lab.ok("container", "start", "box")
+        lab.ok("exec", "box", "--", "sh", "-c", "echo saved >/index.html; rm /bin/vi")
+        lab.ok("ingress", "set", "--nodes", "n1")
+        lab.ok("volume", "backup", "set", "container.box", "--every", "never", "--auto-restore", "30s")
+        eventually("a backup", lambda: lab("volume", "backup", "create", "container.box").code == 0, 120)
+        (root := tmp_path / "root.pem").write_text(lab.ok("ingress", "certificate", "show").out)
+        rotate_key(lab)
+        assert lab.ok("ingress", "certificate", "show").out == root.read_text()
+        lab.ok("lab", "kill", lost := node_of(lab, "container.box"), "--host")
+        eventually("the restore", lambda: node_of(lab, "container.box") != lost, 180)
+        eventually("the page", lambda: fetch(lab, "n1", "https://box.example/", root).out == "saved\n", 120)
+        assert lab("exec", "box", "--", "test", "-e", "/bin/vi").code == 1
+        lab.ok("lab", "start", lost)
+        eventually("the old copy is set aside", lambda: f"container.box-on-{lost}" in lab.ok("volume", "ls").out, 90)
+    finally:
+        stop(server)
