@@ -11,8 +11,8 @@ from fofoca.api import quoted
 from node.base.errors import ApiProblem
 from node.operations.program import API, FAILED, Document, Plan, Program, Step, problem, result, user_name, warning
 from node.operations.services import AwaitServices, Scale
-from node.operations.volumes import await_release, is_unavailable, require_node, run_transfer
-from scheduler.model.formatting import abbreviate_list, format_duration
+from node.operations.volumes import await_release, is_unavailable, require_node, run_transfer, volumes_of
+from scheduler.model.formatting import format_duration
 from scheduler.model.system_container import describe_volume
 
 VOLUMES_MAX = 200
@@ -57,6 +57,10 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     """Plan a restore. For a lost host without `owner`, an operator restores the volumes of all users."""
     if body.node:
         yield from require_node(body.node)
+        for name, volume in (yield from volumes_of(owner)).items():
+            if name in body.volumes and volume["node"] != body.node and not volume.get("unreachable"):
+                advice = "Omit --node, or move the volume first."
+                raise problem(f"Cannot restore {name} on {body.node}: it is on {volume['node']}. {advice}")
     steps: list[RestoreVolume] = []
     if body.lost_host:
         steps = yield from _steps_for_host(body, owner)
@@ -90,11 +94,10 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
         except ApiProblem as error:
             if error.status not in (404, 409):
                 raise
-            skipped.append(each["name"])
-            yield warning(f"{each['owner']}'s {describe_volume(each['name'])} is not restored. {error}")
+            skipped.append(f"{each['owner']}'s {describe_volume(each['name'])} is not restored. {error}")
+            yield warning(skipped[-1])
     if not steps:
-        names = abbreviate_list(skipped, 5)
-        raise problem(f"No volume of {host} has a reachable backup: {names}. Run `fofoca volume backup ls`.", FAILED)
+        raise problem(f"No volume of {host} has a reachable backup. {' '.join(skipped[:3])}", FAILED)
     return steps
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -141,3 +142,38 @@ def test_container_is_restored_automatically_from_s3_after_a_key_rotation(lab: C
         eventually("the old copy is set aside", lambda: f"container.box-on-{lost}" in lab.ok("volume", "ls").out, 90)
     finally:
         stop(server)
+
+
+@pytest.mark.skipif(not (POSTGRES or WEED), reason="no variable enables the long scenarios")
+def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
+    lab: CommandLine, tmp_path: Path
+) -> None:
+    def repository() -> str:
+        lab.ok("volume", "backup", "create", "data")
+        return str(lab.ok("volume", "backup", "ls", "--json").json[0]["repository"])
+
+    fill = "echo precious >/d/x; head -c 30000000 /dev/urandom >/d/large"
+    lab.ok("run", *SMALL, "--volume", "data:/d", "--constraint", "node=n3", "--", "sh", "-c", fill)
+    lab.ok("volume", "backup", "set", "data", "--every", "never")
+    assert repository() == "n1"
+    lab.ok("drain", "n1")
+    assert repository() == "n2"
+    assert len(lab.ok("volume", "backup", "ls", "data", "--json").json) == 2
+    (passphrase := tmp_path / "passphrase").write_text("correct horse\n")
+    lab.ok("cluster", "backup", tmp_path / "backup", "--passphrase-file", passphrase, timeout_s=120)
+    data = Path(f"/var/lib/fofoca-lab-{lab.lab}")
+    shutil.copytree(data / "n2/backups", tmp_path / "repositories")
+    lab.ok("lab", "down")
+
+    lab.ok("lab", "up", "--nodes", 1)
+    lab.ok("lab", "kill", "n1", "--host")
+    shutil.rmtree(data / "n1")
+    Path(f"/run/fofoca-lab-{lab.lab}/cluster.key").unlink()
+    config = ("--config", f"/run/fofoca-lab-{lab.lab}/n1.toml", "--keep-config")
+    lab.ok("cluster", "restore", tmp_path / "backup", "--passphrase-file", passphrase, *config)
+    shutil.copytree(tmp_path / "repositories", data / "n1/backups")
+    lab.ok("lab", "start", "n1")
+    assert "volume restore --lost-host n3" in lab.ok("cluster").out
+    lab.ok("volume", "restore", "--lost-host", "n3")
+    (restored,) = data.glob("n1/volumes/*/data")
+    assert ((restored / "x").read_text(), (restored / "large").stat().st_size) == ("precious\n", 30_000_000)

@@ -103,10 +103,10 @@ class BackupCatalogue:
         """Return a volume's backups, oldest first. Raises NotFound or Conflict."""
         with trio.move_on_after(LIST_TIMEOUT_S):
             async with self._listings:
-                if self.require(key).s3_url and not self.status(key).attempt_unix_s:
-                    return []
                 restic = await self.open(key)
-                return [] if restic is None else (await restic.snapshots())[0]
+                if restic is None or (self.status(key).latest is None and not await _exists(restic)):
+                    return []
+                return (await restic.snapshots())[0]
         raise Conflict(f"The backup repository did not respond within {LIST_TIMEOUT_S:g} s. Try again.")
 
     async def open(self, key: str) -> Restic | None:
@@ -128,8 +128,8 @@ class BackupCatalogue:
         if node in hosts and await has_repository(node):
             return self._restic(policy, node)
         # After a cluster restore, an operator can have copied the repository to any host.
-        found = await call_all((each for each in hosts if each != node), has_repository)
-        if holders := sorted(host for host, is_there in found.items() if is_there):
+        responses = await call_all((each for each in hosts if each != node), has_repository)
+        if holders := sorted(host for host, is_there in responses.items() if is_there):
             return self._restic(policy, holders[0])
         if node and node not in hosts and not self._is_gone(node):
             raise Conflict(
@@ -180,8 +180,15 @@ class BackupCatalogue:
 
 
 async def _initialize_bucket(restic: Restic) -> None:
-    try:
+    """Create a repository in S3 unless an earlier attempt has. restic refuses to replace an existing one."""
+    if not await _exists(restic):
         await restic.run("init")
+
+
+async def _exists(restic: Restic) -> bool:
+    try:
+        await restic.run("cat", "config", "--no-lock")
     except Conflict as error:
-        if "already" not in str(error):  # An earlier attempt can have failed after this step.
-            raise
+        log.info("cannot open a repository that has no backup yet", why=str(error))
+        return False
+    return True

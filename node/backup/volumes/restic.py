@@ -13,7 +13,6 @@ import trio
 
 from cluster.volume_backups import Backup
 from node.backup.volumes.repositories import RemoteRepository
-from node.backup.volumes.rest_bridge import RestBridge
 from node.base.errors import Conflict
 from node.base.plain_text import printable
 
@@ -70,6 +69,8 @@ class Restic:
 
     async def run(self, *arguments: str, mounted: Path | None = None, accepted: int = 0) -> bytes:
         """Run a command and return its output. `mounted` is visible to it as `TOP`."""
+        from node.backup.volumes.rest_bridge import RestBridge  # Most agents never need its HTTP library.
+
         if (program := shutil.which("restic")) is None:
             raise Conflict("restic is not installed on the node. On Debian, run `apt-get install restic`")
         (self._work / TOP).mkdir(parents=True, exist_ok=True)

@@ -124,8 +124,7 @@ class VolumeBackups:
     async def _back_up(self, key: str) -> None:
         entry, policy = self._require_local(key), self.catalogue.require(key)
         restic = await self.catalogue.open_for_writing(key)
-        if self.catalogue.status(key).latest is not None:  # Only this node writes, so any lock is from a killed restic.
-            await restic.run("unlock", "--remove-all")
+        await restic.run("unlock", "--remove-all")  # Only this node writes, so any lock is from a killed restic.
         earlier, _ = await restic.snapshots()
         if policy.before:
             await self._run_before(entry, policy.before)

@@ -10,6 +10,7 @@ import click
 
 from fofoca.api import quoted
 from node.cli import output
+from node.cli.field_errors import errors_named
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
@@ -109,7 +110,8 @@ def set_(
         "acme_root": _read_pem(acme_root) if acme_root else "" if acme else None,
         "domains": {user: None if names == "any" else _names(names) for user, names in pairs},
     }
-    return connect.agents().patch("/v1/ingress", body).json()
+    with errors_named({"acme_url": "--acme", "acme_email": "--email", "acme_root": "--acme-root"}):
+        return connect.agents().patch("/v1/ingress", body).json()
 
 
 @ingress.command("create", short_help="Serve sites under host names.")

@@ -11,9 +11,9 @@ import click
 from fofoca.api import quoted
 from fofoca.quantities import parse_duration
 from fofoca.timestamps import parse_since
-from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.client_parsers import adapted
 from node.cli import output
+from node.cli.field_errors import errors_named
 from node.cli.names import NODE
 from node.cli.operating import evaluate, operate
 from node.command_support import connect
@@ -69,12 +69,8 @@ def set_(
 ) -> Any:
     """Schedule the backups of a volume, or change the given options. The first backup starts at once."""
     times = {"every_s": _seconds(every, "--every"), "auto_restore_s": _seconds(auto_restore, "--auto-restore")}
-    try:
+    with errors_named(_OPTIONS):
         return connect.agents().patch(_path(name), {"keep": keep, "before": before, **times}, owner=owner).json()
-    except ApiProblem as problem:
-        if (option := _OPTIONS.get(problem.document.get("field", ""))) is None:
-            raise
-        raise InvalidValue(option, problem.document.get("value"), problem.document["expected"]) from None
 
 
 @backup.command("ls", short_help="List backup schedules, or a volume's backups.")
