@@ -31,7 +31,7 @@ def self_signed(path: Path, name: str) -> Path:
 
 
 @contextmanager
-def pebble(lab: CommandLine, directory: Path, validated_node: int) -> Iterator[Path]:
+def pebble(lab: CommandLine, directory: Path, validated_node: int, validity_s: int = 86_400) -> Iterator[Path]:
     """Run Pebble on n1's loopback, make it the ingress's ACME server, and yield the root of its certificates.
 
     Every host name resolves to the node `validated_node`.
@@ -39,7 +39,7 @@ def pebble(lab: CommandLine, directory: Path, validated_node: int) -> Iterator[P
     pem = self_signed(directory / "pebble.pem", "IP:127.0.0.1")
     addresses = {"listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000"}
     config = {**addresses, "certificate": str(pem), "privateKey": str(pem), "httpPort": 80, "tlsPort": 443}
-    (directory / "pebble.json").write_text(json.dumps({"pebble": config}))
+    (directory / "pebble.json").write_text(json.dumps({"pebble": {**config, "certificateValidityPeriod": validity_s}}))
     dns = ("-dns01", "127.0.0.1:8053", "-management", "127.0.0.1:8055", "-defaultIPv4", f"10.78.0.{validated_node}")
     unused = ("-defaultIPv6", "", "-http01", "", "-https01", "", "-tlsalpn01", "")
     on_n1, quick = ("lab", "exec", "n1", "--"), ("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0")

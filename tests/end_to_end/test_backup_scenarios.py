@@ -177,3 +177,26 @@ def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     lab.ok("volume", "restore", "--lost-host", "n3")
     (restored,) = data.glob("n1/volumes/*/data")
     assert ((restored / "x").read_text(), (restored / "large").stat().st_size) == ("precious\n", 30_000_000)
+
+
+@pytest.mark.skipif(not (POSTGRES or WEED), reason="no variable enables the long scenarios")
+def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: CommandLine, tmp_path: Path) -> None:
+    def expiry_unix_s() -> float:
+        return float(lab.ok("ingress", "ls", "--json").json[0]["expires_unix_s"] or 0)
+
+    def issued() -> int:
+        return (tmp_path / "pebble.log").read_text().count("Issued certificate serial")
+
+    serve = ("sh", "-c", "echo up >/tmp/index.html; exec httpd -f -h /tmp")
+    with pebble(lab, tmp_path, validated_node=2, validity_s=60) as root:
+        lab.ok("service", "deploy", "web", *SMALL, "--ingress", "a.example:80", "--", *serve)
+        first_unix_s = eventually("a certificate", expiry_unix_s)
+        lab.ok("ingress", "set", "--nodes", "n3,n2")  # Only n1 reaches Pebble, so n3 cannot request another one.
+        eventually("the new issuer serves", lambda: fetch(lab, "n3", "https://a.example/", root).out == "up\n")
+        eventually("Caddy has stopped", lambda: not Path(f"/var/lib/fofoca-lab-{lab.lab}/n1/ingress").exists())
+        assert issued() == 1
+        eventually("the renewal is due", lambda: time.time() > first_unix_s - 18, 60)
+        lab.ok("ingress", "set", "--nodes", "n1,n2")  # Caddy checks at its start, and then only every ten minutes.
+        eventually("the renewal", lambda: expiry_unix_s() > first_unix_s)
+        eventually("the first certificate has expired", lambda: time.time() > first_unix_s + 1)
+        assert (fetch(lab, "n2", "https://a.example/", root).out, issued()) == ("up\n", 2)
