@@ -97,14 +97,17 @@ def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
 @route("GET /v1/volume-backups", OWNER)
 async def list_policies(context: RequestContext) -> list[BackupPolicyDocument]:
     """List the volumes that have a backup policy, including deleted ones. Operators see those of all users."""
-    catalogue, owner = _catalogue(context), context.owner_filter()
+    if (owner := context.owner_filter()) is None:
+        return []
+    catalogue = _catalogue(context)
     return [_document(catalogue, key) for key, _ in catalogue.policies.items() if owner in ("", key.partition("/")[0])]
 
 
 @route("GET /v1/volumes/{name}/backups", OF_USER)
 async def list_backups(context: RequestContext) -> list[Backup]:
     """List the backups in a volume's repository, oldest first."""
-    return await _catalogue(context).backups(_key(context))
+    key = _key(context)
+    return await _catalogue(context).backups(key)
 
 
 @route("PATCH /v1/volumes/{name}/backups", OF_USER)
@@ -117,7 +120,7 @@ async def set_policy(context: RequestContext, body: BackupPolicyBody) -> BackupP
         raise InvalidValue("keep", body.keep[:80], "List up to four numbers with the unit h, d, w or m, as in 24h,7d.")
     if "\0" in (body.before or ""):
         raise InvalidValue("before", "(not shown)", "A command cannot contain a NUL character.")
-    catalogue, volume = _catalogue(context), require_volume(context, context.owner_named(), context.path("name"))
+    volume, catalogue = require_volume(context, context.owner_named(), context.path("name")), _catalogue(context)
     if not volume.id:
         raise Conflict(f"Cannot back up the volume {volume.name} until its node {volume.node} has reported it.")
     changes = {field: value for field, value in msgspec.structs.asdict(body).items() if value is not None}
@@ -128,8 +131,9 @@ async def set_policy(context: RequestContext, body: BackupPolicyBody) -> BackupP
 @route("DELETE /v1/volumes/{name}/backups", OF_USER)
 async def remove_policy(context: RequestContext) -> BackupPolicyDocument:
     """Delete a volume's backup policy and all its backups. Files in an S3 bucket remain, but become unreadable."""
-    document = _document(catalogue := _catalogue(context), _key(context))
-    await catalogue.remove(_key(context))
+    key, catalogue = _key(context), _catalogue(context)
+    document = _document(catalogue, key)
+    await catalogue.remove(key)
     return document
 
 
@@ -148,8 +152,8 @@ async def set_storage(context: RequestContext, body: BackupStorageBody) -> Backu
 @route("POST /v1/volume-restores", OF_USER, status=202)
 async def restore(context: RequestContext, body: RestoreBody) -> OperationDocument:
     """Restore volumes from their backups. Their services are stopped meanwhile. Earlier files are set aside."""
+    owner = context.owner_named() if context.is_given("owner") else None
     if bool(body.volumes) == bool(body.lost_host) or len(body.volumes) > VOLUMES_MAX or not all(body.volumes):
         raise InvalidValue("volumes", len(body.volumes), f"Name either 1 to {VOLUMES_MAX} volumes or a lost host.")
     subject = abbreviate_list(body.volumes, 5) if body.volumes else f"the volumes of {body.lost_host[:100]}"
-    owner = context.owner_named() if context.is_given("owner") else None
     return await start(context, "restore", subject, plan_restore(body, owner))

@@ -87,10 +87,11 @@ def _directory(context: RequestContext) -> IngressDirectory:
 @route("GET /v1/host-names", OWNER)
 async def list_host_names(context: RequestContext) -> list[HostNameDocument]:
     """List host names with their targets and certificates. Operators see those of all users."""
-    return _host_names(_directory(context), context.owner_filter())
+    owner = context.owner_filter()
+    return [] if owner is None else _host_names(_directory(context), owner)
 
 
-def _host_names(directory: IngressDirectory, owner: str | None) -> list[HostNameDocument]:
+def _host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocument]:
     requested = [each for each in directory.requested_routes() if directory.names.get(each.host) == each.owner]
     active, used = set(active_routes(requested, directory.names.get)), {each.host for each in requested}
     unused = [Route(host, "", 0, user, "") for host, user in directory.names.items() if host not in used]
