@@ -37,6 +37,8 @@ tests:
       - {eval_time: 60m, alertname: FofocaServiceUnproven, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaTasksFail, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaTasksRestart, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaBackupsBehind, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaVolumesWithoutBackup, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaLedgerSlow, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaStartsSlow, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaMemoryPressure, exp_alerts: []}
