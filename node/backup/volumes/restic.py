@@ -21,7 +21,7 @@ TOP = "volume"
 OUTPUT_BYTES_MAX, ERROR_BYTES_MAX = 64 << 20, 4096
 UNREADABLE_FILES = 3
 """restic's exit code for a snapshot that lacks some files."""
-_IN_MOUNT = f'mount --bind -o ro,nodev,nosymfollow "$0" {TOP} && exec "$@"'
+_IN_MOUNT = f'mount -o bind,ro,nodev,nosymfollow "$0" {TOP} && exec "$@"'
 """Tasks can replace a directory with a symbolic link while restic reads it, so the mount follows no links."""
 
 

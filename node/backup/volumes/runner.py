@@ -6,6 +6,8 @@ one clone. Elsewhere restic first stores the files of the running tasks, and the
 
 from __future__ import annotations
 
+import fcntl
+import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -34,6 +36,7 @@ BACKUPS_AT_ONCE = 2
 PAUSE_S_MAX, BEFORE_S_MAX, BACKUP_S_MAX = 60.0, 600.0, 86_400.0
 FREEZE_ATTEMPTS = 3
 FORGET_AT_ONCE = 1_000
+FICLONE = 0x40049409
 
 log = logs.get("backups")
 
@@ -160,7 +163,7 @@ class VolumeBackups:
     async def _store(self, restic: Restic, entry: UserVolume, parent: str) -> tuple[str, float, float]:
         """Store a consistent snapshot. Return its ID, the time of its data and the length of the pause."""
         path = self._volumes.directory / entry.key
-        if await _can_clone(path.parent):
+        if await trio.to_thread.run_sync(_can_clone, path.parent):
             clone = path.with_name(f"{staging.CLONE}{entry.name}")
             try:
                 _, unix_s, pause_s = await self._paused(entry, partial(_clone, path, clone))
@@ -211,11 +214,15 @@ class VolumeBackups:
         return self._transfers.restore(owner, name, policy.volume_id, fetch)
 
 
-async def _can_clone(directory: Path) -> bool:
+def _can_clone(directory: Path) -> bool:
     """Return whether the file system of `directory` can copy a file without copying its data."""
-    script = 'f=$(mktemp -p "$0" .probe-XXXXXX); echo >"$f"; cp --reflink=always "$f" "$f-"; c=$?; rm -f "$f" "$f-"'
-    code, _, _ = await run_program(["sh", "-c", f"{script}; exit $c", str(directory)], {})
-    return code == 0
+    with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=directory) as target:
+        try:
+            fcntl.ioctl(target, FICLONE, source.fileno())
+        except OSError as error:
+            log.debug("the file system of volumes does not clone files", why=str(error))
+            return False
+    return True
 
 
 async def _clone(path: Path, clone: Path) -> str:

@@ -162,7 +162,7 @@ def _account() -> pwd.struct_passwd:
     try:
         return pwd.getpwnam("caddy")
     except KeyError:
-        raise Conflict("the account caddy does not exist. Create it with `useradd --system caddy`") from None
+        raise Conflict("the account caddy does not exist. Create it with `useradd -r caddy`") from None
 
 
 def _unprivileged() -> list[str]:

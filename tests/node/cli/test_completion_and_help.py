@@ -111,6 +111,8 @@ settings.set settings.load settings.remove registry.allow registry.login registr
     secret.create secret.rm token.create token.revoke
 keys.create keys.add keys.use keys.remove agent app.check node.restore node.repair node.shutdown slurm.install
 slurm.import
+ingress.create ingress.rm ingress.certificate.create ingress.certificate.rm ingress.certificate.show
+volume.restore volume.backup.rm volume.backup.storage
 cluster.remove site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
 container.restore container.rm login logout
