@@ -33,6 +33,7 @@ LONG = (
     "end_to_end/test_fault_tolerance.py",
     "end_to_end/test_full_disk.py",
     "end_to_end/test_ha_cluster.py",
+    "end_to_end/test_ingress_and_backups.py",
     "end_to_end/test_ledger_on_btrfs.py",
     "end_to_end/test_memory_bombs.py",
 )

@@ -41,7 +41,9 @@ def find(spelling: str) -> click.Command | None:
         return None if verb else own
     if not verb:
         return Noun(noun, own)
-    return own.commands.get(verb) or (find(f"{noun} {VERB_ALIASES[verb]}") if verb in VERB_ALIASES else None)
+    if isinstance(command := own.commands.get(verb), click.Group):
+        return Noun(f"{noun} {verb}", command)
+    return command or (find(f"{noun} {VERB_ALIASES[verb]}") if verb in VERB_ALIASES else None)
 
 
 class Noun(click.Group):
@@ -60,6 +62,8 @@ class Noun(click.Group):
         return [*(each for each in STANDARD_VERBS if each in verbs), *sorted(verbs.keys() - set(STANDARD_VERBS))]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if " " in self._noun:  # A nested group has only the common aliases.
+            return self.commands.get(cmd_name) or self.commands.get(VERB_ALIASES.get(cmd_name, ""))
         return find(f"{self._noun} {cmd_name}") if cmd_name.strip() else None
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -32,8 +32,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         "compose": Entry("compose:compose", "Compose projects"),
         "container": Entry("container:container", "System containers"),
         "operation": Entry("operation:operation", "Deployments and moves"),
+        "ingress": Entry("ingress:ingress", "HTTPS by host name"),
         "site": Entry("site:site", "Sites that scale to zero"),
-        "app": Entry("app:app", "Applications of sites"),
     },
     "Data": {
         "image": Entry("image:image", "Container images"),
@@ -41,6 +41,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         "volume": Entry("volume:volume", "Persistent volumes"),
         "secret": Entry("secret:secret", "Stored secrets"),
         "file": Entry("files:files", "Uploads and artifacts"),
+        "app": Entry("app:app", "Applications of sites"),
     },
     "Administration": {
         "node": Entry("check:node", "Hosts and their state"),

@@ -12,6 +12,7 @@ from node.cli.program import program
 TOOLS = {"sim", "slurm"}
 WITHOUT = {
     "operation": "create rm",  # Other commands start operations, and they expire.
+    "ingress": "logs",
     "site": "create",  # A request creates a site.
     "app": "create rm logs",  # Applications are defined in the configuration.
     "image": "logs", "registry": "logs", "volume": "logs", "secret": "logs", "settings": "logs", "token": "logs",
