@@ -81,7 +81,7 @@ VERBS: dict[str, dict[str, str]] = {
     "container": {"show": "inspection:container", "logs": "logs:logs", "exec": "exec:exec", "cp": "cp:cp"},
     "site": {"logs": "logs:logs"},
     "app": {"ls": "app list"},
-    "image": {"create": "image import", "import": "image import"},
+    "image": {"create": "image import", "import": "image import", "restore": "image_backup:restore"},
     "registry": {"show": "inspection:registry", "create": "registry allow", "allow": "registry allow"},
     "volume": {"show": "inspection:volume"},
     "secret": {"show": "inspection:secret"},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from urllib.parse import urlsplit
 
 import pytest
@@ -17,7 +18,8 @@ PROJECT = "name: shop\nservices: {{web: {{image: busybox, command: sleep {}, sto
 
 @pytest.fixture(scope="module")
 def lab(fofoca):
-    fofoca.ok("lab", "up", "--nodes", 1)
+    fofoca.ok("lab", "up", "--nodes", 2)
+    fofoca.ok("node", "cordon", "n2")  # It only stores backups.
     yield fofoca
     fofoca("lab", "down")
 
@@ -96,13 +98,13 @@ def test_container_node_and_operation_actions(lab, act):
         act("containers", action, name)
         until(lab, "operation", kind=action, state="succeeded")
     act("cluster/n1", "cordon")
-    until(lab, "node", accepting=False)
+    eventually("it is cordoned", lambda: not lab.nodes()["n1"]["accepting"])
     act("containers", "start")
     until(lab, "operation", kind="start", state="running")
     act("operations", "cancel")
     until(lab, "operation", state="cancelled")
     act("cluster/n1", "drain", "n1")
-    until(lab, "node", draining=True)
+    eventually("it is drained", lambda: lab.nodes()["n1"]["draining"])
     act("cluster/n1", "uncordon")
     until(lab, "container", state="running")
 
@@ -134,3 +136,16 @@ def test_site_actions(lab, act):
         until(lab, "site", phase=phase)
     act("sites", "remove", first["key"])
     until(lab, "site")
+
+
+@pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic")
+def test_ingress_and_backup_actions(lab, act):
+    lab.ok("service", "deploy", "idle", *SMALL, "--replicas", 0, "--ingress", "idle.example:80", "--", "true")
+    lab.ok("service", "rm", "idle")
+    act("ingress", "release", "idle.example")
+    until(lab, "ingress")
+    lab.ok("run", *SMALL, "--volume", "saved:/d", "--", "touch", "/d/file")
+    lab.ok("volume", "backup", "set", "saved", "--every", "never")
+    lab.ok("volume", "backup", "create", "saved")
+    act("backups", "restore", "saved")
+    until(lab, "operation", kind="restore", state="succeeded")

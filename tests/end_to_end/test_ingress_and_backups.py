@@ -38,6 +38,17 @@ def deploy(cli: CommandLine, name: str, rule: str, text: str, *options: object) 
     cli.ok("service", "deploy", name, *SMALL, "--ingress", rule, *options, "--", "sh", "-c", SERVE.format(text))
 
 
+def test_images_are_restored_from_the_directory_of_a_cluster_backup(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "root").mkdir()
+    (tmp_path / "root/file").write_text("a long passphrase")
+    digest = lab.ok("image", "import", "own:1", tmp_path / "root", "--json").json["digest"]
+    options = ("--passphrase-file", tmp_path / "root/file", "--images", tmp_path / "images", "--partial")
+    lab.ok("cluster", "backup", tmp_path / "backup", *options)
+    lab.ok("image", "rm", "own:1")
+    assert lab.ok("image", "restore", tmp_path / "images").out == "own:1: restored\n"
+    assert lab.ok("image", "show", "own:1", "--json").json[0]["digest"] == digest
+
+
 def test_certificate_is_issued_once_through_another_node_and_routes_survive_updates(
     lab: CommandLine, tmp_path: Path
 ) -> None:

@@ -7,6 +7,7 @@ one clone. Elsewhere restic first stores the files of the running tasks, and the
 from __future__ import annotations
 
 import fcntl
+import os
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -20,7 +21,7 @@ from cluster.volume_backups import is_due, retained
 from node.backup.volumes.catalogue import BackupCatalogue
 from node.backup.volumes.pause import Pauses
 from node.backup.volumes.repositories import RemoteRepository
-from node.backup.volumes.restic import TOP, Restic, run_program
+from node.backup.volumes.restic import OUTPUT_BYTES_MAX, TOP, Restic, run_program
 from node.base import logs
 from node.base.errors import Busy, Conflict, NodeError
 from node.containers.runtime.errors import ContainerError
@@ -172,8 +173,10 @@ class VolumeBackups:
                 with trio.CancelScope(shield=True):
                     await trio.to_thread.run_sync(staging.delete, clone)
         with self._volumes.locked(entry.owner, entry.name, "backed up", exclusive=False):
+            since_unix_s = time.time() - 1
+            await run_program(["sync", "--file-system", str(path)], {})
             parent = await restic.store(path, parent, is_live=True)
-        return await self._paused(entry, partial(restic.store, path, parent))
+        return await self._paused(entry, partial(_store_changes, restic, path, parent, since_unix_s))
 
     async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[str]]) -> tuple[str, float, float]:
         """Call `read` while nothing can change the volume. Tasks that are starting or exiting cause a retry."""
@@ -223,6 +226,30 @@ def _can_clone(directory: Path) -> bool:
             log.debug("the file system of volumes does not clone files", why=str(error))
             return False
     return True
+
+
+async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: float) -> str:
+    """Store a frozen volume, and read every file that has changed since its file system was synced.
+
+    restic compares times, but a write to a mapped page sets them only if the page was clean. These files therefore get
+    a new ctime before this pass, and another for the next backup.
+    """
+    find = ["find", str(path), "-xdev", "-type", "f", "-newerct", f"@{since_unix_s:.0f}", "-print0"]
+    code, output, _ = await run_program(find, {})
+    if code or len(output) >= OUTPUT_BYTES_MAX:
+        return await restic.store(path, "")
+
+    def renew_ctimes() -> None:
+        for name in output.split(b"\0")[:-1]:
+            status = os.lstat(name)
+            os.utime(name, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+
+    await trio.to_thread.run_sync(renew_ctimes)
+    try:
+        return await restic.store(path, parent)
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(renew_ctimes)
 
 
 async def _clone(path: Path, clone: Path) -> str:

@@ -102,7 +102,7 @@ class GatewaySection(
     site_requests_max: int = setting(
         500,
         "Maximum number of concurrently forwarded requests per site.",
-        trade_off="A busy or stuck site can use this many of the connections in door.connections_max.",
+        trade_off="A busy or stuck site can use this many of the connections in gateway.connections_max.",
         low=1,
     )
     head_bytes_max: int = setting(16 << 10, "Maximum size of a request's headers.", low=1 << 10, high=256 << 10)

@@ -21,7 +21,7 @@ APPLICATIONS = output.table(
 def app() -> None:
     """Inspect the applications that sites can run.
 
-    Applications are defined in the catalogue (door.catalogue) of the node that you connect to.
+    Applications are defined in the catalogue (gateway.catalogue) of the node that you connect to.
     """
 
 

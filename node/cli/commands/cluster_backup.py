@@ -13,6 +13,7 @@ import click
 
 from node.cli import output
 from node.cli.commands import host_start
+from node.cli.commands.image_backup import save_images
 from node.cli.progress import with_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -41,9 +42,13 @@ _passphrase_option = click.option(
 @_file_argument
 @_passphrase_option
 @click.option("--partial", is_flag=True, help="Omit nodes whose job records cannot be read, instead of failing.")
+@click.option(
+    "--images", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path),
+    help="Also copy the imported and built images to this directory, unencrypted. Only new ones are transferred.",
+)  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def backup(file: Path, passphrase_file: Path | None, partial: bool, as_json: bool) -> None:
+def backup(file: Path, passphrase_file: Path | None, partial: bool, images: Path | None, as_json: bool) -> None:
     """Write the cluster's job records, settings, services, schedules, sites, keys, token revocations and suspensions to
     FILE. The cluster keeps running.
 
@@ -66,7 +71,11 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, as_json: boo
     with _explain_failure("Cannot verify the downloaded backup."):  # before it replaces an older backup
         contents = archive.decrypt(content, passphrase)
     output.write_atomically(file, [content], 0o600)
-    _report(file, contents, f"Wrote {file} ({output.size(len(content))}).", as_json)
+    if images is not None:
+        with _explain_failure("Cannot save the images."):
+            save_images(images, contents.images)
+    headline = f"Wrote {file} ({output.size(len(content))}){f' and the images in {images}' if images else ''}."
+    _report(file, contents, headline, as_json, has_images=images is not None)
 
 
 @click.command("restore", short_help="Restore a cluster from a backup, starting with this host.")
@@ -203,7 +212,7 @@ def _read_passphrase(path: Path | None, *, confirm: bool) -> str:
     return str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True))
 
 
-def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool) -> None:
+def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool, *, has_images: bool = False) -> None:
     from node.agent.earlier_formats import entries_in_backup
     from node.backup.merge import count_records, parts_of
     from node.backup.missing import find_stranded
@@ -226,12 +235,12 @@ def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool) -
         print(f"The jobs submitted through {', '.join(contents.missing)} are missing.")
     if volumes:
         print(f"The data of these volumes is not included: {abbreviate_list(volumes, NAMES_SHOWN_MAX)}.")
-    if contents.images:
+    if contents.images and not has_images:
         print(f"These imported images are not included: {abbreviate_list(contents.images, NAMES_SHOWN_MAX)}.")
     for labels, data in (
         (stranded.uploads, "their uploads"),
         (stranded.artifacts, "the artifacts that they have as input"),
-        (stranded.unnamed_images, "an image that no longer has a name"),
+        ([] if has_images else stranded.unnamed_images, "an image that no longer has a name"),
     ):
         if labels:
             print(f"After a restore, these workloads lack {data}: {abbreviate_list(labels, NAMES_SHOWN_MAX)}.")

@@ -119,7 +119,7 @@ cluster.remove site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
 container.restore container.rm container.copy compose.build compose.rollback operation.cancel operation.logs
 login logout
-compose.restart container.restart schedule.logs service.start service.stop volume.create
+image.restore compose.restart container.restart schedule.logs service.start service.stop volume.create
 lab.up lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
 """
 """The commands that need no `--json`. They relay output, print a single word or file, or only confirm an action."""

@@ -1,6 +1,7 @@
 // The pages of the console, by the first segment of their URL.
 
 import { link } from './url.js';
+import { backups, ingress } from './views/applications.js';
 import { cluster } from './views/cluster.js';
 import { images } from './views/images.js';
 import { job } from './views/job.js';
@@ -36,9 +37,11 @@ export const PAGES = {
   containers: { label: 'Containers', list: containers },
   projects: { label: 'Projects', list: projects },
   operations: { label: 'Operations', list: operations },
+  ingress: { label: 'Ingress', list: ingress },
   sites: { label: 'Sites', list: sites },
   schedules: { label: 'Schedules', list: schedules },
   volumes: { label: 'Volumes', list: volumes },
+  backups: { label: 'Backups', list: backups },
   images: { label: 'Images', list: images },
   usage: { label: 'Usage', list: usage },
 };

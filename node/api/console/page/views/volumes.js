@@ -6,6 +6,7 @@ import { h } from '../dom.js';
 import { bytes } from '../format.js';
 import { badge, toNode } from '../components.js';
 import { listView, ownedKey } from '../list_view.js';
+import { backupBadge } from './applications.js';
 
 const USERS_SHOWN = 3;
 
@@ -15,9 +16,6 @@ function state(volume) {
   if (volume.used_by.length) return badge('in use', 'running');
   return badge(volume.name.startsWith('container.') ? 'container stopped' : 'unused');
 }
-
-const BACKUP_TONES = { ok: 'running', late: 'lost', failing: 'failed' };
-const backup = ({ backup: name = 'none' }) => badge(name, BACKUP_TONES[name]);
 
 const users = ({ used_by: tasks, job_names: names = {} }) => h('span', { class: 'buttons' },
   tasks.slice(0, USERS_SHOWN).map((task) => h('a', { href: link(`jobs/${parseInt(task, 10)}`) }, names[task] ?? task)),
@@ -32,7 +30,7 @@ export function volumes(context) {
     fetch: (signal) => context.api.list('/v1/volumes', { signal }),
     key: ownedKey,
     columns: ['volume', 'state', 'owner', 'node', '#size', 'used by', 'backup'],
-    cells: (volume) => [volume.name, state(volume), volume.owner, toNode(volume.node), volume.size_bytes === null ? '' : bytes(volume.size_bytes), users(volume), backup(volume)],
+    cells: (volume) => [volume.name, state(volume), volume.owner, toNode(volume.node), volume.size_bytes === null ? '' : bytes(volume.size_bytes), users(volume), backupBadge(volume.backup)],
     actions: {
       remove: {
         label: 'Delete', critical: true,

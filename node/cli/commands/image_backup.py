@@ -1,0 +1,74 @@
+"""Copy the images of a cluster to a directory for `fofoca cluster backup`, and `fofoca image restore` them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from pathlib import Path
+from urllib.parse import quote
+
+import click
+
+from node.cli import output
+from node.cli.bulk import for_each
+from node.cli.progress import with_progress
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+
+INDEX = "images.json"
+"""The digest of each image by name. Its content is in `HEX.tar`."""
+TIMEOUT_S = 3600.0
+
+
+def _archive(directory: Path, digest: str) -> Path:
+    return directory / f"{Path(digest.removeprefix('sha256:')).name}.tar"
+
+
+def save_images(directory: Path, imported: Collection[str]) -> None:
+    """Export the imported images and those without a name, except those that `directory` already has."""
+    agents, digests = connect.agents(), {}
+    for each in agents.get("/v1/images").json():
+        if not each["name"]:  # Earlier versions of services can need it.
+            digests[f"restored:{each['digest'].removeprefix('sha256:')[:12]}"] = each["digest"]
+        elif (name := f"{each['name']}:{each['tag']}") in imported:
+            digests[name] = each["digest"]
+    if missing := sorted(set(imported) - digests.keys()):
+        raise CommandError(
+            f"Cannot save the image {missing[0]}: no reachable node has it. The backup file is complete."
+        )
+    directory.mkdir(mode=0o700, exist_ok=True)
+    for digest in (each for each in dict.fromkeys(digests.values()) if not _archive(directory, each).exists()):
+        chunks = agents.get_stream(f"/v1/images/{digest}/export", TIMEOUT_S)
+        output.write_atomically(_archive(directory, digest), with_progress(chunks), 0o600)
+    output.write_atomically(directory / INDEX, [json.dumps(digests, indent=1).encode()], 0o600)
+
+
+@click.command("restore", short_help="Import the images of a cluster backup.")
+@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@connect.connection_options
+def restore(directory: Path) -> None:
+    """Import the images that `fofoca cluster backup --images DIRECTORY` has saved. Existing names are unchanged."""
+    from node.containers.images import upload
+
+    try:
+        digests = {name: str(digest) for name, digest in json.loads((directory / INDEX).read_bytes()).items()}
+    except (OSError, ValueError, AttributeError) as error:
+        raise CommandError(f"Cannot read {directory / INDEX}: {error}. Name the directory of --images.") from None
+    agents = connect.agents()
+    existing = {f"{each['name']}:{each['tag']}": each["digest"] for each in agents.get("/v1/images").json()}
+
+    def restore_one(name: str) -> None:
+        # A new cluster can have made its own image of that name, and the workloads refer to the digest.
+        digest, hex_digits = digests[name], _archive(directory, digests[name]).stem
+        if (
+            existing.get(target := name if existing.get(name, digest) == digest else f"restored:{hex_digits[:12]}")
+            is None
+        ):
+            chunks = with_progress(upload.read(_archive(directory, digest)))
+            if agents.put_stream(f"/v1/images/{quote(target, safe=':')}", chunks, TIMEOUT_S).json()["digest"] != digest:
+                raise CommandError(
+                    f"The archive of {name} is damaged. Remove the image with `fofoca image rm {target}`."
+                )
+            print(f"{name}: restored" if target == name else f"{name}: restored as {target}, because the name is taken")
+
+    for_each(list(digests), restore_one)
