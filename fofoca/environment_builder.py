@@ -10,6 +10,7 @@ import re
 import shutil
 import subprocess
 import sys
+from urllib.parse import urlsplit
 
 SOURCE, PACKAGES = ".fofoca/build", ".fofoca/packages"
 REQUIREMENTS, CONSTRAINTS, VERSIONS = "requirements.in", "constraints.in", "versions.txt"
@@ -26,7 +27,9 @@ def _find_uv() -> str:
     if path := shutil.which("uv", path=search_path):
         return path
     options = ("--quiet", "--disable-pip-version-check", "--no-cache-dir", "--only-binary=:all:", "--target=tools")
-    if subprocess.call([sys.executable, "-m", "pip", "install", *options, "uv"]):
+    index = urlsplit(os.environ.get("PIP_INDEX_URL", ""))
+    trusted = ["--trusted-host", index.netloc.rpartition("@")[2]] if index.scheme == "http" else []  # as uv does
+    if subprocess.call([sys.executable, "-m", "pip", "install", *options, *trusted, "uv"]):
         sys.exit(
             "error: The image has no uv, and pip cannot install it. Check the package index, or add uv to the image."
         )

@@ -9,7 +9,9 @@ import marshal
 import pickle
 import re
 import sys
+import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from importlib.util import MAGIC_NUMBER
 from itertools import accumulate
@@ -19,7 +21,7 @@ from typing import IO, Any, NamedTuple
 import cloudpickle
 
 from fofoca.archives import Archive, pack_bytes
-from fofoca.errors import RemoteError, RemoteTraceback
+from fofoca.errors import ClusterWarning, RemoteError, RemoteTraceback
 from fofoca.functions import worker
 from fofoca.functions.pickling import sent_sources
 
@@ -36,6 +38,7 @@ exit 127"""
 _PYC_HEADER = MAGIC_NUMBER + bytes(12)
 
 SMALL_BYTES = 64 << 10
+_reported: set[str] = set()
 
 
 class Outcome(NamedTuple):
@@ -128,6 +131,10 @@ def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) ->
     try:
         while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
             versions.update(*record[4:5])  # The records of earlier releases have no versions.
+            for text in {text for texts in record[5:6] for text in texts} - _reported:
+                _reported.add(text)
+                with suppress(ClusterWarning):  # A filter can turn it into an error, which no caller would receive.
+                    warnings.warn(text, ClusterWarning, stacklevel=1)
             outcomes.append(_decode_record(record, large or {}, versions))
     except (EOFError, pickle.UnpicklingError):
         return outcomes, False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import io
+import operator
 import pickle
 import random
 import sys
@@ -73,6 +74,16 @@ class _Indirect:
     name: str
 
 
+@dataclass
+class _CacheDecorator:
+    maxsize: int | None
+    typed: bool
+
+    def __reduce__(self) -> Any:
+        return lru_cache, (self.maxsize, self.typed)
+
+
+_CACHED: Any = type(lru_cache(int))
 _BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer"}
 _SPECIAL = frozenset({*_BUFFERS, Stored, _Indirect})
 
@@ -108,6 +119,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, MethodType | BuiltinMethodType) and value.__self__ is random.random.__self__:  # type: ignore[attr-defined]
             return getattr, (random, value.__name__)  # A copy of the generator would repeat its numbers in each task.
+        if isinstance(value, _CACHED) and value.__module__ == "__main__":  # pickle would refer to it by name.
+            return operator.call, (_CacheDecorator(**value.cache_parameters()), value.__wrapped__)
         if isinstance(value, CodeType):
             return self._reduce_code(value)
         reduced = super().reducer_override(value)

@@ -17,9 +17,9 @@ The arguments are the client's Python version and additional module directories.
   text.
 - `needs/JOB/`: the artifacts of each job whose future is an argument.
 - `result`: written by this program. It has one pickled record for a batch or for each call, followed by a pickled None.
-  A record is (values, exception, traceback, seconds, versions). The first two are pickled separately, so that the
-  traceback is available even if the client cannot unpickle the exception. Large values are in a file `result.N`, and
-  the record has its path instead.
+  A record is (values, exception, traceback, seconds, versions, warnings). The first two are pickled separately, so
+  that the traceback is available even if the client cannot unpickle the exception. Large values are in a file
+  `result.N`, and the record has its path instead.
 
 Without `batches` and `calls`, the program is a warm worker, which receives its calls through an exec session.
 """
@@ -68,6 +68,7 @@ THREAD_VARIABLES = (
 _ROOT = os.getcwd() if __name__ != "fofoca.functions.worker" else ""  # The client's directory may not exist.
 _stored: dict[str, object] = {}
 """The loaded values of `put`, which all calls of this process share."""
+_warnings: list[str] = []
 _result_numbers = itertools.count()
 
 
@@ -76,17 +77,33 @@ def _path(name: str) -> str:
     return os.path.join(_ROOT, name)
 
 
-class _Initializer:
-    """Runs the initializer once, and shares the global variables that it uses with the calls.
+class _ClassAttributes:
+    """The data attributes of a class, with the interface of a module's namespace."""
 
-    cloudpickle gives the functions of each pickle new global variables, with the values that they have in the client.
-    Those replace the process's own values only if the client has changed them in the meantime.
+    def __init__(self, owner: type) -> None:
+        self._owner = owner
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([name for name, value in vars(self._owner).items() if not hasattr(type(value), "__get__")])
+
+    def __getitem__(self, name: str) -> object:
+        return vars(self._owner)[name]
+
+    def __setitem__(self, name: str, value: object) -> None:
+        setattr(self._owner, name, value)
+
+
+class _Initializer:
+    """Runs the initializer once, and shares the global variables and class attributes that it uses with the calls.
+
+    cloudpickle gives these the values that they have in the client whenever it loads a call. Those replace the
+    process's own values only if the client has changed them in the meantime.
     """
 
     def __init__(self) -> None:
         self._is_done = False
         self._namespaces: dict[str, dict[str, Any]] = {}
-        self._owned: list[tuple[dict[str, Any], str]] = []
+        self._owned: list[tuple[Any, str]] = []
         self._received: dict[tuple[int, str], object] = {}
 
     def run(self) -> None:
@@ -97,40 +114,56 @@ class _Initializer:
             for each in unpickler.definitions:
                 if (namespace := getattr(each, "__globals__", None)) is not None:
                     self._namespaces[namespace.get("__name__", "")] = namespace
-            self._received = {
-                (id(namespace), name): _comparable(value)
-                for namespace in self._namespaces.values()
-                for name, value in namespace.items()
-                if not name.startswith("__")
-            }
+            classes = (_ClassAttributes(each) for each in unpickler.definitions if isinstance(each, type))
+            spaces: list[Any] = [*self._namespaces.values(), *classes]
+            names = ((space, name) for space in spaces for name in space if not name.startswith("__"))
+            self._received = {(id(space), name): _comparable(space[name]) for space, name in names}
             function(*args)
-            self._owned = [(namespace, name) for namespace in self._namespaces.values() for name in namespace]
+            self._owned = [(space, name) for space in spaces for name in space]
         self._is_done = True
 
     def namespace_for(self, received: dict[str, Any]) -> dict[str, Any]:
         return self._namespaces.get(received.get("__name__", ""), received)
 
-    def snapshot(self) -> list[tuple[dict[str, Any], str, object]]:
+    def snapshot(self) -> list[tuple[Any, str, object]]:
         return [(namespace, name, namespace[name]) for namespace, name in self._owned if name in namespace]
 
-    def restore(self, namespace: dict[str, Any], name: str, own: object) -> None:
+    def restore(self, namespace: Any, name: str, own: object) -> None:
         """Undo the effect of unpickling on a variable, unless the client has changed its value."""
-        key = id(namespace), name
-        if key in self._received and namespace[name] is not own:
+        if namespace[name] is own:
+            return
+        if (key := (id(namespace), name)) in self._received:
             previous, self._received[key] = self._received[key], _comparable(namespace[name])
             if previous != self._received[key]:
                 return
         namespace[name] = own
 
 
-def _comparable(value: Any, depth: int = 0) -> object:
-    """Return an immutable copy of the plain data in a value. Other objects compare equal if their types' names do."""
+def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = None) -> object:
+    """Return an immutable summary of a value, which is equal for the copies that two equal pickles produce."""
     if value is None or isinstance(value, (bool, int, float, complex, str, bytes)):
         return type(value).__name__, value if value == value else "nan"
-    if depth < 8 and isinstance(value, (list, tuple, dict, set, frozenset)) and len(value) <= 10_000:
-        items = (_comparable(each, depth + 1) for each in (value.items() if isinstance(value, dict) else value))
+    if isinstance(value, type(_comparable)):
+        return value.__code__
+    if isinstance(value, (type, type(sys))):
+        return value.__name__
+    if id(value) in (seen := {} if seen is None else seen) or depth > 100:
+        return None
+    seen[id(value)] = value  # This also keeps a temporary object from passing its ID to another.
+    if isinstance(value, (list, tuple, dict, set, frozenset)):
+        items = (_comparable(each, depth + 1, seen) for each in (value.items() if isinstance(value, dict) else value))
         return frozenset(items) if isinstance(value, (set, frozenset)) else tuple(items)
-    return value.__code__ if isinstance(value, type(_comparable)) else type(value).__name__
+    if isinstance(value, pickle.PickleBuffer):
+        import hashlib
+
+        return hashlib.sha256(value.raw()).digest()
+    try:
+        reduced = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    except Exception:  # noqa: BLE001 (only cloudpickle supports this object, so it counts as unchanged)
+        return type(value).__name__
+    if isinstance(reduced, str):
+        return reduced
+    return _comparable([*reduced[1:3], *(list(each or ()) for each in reduced[3:5])], depth + 1, seen)
 
 
 _initializer = _Initializer()
@@ -353,7 +386,7 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
         pickled = _dump(values, CHUNK_BYTES)
     except Exception as error:  # noqa: BLE001 (the client re-raises it)
         pickled, (exception, text) = _dump([]), _describe(error)
-    record = (pickled, exception, text, seconds, module_versions() if has_versions else {})
+    record = (pickled, exception, text, seconds, module_versions() if has_versions else {}, _warnings)
     return pickle.dumps(record, pickle.HIGHEST_PROTOCOL), not text
 
 
@@ -591,7 +624,7 @@ def _report_shadowing(name: str) -> None:
 
     origin = getattr(importlib.machinery.PathFinder.find_spec(name), "origin", None) or ""
     if name != "fofoca" and (origin.startswith(_path(PACKAGES)) or "-packages/" in origin):
-        sys.stderr.write(f"fofoca: warning: The task imports {origin} instead of your own module {name}.\n")
+        _warnings.append(f"The tasks import the installed {name} ({origin}) instead of your own module of that name.")
 
 
 def _exit_despite_threads(exit_code: int) -> None:

@@ -299,13 +299,22 @@ def test_pip_builds_once_with_the_clients_versions_from_the_operators_index(
 
 
 def test_initializer_keeps_its_state_unless_the_client_changes_it(client: library.Client) -> None:
-    script = {"__name__": "script", "LIMIT": 1, "MODEL": None, "CACHE": {}}
-    source = "def setup():\n global MODEL\n MODEL = CACHE['a'] = LIMIT\ndef state(): return LIMIT, MODEL, CACHE"
-    exec(source, script)
+    source = """
+import argparse, functools
+ARGS, MODEL, CACHE = argparse.Namespace(limit=1), None, {}
+class State: model = None
+@functools.cache
+def triangle(n): return n and n + triangle(n - 1)
+def setup():
+    global MODEL
+    MODEL = CACHE["a"] = State.model = ARGS.limit
+def state(): return triangle(ARGS.limit), MODEL, CACHE, State.model
+"""
+    exec(source, script := {"__name__": "__main__"})
     with library.Executor(client, cpu=0.1, initializer=script["setup"]) as pool:
-        assert pool.submit(script["state"]).result(TIMEOUT_S) == (1, 1, {"a": 1})
-        script["LIMIT"] = 2
-        assert pool.submit(script["state"]).result(TIMEOUT_S) == (2, 1, {"a": 1})
+        assert pool.submit(script["state"]).result(TIMEOUT_S) == (1, 1, {"a": 1}, 1)
+        script["ARGS"].limit = 2
+        assert pool.submit(script["state"]).result(TIMEOUT_S) == (3, 1, {"a": 1}, 1)
 
 
 def test_edited_module_and_partial_map_cause_warnings(client: library.Client, tmp_path, monkeypatch) -> None:

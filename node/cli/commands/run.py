@@ -37,6 +37,7 @@ CODE_MAX = 255
 
 @click.command(cls=job.JobCommand)
 @job.options
+@job.pip_option
 @click.option(
     "--quiet",
     "-q",
@@ -49,7 +50,9 @@ CODE_MAX = 255
     "--rm", is_flag=True, expose_value=False, hidden=True, help="As in docker. Containers are always removed."
 )
 @connect.connection_options
-def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **given: Any) -> None:
+def run(
+    command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, pip: tuple[str, ...], **given: Any
+) -> None:
     """Run a job, stream its output, and return its exit code.
 
     If the job has several tasks, each line is prefixed with its task index, and the exit code is the highest of all
@@ -66,9 +69,11 @@ def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **g
     fofoca run --image busybox -- echo hello
     fofoca run -it --image busybox -- sh
     """
+    if pip and (interactive or tty):
+        raise click.UsageError("--pip cannot be combined with -i or -t. Use an image with the packages.")
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
-    follow_job(job_body.submit_job(command, given, attached=1), quiet=quiet)
+    follow_job(job_body.submit_job(command, given, pip=pip, attached=1), quiet=quiet)
 
 
 def follow_job(accepted: dict[str, Any], *, quiet: bool) -> NoReturn:

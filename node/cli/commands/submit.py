@@ -15,13 +15,7 @@ from node.command_support import connect
 @click.command(cls=job.JobCommand)
 @job.options
 @click.option("--file", "workflow", metavar="FILE", type=click.Path(), help="Submit the workflow in this TOML file.")
-@click.option(
-    "--pip",
-    multiple=True,
-    metavar="PACKAGE|FILE",
-    help="Install a Python package, a requirements file or a pyproject.toml's dependencies for the command. "
-    "The cluster builds this environment once.",
-)
+@job.pip_option
 @click.option("--test-only", is_flag=True, help="Show where and when the job would start, without submitting it.")
 @click.option("--json", "as_json", is_flag=True, help='Print {"id", "home"} instead of only the ID.')
 @click.option("--every", metavar="TIMES", help="Run the job on a schedule: 10m, day@03:00 or '0 3 * * *'.")

@@ -40,6 +40,13 @@ SUBMISSION_OPTIONS = (
     click.option("--strict", is_flag=True, help="Treat warnings as errors: reject the job and exit with code 2."),
 )
 """Options that have no row in the table, because they have no field of their own."""
+pip_option = click.option(
+    "--pip",
+    multiple=True,
+    metavar="PACKAGE|FILE",
+    help="Install a Python package, a requirements file or a pyproject.toml's dependencies for the command. "
+    "The cluster builds this environment once.",
+)
 
 
 def options(command: Callable[..., Any]) -> Callable[..., Any]:
