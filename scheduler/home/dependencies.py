@@ -49,8 +49,12 @@ class JobProgress:
         self.succeeded = self.succeeded or newer.succeeded
 
 
+def has_exited(job: Job) -> bool:
+    return job.finished and not job.stopping
+
+
 def progress_of(job: Job) -> JobProgress:
-    return JobProgress(True, job.begun_s, job.finished, job.finished and job.state is State.SUCCEEDED)
+    return JobProgress(True, job.begun_s, has_exited(job), has_exited(job) and job.state is State.SUCCEEDED)
 
 
 def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
@@ -60,7 +64,7 @@ def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
     """
     state = State.CANCELLED if job.is_cancelled(index) and index not in job.tasks else job.task(index).state
     begun_s = None if state is State.PENDING else now
-    return JobProgress(True, begun_s, state.final, state is State.SUCCEEDED)
+    return JobProgress(True, begun_s, state.final and index not in (job.stopping or ()), state is State.SUCCEEDED)
 
 
 def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -> DependencyState:

@@ -115,11 +115,19 @@ class Eligibility(Component):
         self.review(fx, job)
 
     def leave(self, fx: Effects, job: Job) -> None:
-        self.singletons.leave(fx, job)
+        if not job.stopping:
+            self.singletons.leave(fx, job)
         self._timers.cancel(("eligibility", job.id))
         self._to_cancel.pop(job.id, None)
         for each in job.spec.queueing.after:
             self.job_watches.unwatch(each.target, job.record.owner, job.id)
+
+    def on_stopped(self, fx: Effects, job: Job) -> None:
+        """Release the jobs that have waited for a job's cancelled tasks to exit."""
+        job.stopping = None
+        self.job_watches.job_changed(fx, job)
+        if job.finished:
+            self.singletons.leave(fx, job)
 
     def review(self, fx: Effects, job: Job) -> Job:
         """Recompute the reasons that prevent a job from starting, such as holds and dependencies, and return the job.

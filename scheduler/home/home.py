@@ -134,7 +134,7 @@ class Home(Component):
         self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.on_response_timeout)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
-        self._timers.handle(charges=self.send_charges, lease_expiry=self.on_lease_expired)
+        self._timers.handle(charges=self.send_charges, lease_expiry=self.on_lease_expired, stopped=self._on_stopped)
 
     # --- Interface for the other components
 
@@ -292,6 +292,10 @@ class Home(Component):
     def on_singletons_timer(self, fx: Effects) -> None:
         for job in self.eligibility.singletons.on_timer(fx):
             self._on_reviewed(fx, self.eligibility.review(fx, job))
+
+    def _on_stopped(self, fx: Effects, job_id: int) -> None:
+        if (job := self._jobs.get(job_id)) is not None and job.stopping is not None:
+            self.eligibility.on_stopped(fx, job)
 
     def on_eligibility_timer(self, fx: Effects, job_id: int) -> None:
         if job_id in self._jobs:
@@ -588,6 +592,7 @@ class Home(Component):
     # --- Retention
 
     def _drop(self, fx: Effects, job_id: int) -> None:
+        self._on_stopped(fx, job_id)
         job = self._jobs.remove(job_id)
         self._exclusive_jobs.pop(job_id, None)
         self.ranges.forget(fx, job)

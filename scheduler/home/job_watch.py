@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from scheduler.core.effects import Effects
-from scheduler.home.dependencies import JobProgress, progress_of, progress_of_task, succeeded_ranges
+from scheduler.home.dependencies import JobProgress, has_exited, progress_of, progress_of_task, succeeded_ranges
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.model.job_id import home_number
@@ -162,7 +162,7 @@ class JobWatches(Component):
         resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         if resolved is None and self._may_run(watch.job, fx.now):
             return
-        if resolved is not None and not (job := resolved[0]).finished:
+        if resolved is not None and not has_exited(job := resolved[0]):
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes[home, (watch.job, watch.task)] = watch.task_by_task
         fx.send(home, self.status(watch, fx.now))
@@ -188,9 +188,9 @@ class JobWatches(Component):
         delay.
         """
         watched = self._watched.get(job.id)
-        if watched is None or (watched.sent == self._status_fingerprint(job) and not job.finished):
+        if watched is None or (watched.sent == self._status_fingerprint(job) and not has_exited(job)):
             return
-        if job.finished:
+        if has_exited(job):
             self._timers.cancel(("watched_job", job.id))
             self.on_watched_job_timer(fx, job.id)
             del self._watched[job.id]
@@ -212,7 +212,7 @@ class JobWatches(Component):
 
     @staticmethod
     def _status_fingerprint(job: Job) -> tuple[bool, int, int]:
-        return job.begun_s is not None, job.succeeded_count, len(job.tasks) - len(job.live)
+        return job.begun_s is not None, job.succeeded_count, len(job.tasks) - len(job.live) - len(job.stopping or ())
 
 
 def _progress(job: Job, index: int | None, now: float) -> JobProgress:

@@ -130,6 +130,8 @@ class Job:
     """Whether each task waits for the corresponding task of another job."""
     resumed: set[int] = field(default_factory=set)
     """The live tasks whose attempts were created before the agent's latest start."""
+    stopping: set[int] | None = None
+    """The cancelled tasks that may still be in their stop grace period. Dependent jobs wait for them."""
     last_failure: Failure | None = None
     """The most recent failed attempt of any task."""
     ranges: dict[RangeId, BoundRange] = field(default_factory=dict)

@@ -40,6 +40,8 @@ COUNTED = {
     Transition.LOSE: Count.LOST,
     Transition.CANCEL: Count.CANCELLED,
 }
+STOP_MARGIN_S = 10.0
+"""How long after its grace period a cancelled task counts as stopped, even if its node has not reported that."""
 
 
 class TaskActions(Component):
@@ -200,6 +202,10 @@ class TaskActions(Component):
         notify_step(fx, job, index, old, new, step, result)
         if step is Transition.START:
             self._meters.on_started(fx.now, job, id_)
+        if step is Transition.CANCEL and old.state is State.RUNNING:
+            job.stopping = job.stopping or set()
+            job.stopping.add(index)
+            self._timers.set(("stopped", job.id), fx.now + job.spec.stop_grace_s + STOP_MARGIN_S)
         if new.state.final:
             self._on_final(job, index)
         if index not in job.live and old.node:
@@ -214,6 +220,10 @@ class TaskActions(Component):
     def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Record the times and usage of an attempt that exited after it was cancelled or replaced."""
         old, result = job.task(id_.index), self._meters.without_outage(job, id_, result)
+        if job.stopping and id_.index in job.stopping and id_.attempt == old.attempt:
+            job.stopping.remove(id_.index)
+            if not job.stopping:
+                self._timers.set(("stopped", job.id), fx.now)
         new = with_late_result(old, id_.attempt, node, self._meters.with_mean_request(job, id_, result))
         if new is not old:
             job.put(id_.index, new)

@@ -51,7 +51,9 @@ class UsageKey(NamedTuple):
     """Whether an operator had defined the account. Any other name is a label for the user's default account."""
 
     def has_lost_account(self, settings: ClusterSettings) -> bool:
-        """Return whether the account was deleted. Its usage must not pass to another account."""
+        """Return whether the account was deleted, or the user has one now but had none. It must not inherit this."""
+        if not self.account:
+            return bool(charged_account(settings, self.user, ""))
         return self.was_defined and settings.get(Account, self.account) is None
 
     @property

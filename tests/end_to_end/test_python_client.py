@@ -402,7 +402,7 @@ def test_map_with_buffersize_reads_an_infinite_iterable_lazily(pool: library.Exe
 def test_login_stores_private_token(client: library.Client, fofoca: CommandLine, tmp_path: Path) -> None:
     url = "unix://" + client._operations.cluster.addresses[0].socket_path
     token = fofoca.ok("token", "create", "ana").out
-    laptop = CommandLine("nolab", {"XDG_CONFIG_HOME": str(tmp_path)})
+    laptop = CommandLine("nolab", {"XDG_CONFIG_HOME": str(tmp_path), "FOFOCA_LAB_NODE": "n1"})  # no lab in sight
     file = tmp_path / "fofoca" / "clusters.json"
     assert (laptop("login", url, stdin="fof1.wrong\n").code, file.exists()) == (2, False)
     assert laptop.ok("login", url, "--name", "work", stdin=token).out == "Logged in to work as ana (user).\n"

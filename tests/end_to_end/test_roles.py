@@ -17,7 +17,7 @@ from fofoca.transport.agents import Agents, parse_address
 from node.api.app import ROUTES
 from node.api.manual import heading
 from node.base.errors import ApiProblem
-from node.base.security.tokens import Role, id_of
+from node.base.security.tokens import Role, check_role, id_of
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
@@ -103,7 +103,7 @@ def documented() -> list[tuple[list[str], dict[str, str]]]:
     """Return the rows of the manual's table, each with its request patterns and the permission of each role."""
     table = re.search(r"^\| request \|(.*)\|\n\|[-|]+\n((?:\|.*\n)+)", PAGE.read_text(), re.MULTILINE)
     assert table is not None
-    roles = [word.strip(" `") for word in table[1].split("|")]
+    roles = [check_role(word.strip(" `")) for word in table[1].split("|")]
     assert set(roles) == set(Role)
     rows = [[cell.strip() for cell in row.strip("|").split("|")] for row in table[2].splitlines()]
     return [(re.findall(r"`([^`]+)`", first), dict(zip(roles, cells, strict=True))) for first, *cells in rows]

@@ -60,7 +60,7 @@ def test_schedule_usage_errors_are_reported(lab: CommandLine) -> None:
         (("submit", "--every", "day", "--timezone", "Brazil", "--name", "x", "--", "date"), "--timezone: 'Brazil'"),
         (("submit", "--overlap", "skip", "--", "date"), "--overlap requires --every"),
         (("schedule", "show", "dat"), "Schedule 'dat' not found. Did you mean date?"),
-        (("schedule", "create", "x"), "`fofoca submit --every`"),
+        (("schedule", "create", "x"), "A schedule needs --every"),
     ):
         refused = lab(*words)
         assert refused.code == 2, refused

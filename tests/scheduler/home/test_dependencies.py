@@ -23,7 +23,11 @@ from scheduler.model.task import AllocationId, Result
 from scheduler.model.timeline import ZERO_UNIX_S
 from sim.faults.plan import FaultKinds
 from tests.scheduler.home.test_home_properties import Dispatcher
-from tests.scheduler.test_whole_cluster import SPEC, Cluster
+from tests.scheduler.test_whole_cluster import SPEC as SLOW_TO_STOP
+from tests.scheduler.test_whole_cluster import Cluster
+
+SPEC = msgspec.structs.replace(SLOW_TO_STOP, stop_grace_s=0.0)
+"""A simulated task uses its whole grace period, for which its dependents would wait."""
 
 BEGUN, OK, BAD = JobProgress(begun_s=0.0), JobProgress(True, 0.0, True, True), JobProgress(True, 0.0, True)
 UNKNOWN = JobProgress(False)
@@ -89,7 +93,7 @@ def summary(cluster: Cluster, job: int) -> str:
 @pytest.mark.parametrize("home", ["n1", "n2"])
 def test_job_waits_for_dependency_on_same_or_other_home(home: str) -> None:
     cluster = Cluster(run_mean_s=8.0)
-    first = cluster.submit("n1")
+    first = cluster.submit("n1", SPEC)
     second = cluster.submit(home, depending(After.OK, first))
     assert state(cluster, second) is State.PENDING
     assert f"waiting for afterok:{first}" in summary(cluster, second)
@@ -120,7 +124,7 @@ def test_job_can_depend_on_single_array_element(home: str) -> None:
 
 def test_job_starts_promptly_after_dependency_finishes() -> None:
     cluster = Cluster(run_mean_s=500.0)
-    first = cluster.submit("n1")
+    first = cluster.submit("n1", SPEC)
     second = cluster.submit("n3", depending(After.ANY, first))
     cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
     cluster.run(0.3)
@@ -129,7 +133,7 @@ def test_job_starts_promptly_after_dependency_finishes() -> None:
 
 def test_unsatisfiable_dependency_leaves_job_pending_or_cancels_it_by_policy() -> None:
     cluster = Cluster(run_mean_s=500.0)
-    first = cluster.submit("n1")
+    first = cluster.submit("n1", SPEC)
     pending_job = cluster.submit("n2", depending(After.OK, first))
     cancelled_job = cluster.submit("n2", depending(After.OK, first, unmet=Unmet.CANCEL))
     cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
@@ -143,7 +147,7 @@ def test_unsatisfiable_dependency_leaves_job_pending_or_cancels_it_by_policy() -
 
 def test_after_any_needs_only_one_met_dependency() -> None:
     cluster = Cluster(run_mean_s=500.0)
-    jobs = [cluster.submit("n1"), cluster.submit("n2")]
+    jobs = [cluster.submit("n1", SPEC), cluster.submit("n2", SPEC)]
     both = cluster.submit("n3", depending(After.ANY, *jobs))
     one = cluster.submit("n3", depending(After.ANY, *jobs, after_any=True))
     cluster.world.hosts["n2"].request(CancelJob(jobs[1], 0.0), lambda _: None)
@@ -198,11 +202,11 @@ def test_all_tasks_with_failed_corresponding_task_are_cancelled_in_large_array()
 def test_met_dependency_survives_restarts_and_history_eviction() -> None:
     cluster = Cluster(run_mean_s=1.0, history_jobs=1)
     cluster.world.plan = replace(cluster.world.plan, features=FaultKinds(short_history=True))
-    first = cluster.submit("n1")
+    first = cluster.submit("n1", SPEC)
     second = cluster.submit("n2", depending(After.OK, first, hold=True))
     cluster.run(20)
     for _ in range(3):
-        cluster.submit("n1")
+        cluster.submit("n1", SPEC)
         cluster.run(10)
     for name in ("n1", "n2"):
         cluster.world.hosts[name].crash()
@@ -214,7 +218,7 @@ def test_met_dependency_survives_restarts_and_history_eviction() -> None:
 
 def test_dependency_on_other_users_job_is_treated_as_not_found() -> None:
     cluster = Cluster(run_mean_s=500.0)
-    first = cluster.submit("n1")
+    first = cluster.submit("n1", SPEC)
     host = cluster.world.hosts["n1"]
     assert host.agent is not None
     with pytest.raises(InvalidSpec, match=f"queueing.after.job: {first}"):
@@ -227,7 +231,7 @@ def test_dependency_on_other_users_job_is_treated_as_not_found() -> None:
 
 def test_job_status_is_visible_only_to_owner_among_watchers_on_same_home() -> None:
     cluster, eves = Cluster(run_mean_s=500.0), list[int]()
-    first = cluster.submit("n1")
+    first = cluster.submit("n1", SPEC)
     cluster.world.hosts["n2"].request(SubmitJob("eve", depending(After.OK, first), ZERO_UNIX_S + 10**7), eves.append)
     owner_jobs = [cluster.submit("n2", depending(kind, first)) for kind in (After.OK, After.ANY)]
     cluster.run(30)
@@ -341,7 +345,7 @@ def test_requeue_reason_distinguishes_owner_from_operator(by: str, reason: str) 
 
 def test_job_summary_has_state_of_each_dependency() -> None:
     cluster = Cluster(run_mean_s=500.0)
-    cancelled, running = cluster.submit("n1"), cluster.submit("n1")
+    cancelled, running = cluster.submit("n1", SPEC), cluster.submit("n1", SPEC)
     kinds = ((After.ANY, cancelled), (After.OK, cancelled), (After.OK, running))
     after = tuple(Dependency(kind=kind, job=job) for kind, job in kinds)
     cluster.submit("n2", msgspec.structs.replace(SPEC, queueing=Queueing(after=after)))
@@ -353,7 +357,7 @@ def test_job_summary_has_state_of_each_dependency() -> None:
 @pytest.mark.parametrize(("by", "shown"), [("user", ""), ("olga", "olga")])
 def test_job_summary_names_canceller_other_than_owner(by: str, shown: str) -> None:
     cluster = Cluster(run_mean_s=500.0)
-    job = cluster.submit("n1")
+    job = cluster.submit("n1", SPEC)
     cluster.world.hosts["n1"].request(CancelJob(job, 0.0, by=by), lambda _: None)
     cluster.run(1)
     assert [(each.owner, each.cancelled_by) for each in cluster.agent("n1").jobs()] == [("user", shown)]

@@ -7,7 +7,7 @@ import msgspec
 from scheduler.model.events import CancelJob, SubmitJob
 from scheduler.model.job import State
 from scheduler.model.messages import SingletonQuery, SingletonResponse
-from scheduler.model.spec.queueing import Queueing
+from scheduler.model.spec.queueing import After, Dependency, Queueing
 from tests.scheduler.home.test_home_properties import Dispatcher
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
@@ -81,7 +81,7 @@ def test_simultaneous_singletons_do_not_deadlock() -> None:
 
 def test_singleton_waits_for_plain_job_of_same_name_and_reports_it() -> None:
     cluster = Cluster(run_mean_s=5000.0, follow_interval_s=1.0)
-    plain = cluster.submit("n1", msgspec.structs.replace(SPEC, name="nightly"))
+    plain = cluster.submit("n1", msgspec.structs.replace(SPEC, name="nightly", stop_grace_s=0.0))
     cluster.run(1)
     alone = submit(cluster, "n2")
     cluster.run(3)
@@ -89,3 +89,16 @@ def test_singleton_waits_for_plain_job_of_same_name_and_reports_it() -> None:
     cluster.world.hosts["n1"].request(CancelJob(plain, 0.0), lambda _: None)
     cluster.run(3)
     assert running(cluster, [alone]) == [alone]
+
+
+def test_dependent_jobs_wait_until_a_cancelled_job_has_exited() -> None:
+    cluster = Cluster(run_mean_s=5000.0, follow_interval_s=1.0)
+    first = cluster.submit("n1", msgspec.structs.replace(SPEC, name="nightly", stop_grace_s=5.0))
+    after = Queueing(after=(Dependency(After.ANY, first),))
+    others = [submit(cluster, "n2"), cluster.submit("n3", msgspec.structs.replace(SPEC, queueing=after))]
+    cluster.run(3)
+    cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
+    cluster.run(4)
+    assert running(cluster, others) == []
+    cluster.run(8)
+    assert running(cluster, others) == others
