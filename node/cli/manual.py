@@ -32,7 +32,7 @@ Run `fofoca --version` to see your version.
 
 A command is `fofoca NOUN VERB`, or one of a few shortcuts. Objects have the verbs `ls`, `show`, `create`, `rm` and
 `logs` where these apply, and some of their own. Every noun also accepts these aliases: {aliases}.
-Docker's forms `ls -a`, `--format json`, `create --name NAME IMAGE` and `scale NAME=N` work too.
+Docker's forms `ls -a`, `-o json`, `create --name NAME IMAGE` and `scale NAME=N` work too.
 
 A job is named by its ID, by its name, or by `last` for your newest job. A name refers to your own batch jobs. If
 several have it, a command that only reads uses the newest and says so. Any other command requires that only one of them

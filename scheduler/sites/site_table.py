@@ -62,14 +62,14 @@ class SiteTable(dict[str, SiteState]):
     def check_site_limits(self, site: Site) -> None:
         if len(self) >= self._config.sites_max:
             raise Overloaded(
-                f"This node has reached its limit of {self._config.sites_max:,} sites (door.sites_max). "
+                f"This node has reached its limit of {self._config.sites_max:,} sites (gateway.sites_max). "
                 "Remove some sites first."
             )
         owned = len(self._by_owner.get(site.owner, ()))
         if owned >= self._config.sites_per_owner_max:
             raise Overloaded(
                 f"User {site.owner} has reached the limit of {self._config.sites_per_owner_max:,} sites "
-                "(door.sites_per_user_max). Remove some sites first."
+                "(gateway.sites_per_user_max). Remove some sites first."
             )
 
     def check_wake_limit(self, site: Site) -> None:
@@ -77,5 +77,5 @@ class SiteTable(dict[str, SiteState]):
         if up >= self._config.sites_up_per_owner_max:
             raise Overloaded(
                 f"User {site.owner} has reached the limit of {self._config.sites_up_per_owner_max:,} running sites "
-                "(door.sites_up_per_user_max). One must go to sleep before this site can wake."
+                "(gateway.sites_up_per_user_max). One must go to sleep before this site can wake."
             )

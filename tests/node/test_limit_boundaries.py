@@ -108,8 +108,8 @@ def test_volume_limits(tmp_path: Path, owner: str, limit: int, message: str) -> 
 @pytest.mark.parametrize(
     ("owner", "limit", "message"),
     [
-        ("ana", 100, r"ana has reached the limit of 100 sites \(door.sites_per_user_max\)"),
-        ("user{}", 10_000, r"limit of 10,000 sites \(door.sites_max\)"),
+        ("ana", 100, r"ana has reached the limit of 100 sites \(gateway.sites_per_user_max\)"),
+        ("user{}", 10_000, r"limit of 10,000 sites \(gateway.sites_max\)"),
     ],
 )
 def test_site_limits(owner: str, limit: int, message: str) -> None:

@@ -88,9 +88,10 @@ def logs(
     if attempt is not None and previous:
         raise click.UsageError("Specify either --attempt or --previous, not both.")
     agents = connect.agents()
+    status = None
     if isinstance(source, str) and ":" not in source:
         found = job_unless_service(agents, source, owner, only_reads=True)
-        source = JOB_TASKS.convert(found, None, None) if isinstance(found, str) else source
+        source, status = (JOB_TASKS.convert(found, None, None), None) if isinstance(found, str) else (source, found)
     selected_attempt: int | str = "previous" if previous else attempt or 0
     options = LogOptions(
         agents, output_names(follow, only_stdout, only_stderr), tail, since_option(since), selected_attempt, follow
@@ -101,7 +102,8 @@ def logs(
                 "--task, --attempt and --previous apply only to jobs. "
                 "Run `fofoca service show` to find the job IDs of a service."
             )
-        print_timed(options, timestamps, (SiteTasks if ":" in source else ServiceTasks)(options, source, owner))
+        kind = SiteTasks if ":" in source else ServiceTasks
+        print_timed(options, timestamps, kind(options, source, owner, status=status))
         return
     tasks = JobTasks(source.id, ((task, task),)) if task is not None else source
     indices, skipped = _readable_tasks(options, tasks)
@@ -159,11 +161,14 @@ class ServiceTasks(Iterable[TimedStream]):
     owner: str | None
     prefix: str = ""
     """The text before the job ID in each line's label."""
+    status: dict[str, Any] | None = None
+    """The service, if the caller has just fetched it."""
     _seen_jobs: set[int] = field(default_factory=set)
     _last_response_at: float | None = None
 
     def __iter__(self) -> Iterator[TimedStream]:
-        service = self._fetch_status()
+        service, self.status = self.status or self._fetch_status(), None
+        self._last_response_at = time.monotonic()
         jobs = {each["job"] for each in service["instances"]}
         waiting = [each for each in service["instances"] if each.get("node") == ""]
         is_down = len(waiting) == len(service["instances"]) and not self.options.follow

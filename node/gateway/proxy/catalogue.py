@@ -149,7 +149,7 @@ class Catalogue:
         if app is None:
             raise NotFound(
                 f"Application {shorten(name)} is not in this node's catalogue, which has: {', '.join(self.names())}. "
-                "An operator can add it to the file that door.catalogue names, and verify it with `fofoca app check "
+                "An operator can add it to the file that gateway.catalogue names, and verify it with `fofoca app check "
                 "FILE`. To try the gateway, request demo;port=8080."
             )
         return app

@@ -207,7 +207,7 @@ class HttpExchange(msgspec.Struct):
         try:
             return await self.backend.piece(body, self.response_timeout_s)
         except trio.TooSlowError:
-            raise BackendFailed("its response stalled (answer_timeout, or door.answer_timeout_s)") from None
+            raise BackendFailed("its response stalled (answer_timeout, or gateway.answer_timeout_s)") from None
         except Refused as error:
             raise BackendFailed(f"its response is not valid HTTP/1.1: {error.detail}") from None
 

@@ -52,7 +52,7 @@ async def serve(
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     except OSError as error:
         raise OSError(
-            error.errno, f"The gateway cannot listen on {host}:{port}: {error.strerror or error}. Check door.listen."
+            error.errno, f"The gateway cannot listen on {host}:{port}: {error.strerror or error}. Check gateway.listen."
         ) from None
     server = _Server(_build_state(config, sites, catalogue, verify, metrics or GatewayMetrics()))
 

@@ -258,8 +258,8 @@ def test_toml_values_are_converted_to_strings_for_env(fofoca: Callable[..., Any]
 @pytest.mark.parametrize(
     ("words", "ours"),
     [
-        (["ps"], "`fofoca jobs`"),
-        (["service", "update", "web"], "`fofoca service deploy`"),
+        (["list"], "`fofoca job ls`"),
+        (["deploy", "web"], "`fofoca service deploy`"),
         (["run", "--mount", "a:/b", "--image", "x"], "--volume"),
         (["submit", "--rm", "x"], "always removed"),
     ],
