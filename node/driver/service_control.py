@@ -91,7 +91,8 @@ class ServiceControl:
         return replace(view, warnings=(*view.warnings, *warnings))
 
     def as_clone(self, key: str, name: str) -> JobSpec:
-        """Return a container's spec with another root volume, and without its host name, MAC address and ports."""
+        """Return a container's spec with another root volume, and without its host name, MAC address, ports and routes.
+        """
         service, spec = self.show(key).service, self.spec_of(key)
         if spec is None or not spec.files.root_volume:
             raise InvalidValue("like", service.name, "Use the name of a system container.")
@@ -100,7 +101,12 @@ class ServiceControl:
             replace(each, folder=root) if each.target == ROOT_TARGET else each for each in spec.files.volumes
         )
         networking = replace(spec.networking, hostname=name, mac="", publish=())
-        return replace(spec, files=replace(spec.files, volumes=mounts), networking=networking)
+        return replace(
+            spec,
+            files=replace(spec.files, volumes=mounts),
+            networking=networking,
+            deploy=replace(spec.deploy, ingress=()),
+        )
 
     def restart_event(self, key: str, by: str, retained: int = 0) -> DeployService:
         """Return the event that replaces all instances of a service with the same specification.

@@ -36,3 +36,9 @@ def test_retention_has_every_recent_backup_and_the_last_of_each_day():
 def test_newest_backup_is_retained_however_old_it_is():
     assert retained([Backup("new", 400 * DAY, 0), Backup("old", 0, 0)], "1h") == {"new"}
     assert retained([], "1h") == set()
+
+
+def test_volume_on_the_node_of_its_repository_is_late_and_backed_up_at_once():
+    status, on_request = replace(SUCCEEDED, node="n2"), replace(POLICY, every_s=0)
+    assert [is_due(on_request, status, 2_020, each) for each in ("n1", "n2")] == [False, True]
+    assert [state_of(POLICY, status, 2_020, each) for each in ("n1", "n2")] == ["ok", "late"]

@@ -56,7 +56,9 @@ class BackupCatalogue:
         return (policy and self.statuses.get(policy.repository)) or BackupStatus()
 
     def state(self, key: str) -> BackupState:
-        return state_of(self.policies.get(key), self.status(key), time.time())
+        return state_of(
+            self.policies.get(key), self.status(key), time.time(), self._registry.node_of(*key.split("/", 1))
+        )
 
     def require(self, key: str) -> BackupPolicy:
         if (policy := self.policies.get(key)) is None:
@@ -134,7 +136,7 @@ class BackupCatalogue:
         if node and node not in hosts and not self._is_gone(node):
             raise Conflict(
                 f"The backup repository is on {node}, which is unreachable. If that host is permanently gone, run "
-                f"`fofoca cluster remove {node}`, and the next backup starts a new repository."
+                f"`fofoca cluster remove {node}`, which gives up its backups and starts a new repository."
             )
         return None
 
