@@ -91,8 +91,7 @@ class ServiceControl:
         return replace(view, warnings=(*view.warnings, *warnings))
 
     def as_clone(self, key: str, name: str) -> JobSpec:
-        """Return a container's spec with another root volume, and without its host name, MAC address, ports and routes.
-        """
+        """Return a container's spec with another root volume, and without its names, MAC address and ports."""
         service, spec = self.show(key).service, self.spec_of(key)
         if spec is None or not spec.files.root_volume:
             raise InvalidValue("like", service.name, "Use the name of a system container.")
