@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import math
+import sys
 import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
+from types import MethodType
 from typing import Any
 
 from fofoca import environments
@@ -82,7 +84,7 @@ class Jobs:
             uploads.insert(0, self.run(environments.build(self.operations, self._pip, self._body, interpreters)))
         if self._initializer is not None:
             references = self.references()
-            data = pickling.dumps(self._initializer, references=references)
+            data = pickling.dumps((*self._initializer, _globals_in(self._initializer)), references=references)
             uploads += [*references.uploads, self._upload(pack_bytes({worker.INITIALIZER: data}))]
             self._add_modules(references.modules)
         return uploads
@@ -175,3 +177,13 @@ class Jobs:
     def stderr_reader(self, job: Job) -> Callable[[], bytes]:
         position = LogPosition(0, "stderr")
         return lambda: self.run(self.operations.next_output(job.id, position, False))
+
+
+def _globals_in(initializer: Initializer) -> dict[str, object]:
+    """Return the main script's variables that an initializer receives as `self` or as arguments, and can modify."""
+    function, received = initializer[0], [*initializer[1]]
+    while isinstance(function, partial):
+        function, received = function.func, [*received, *function.args, *function.keywords.values()]
+    received += [function.__self__ if isinstance(function, MethodType) else function]
+    mutable = {id(each) for each in received if not isinstance(each, int | float | str | bytes | tuple | None)}
+    return {name: each for name, each in list(vars(sys.modules["__main__"]).items()) if id(each) in mutable}

@@ -9,7 +9,7 @@ The arguments are the client's Python version and additional module directories.
 - `packages/`: the environment of `pip=`.
 - `modules/`: the user's own modules.
 - `objects/`: large arguments and the values of `put`, each named after its content.
-- `initializer`: the pickled (function, args) that runs before the first call.
+- `initializer`: the pickled function that runs before the first call, its arguments, and their names in the script.
 - `batches`, for `map`: a table of offsets, the pickled dependencies, the pickled function, and one pickled list of
   (args, kwargs) for each task. If `keep-going` exists, an exception does not stop the batch.
 - `calls`, for `submit`: a pickled secret, and a pickled list with the pickled (function, args, kwargs) and the
@@ -101,7 +101,9 @@ class _Initializer:
     """
 
     def __init__(self) -> None:
-        self._is_done = False
+        self._is_done = self._is_outdated = False
+        self._call: Any = None
+        self._spaces: list[Any] = []
         self._namespaces: dict[str, dict[str, Any]] = {}
         self._owned: list[tuple[Any, str]] = []
         self._received: dict[tuple[int, str], object] = {}
@@ -110,17 +112,26 @@ class _Initializer:
         if not self._is_done and os.path.exists(_path(INITIALIZER)):
             with open(_path(INITIALIZER), "rb") as file:
                 unpickler = _Unpickler(file, [])
-                function, args = unpickler.load()
+                function, args, variables = unpickler.load()
             for each in unpickler.definitions:
                 if (namespace := getattr(each, "__globals__", None)) is not None:
                     self._namespaces[namespace.get("__name__", "")] = namespace
+            if variables:
+                self._namespaces.setdefault("__main__", {"__name__": "__main__"}).update(variables)
             classes = (_ClassAttributes(each) for each in unpickler.definitions if isinstance(each, type))
             spaces: list[Any] = [*self._namespaces.values(), *classes]
             names = ((space, name) for space in spaces for name in space if not name.startswith("__"))
             self._received = {(id(space), name): _comparable(space[name]) for space, name in names}
-            function(*args)
-            self._owned = [(space, name) for space in spaces for name in space]
+            self._call, self._spaces, self._is_outdated = (function, args), spaces, True
         self._is_done = True
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Call the initializer if it has not succeeded yet, or if the client has replaced a value that it had made."""
+        if self._is_outdated:
+            self._call[0](*self._call[1])
+            self._is_outdated = False
+            self._owned = [(space, name) for space in self._spaces for name in space]
 
     def namespace_for(self, received: dict[str, Any]) -> dict[str, Any]:
         return self._namespaces.get(received.get("__name__", ""), received)
@@ -135,8 +146,18 @@ class _Initializer:
         if (key := (id(namespace), name)) in self._received:
             previous, self._received[key] = self._received[key], _comparable(namespace[name])
             if previous != self._received[key]:
+                if _comparable(own) != previous:
+                    self._is_outdated = True
+                    self._call = _rebound(*self._call, own, namespace[name])
                 return
         namespace[name] = own
+
+
+def _rebound(function: Any, args: Iterable[object], old: object, new: object) -> tuple[Any, list[object]]:
+    """Return a call that receives `new` instead of `old`, as `self` or as an argument."""
+    if hasattr(function, "__func__") and function.__self__ is old:
+        function = type(function)(function.__func__, new)
+    return new if function is old else function, [new if each is old else each for each in args]
 
 
 def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = None) -> object:
@@ -376,6 +397,7 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
     try:
         _initializer.run()
         function, calls = load()
+        _initializer.refresh()
         began = time.monotonic()
         for args, kwargs in calls:
             values.append(function(*args, **kwargs))

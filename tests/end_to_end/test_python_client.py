@@ -315,6 +315,16 @@ def state(): return triangle(ARGS.limit), MODEL, CACHE, State.model
         assert pool.submit(script["state"]).result(TIMEOUT_S) == (1, 1, {"a": 1}, 1)
         script["ARGS"].limit = 2
         assert pool.submit(script["state"]).result(TIMEOUT_S) == (3, 1, {"a": 1}, 1)
+        script["CACHE"]["b"] = 0
+        assert pool.submit(script["state"]).result(TIMEOUT_S) == (3, 2, {"a": 2, "b": 0}, 2)
+
+
+def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, monkeypatch) -> None:
+    source = "class Model:\n weight = 0\n def load(self): self.weight = 42\ndef use(): return model.weight"
+    monkeypatch.setitem(sys.modules, "__main__", main := type(sys)("__main__"))
+    exec(f"{source}\nmodel = Model()", vars(main))
+    with library.Executor(client, cpu=0.1, initializer=main.model.load) as pool:
+        assert pool.submit(main.use).result(TIMEOUT_S) == 42
 
 
 def test_edited_module_and_partial_map_cause_warnings(client: library.Client, tmp_path, monkeypatch) -> None:

@@ -31,7 +31,7 @@ from node.command_support.risk_prompt import TERMINAL
 from node.operations.services import display_state, summary
 from scheduler.model import migrations
 from scheduler.model.options import SERVICE_OPTIONS
-from scheduler.services.projects import PROJECT_LENGTH_MAX, truncate_with_hash
+from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
 
 LIST_REDUCTIONS = (
     ("IMAGE", 14), ("REASON", 30), ("OWNER", 8), ("IMAGE", OMIT), ("PUBLISHED", 14), ("VERSION", OMIT), ("SERVICE", 18),
@@ -103,6 +103,7 @@ class DeployCommand(job.NamedJobCommand):
         given = deployments[0].context.params
         # With --detach, a script may deploy a project before the nodes for it have joined.
         deploy_project(deployments, plan=given["plan"], require_nodes=given["plan"] or not given["detach"])
+        _warn_about_other_services(deployments)
         return None
 
     def read(self, words: list[str], parent: click.Context | None) -> Deployment:
@@ -119,6 +120,18 @@ class DeployCommand(job.NamedJobCommand):
         """Return the parameters, with an extra argument that completes service names in the first position."""
         first = ctx.resilient_parsing and ctx.meta.get(FIRST)
         return [*([click.Argument(["name"], type=SERVICE)] if first else ()), *super().get_params(ctx)]
+
+
+def _warn_about_other_services(deployments: Sequence[Deployment]) -> None:
+    """Warn about a project's services that a deployment has left alone, because the file may have dropped them."""
+    project, agents = deployments[0].project, connect.agents()
+    with contextlib.suppress(ApiProblem, AgentUnreachable):  # The deployment itself has succeeded.
+        listed = [each for each in agents.list_services().json() if project and each.get("project") == project]
+        owner = listed and (deployments[0].owner or agents.get_identity().json()["user"])
+        names = {each["name"] for each in listed if each["owner"] == owner}
+        if others := sorted(names - {qualified_name(project, each.name) for each in deployments}):
+            advice = "To remove those that the file no longer defines, run `fofoca compose up --remove-orphans`."
+            output.print_warnings({"warnings": [f"These services are unchanged: {', '.join(others)}. {advice}"]})
 
 
 class FileOption(click.Option):

@@ -64,6 +64,8 @@ class PreparedAgent(Api[ApiResponse]):
             changed = (each for each in reversed(self.sent) if isinstance(each, dict) and each.get("name") == name)
             if status := next(changed, None):
                 return ApiResponse(200, {}, json.dumps(status).encode())
+        if queue is None and (method, path) == ("GET", "/v1/services") and self.sent:
+            return ApiResponse(200, {}, b"[]")  # After a deployment, its project has no other services.
         if queue is None and path.startswith(("/v1/projects", "/v1/containers", "/v1/drains")):
             # As during an upgrade, the command then performs the operation's steps itself, where tests can see them.
             raise ApiProblem(409, {"code": "version-too-low"})

@@ -46,7 +46,7 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
         yield _entry(path, target, "none", "bind,ro,nosuid,nodev,optional")  # skipped if other users cannot read it
     if paths.program is not None:
         yield "lxc.mount.entry", f"{paths.program} {PROGRAM[1:]} none bind,ro,create=file 0 0"
-    yield "lxc.pty.max", 16
+    yield "lxc.pty.max", 128  # All containers of a host share kernel.pty.max.
 
 
 def control_groups(paths: LxcPaths, *, writable: bool, target: str = CGROUPS) -> Iterator[Line]:
