@@ -62,26 +62,27 @@ class BackupState(enum.StrEnum):
     FAILING = "failing"
 
 
-def is_beside(status: BackupStatus, node: str) -> bool:
-    """Return whether a volume on `node` has moved to its own repository, so that one failure would destroy both."""
-    return bool(node) and status.node == node
+def is_due(policy: BackupPolicy, status: BackupStatus, unix_s: float, *, is_exposed: bool = False) -> bool:
+    """Return whether to start a backup. An attempt in the future means that the clock was set back.
 
-
-def is_due(policy: BackupPolicy, status: BackupStatus, unix_s: float, node: str = "") -> bool:
-    """Return whether `node` is to start a backup. An attempt in the future means that the clock was set back."""
-    if is_beside(status, node):  # A backup moves the repository.
+    `is_exposed` means that the loss of the volume's host would leave no backup. A backup then moves the repository or
+    starts a new one.
+    """
+    if is_exposed:
         return not 0 <= unix_s - status.attempt_unix_s < (RETRY_S if status.error else INTERVAL_S_MIN)
     wait_s = min(RETRY_S, policy.every_s) if status.error else policy.every_s
     is_changed = bool(status.error) and status.attempt_unix_s < policy.since_unix_s
     return bool(policy.every_s) and (is_changed or not 0 <= unix_s - status.attempt_unix_s < wait_s)
 
 
-def state_of(policy: BackupPolicy | None, status: BackupStatus, unix_s: float, node: str = "") -> BackupState:
+def state_of(
+    policy: BackupPolicy | None, status: BackupStatus, unix_s: float, *, is_exposed: bool = False
+) -> BackupState:
     if policy is None:
         return BackupState.NONE
     if status.error:
         return BackupState.FAILING
-    if is_beside(status, node):
+    if is_exposed:
         return BackupState.LATE
     since_unix_s = status.latest.unix_s if status.latest else policy.since_unix_s
     if policy.every_s and unix_s - since_unix_s > policy.every_s + max(policy.every_s, LATE_S_MIN):

@@ -38,7 +38,7 @@ def test_newest_backup_is_retained_however_old_it_is():
     assert retained([], "1h") == set()
 
 
-def test_volume_on_the_node_of_its_repository_is_late_and_backed_up_at_once():
-    status, on_request = replace(SUCCEEDED, node="n2"), replace(POLICY, every_s=0)
-    assert [is_due(on_request, status, 2_020, each) for each in ("n1", "n2")] == [False, True]
-    assert [state_of(POLICY, status, 2_020, each) for each in ("n1", "n2")] == ["ok", "late"]
+def test_volume_without_a_repository_on_another_host_is_late_and_backed_up_at_once():
+    on_request = replace(POLICY, every_s=0)
+    assert [is_due(on_request, SUCCEEDED, 2_020, is_exposed=each) for each in (False, True)] == [False, True]
+    assert [state_of(POLICY, SUCCEEDED, 2_020, is_exposed=each) for each in (False, True)] == ["ok", "late"]

@@ -55,10 +55,18 @@ class BackupCatalogue:
         policy = self.policies.get(key)
         return (policy and self.statuses.get(policy.repository)) or BackupStatus()
 
+    def is_exposed(self, key: str) -> bool:
+        """Return whether a volume's repository is on the volume's own host or on a removed one, or is another's."""
+        policy, node = self.policies.get(key), self.status(key).node
+        if policy is None or (volume := self._registry.get(*key.split("/", 1))) is None or not volume.node:
+            return False
+        is_another = bool(volume.id) and volume.id != policy.volume_id
+        return is_another or (bool(node) and (node == volume.node or self._is_gone(node)))
+
     def state(self, key: str) -> BackupState:
-        return state_of(
-            self.policies.get(key), self.status(key), time.time(), self._registry.node_of(*key.split("/", 1))
-        )
+        status = self.status(key)
+        is_exposed = self.is_exposed(key) or (bool(status.node) and status.node not in self.hosts())
+        return state_of(self.policies.get(key), status, time.time(), is_exposed=is_exposed)
 
     def require(self, key: str) -> BackupPolicy:
         if (policy := self.policies.get(key)) is None:

@@ -69,7 +69,8 @@ class VolumeBackups:
                 for key, policy in self.catalogue.policies.items():
                     is_waiting = self._volumes.registry.node_of(*key.split("/", 1)) == self._node
                     is_waiting = is_waiting and key not in self._scheduled
-                    if is_waiting and is_due(policy, self.catalogue.status(key), time.time(), self._node):
+                    status, is_exposed = self.catalogue.status(key), is_waiting and self.catalogue.is_exposed(key)
+                    if is_waiting and is_due(policy, status, time.time(), is_exposed=is_exposed):
                         self._scheduled.add(key)
                         nursery.start_soon(self._run_scheduled, key)
                 await trio.sleep(CHECK_S)

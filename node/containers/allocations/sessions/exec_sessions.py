@@ -40,6 +40,8 @@ SESSIONS_MAX = 256
 PER_USER_MAX = 64
 INPUT_BYTES_MAX = 1 << 20
 IDLE_S_MAX = 86_400
+THAW_WAIT_S, THAW_POLL_S = 5.0, 0.1
+"""A backup freezes a container briefly. The wait is below the timeout of a forwarded request."""
 REAP_INTERVAL_S = 5.0
 USER_LENGTH_MAX = 100
 ARGV_BYTES_MAX = 100_000
@@ -129,6 +131,12 @@ class ExecSessions:
         return token
 
     async def _attach_command(self, container: str, request: ExecRequest) -> AttachCommand:
+        with (
+            trio.move_on_after(THAW_WAIT_S),
+            suppress(ContainerError),
+        ):  # The runtime reports a missing container below.
+            while self._runtime.is_frozen(container):
+                await trio.sleep(THAW_POLL_S)
         if not request.user:
             return self._runtime.attach_command(container, tty=request.tty)
         entry = await trio.to_thread.run_sync(find_user, self._runtime.image_roots(container), request.user)

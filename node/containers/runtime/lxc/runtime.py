@@ -499,7 +499,7 @@ class LxcRuntime(Runtime):
         if spec is None or first is None:
             raise EnterError(name, "it is not running")
         if self.is_frozen(name):
-            raise EnterError(name, "it is frozen. Run `fofoca thaw` to resume it")
+            raise EnterError(name, "it is frozen. Retry after its backup if one is running, or else run `fofoca thaw`")
         self._warm.retire(name)
         prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
         return directory, spec, first
