@@ -131,12 +131,10 @@ class ExecSessions:
         return token
 
     async def _attach_command(self, container: str, request: ExecRequest) -> AttachCommand:
-        with (
-            trio.move_on_after(THAW_WAIT_S),
-            suppress(ContainerError),
-        ):  # The runtime reports a missing container below.
-            while self._runtime.is_frozen(container):
-                await trio.sleep(THAW_POLL_S)
+        for _ in range(round(THAW_WAIT_S / THAW_POLL_S)):
+            if not self._runtime.is_frozen(container):
+                break
+            await trio.sleep(THAW_POLL_S)
         if not request.user:
             return self._runtime.attach_command(container, tty=request.tty)
         entry = await trio.to_thread.run_sync(find_user, self._runtime.image_roots(container), request.user)
