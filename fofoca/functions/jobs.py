@@ -183,7 +183,8 @@ def _globals_in(initializer: Initializer) -> dict[str, object]:
     """Return the main script's variables that an initializer receives as `self` or as arguments, and can modify."""
     function, received = initializer[0], [*initializer[1]]
     while isinstance(function, partial):
-        function, received = function.func, [*received, *function.args, *function.keywords.values()]
+        received += [*function.args, *function.keywords.values()]
+        function = function.func
     received += [function.__self__ if isinstance(function, MethodType) else function]
     mutable = {id(each) for each in received if not isinstance(each, int | float | str | bytes | tuple | None)}
     return {name: each for name, each in list(vars(sys.modules["__main__"]).items()) if id(each) in mutable}

@@ -148,7 +148,7 @@ class _Initializer:
             if previous != self._received[key]:
                 if _comparable(own) != previous:
                     self._is_outdated = True
-                    self._call = _rebound(*self._call, own, namespace[name])
+                    self._call = _rebound(self._call[0], self._call[1], own, namespace[name])
                 return
         namespace[name] = own
 
