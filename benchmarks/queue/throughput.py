@@ -10,7 +10,7 @@ finishes.
   FOFOCA_LAB_HA is 0. The array is durable before the response. With LXC, --kinds selects the rows. `array` gives each
   task a new container with the default network, and `no-network` omits the network.
   `separate` submits each task as its own job, with
-  one request per job. `reuse` runs the array with --reuse.
+  one request per job. `reuse` runs the array with --reuse, which allows no network.
 - The posix_spawn limit is the rate of loops that do nothing but start /bin/true.
 - Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
   unprivileged account on four nodes with LXC.
@@ -260,7 +260,7 @@ LXC_KINDS = {
     "array": ("fofoca, lxc", run_array, CONTAINER),
     "no-network": ("fofoca, lxc, no network", run_array, {**CONTAINER, "network": "none"}),
     "separate": ("fofoca, lxc, separate jobs", run_separately, CONTAINER),
-    "reuse": ("fofoca, lxc, --reuse", run_array, {**CONTAINER, "reuse": True}),
+    "reuse": ("fofoca, lxc, --reuse", run_array, {**CONTAINER, "network": "none", "reuse": True}),
 }
 """The name, runner and job fields of each row that uses LXC."""
 

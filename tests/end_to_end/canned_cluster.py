@@ -34,6 +34,7 @@ VIEWS = (
     "cluster", "cluster?as=table", "cluster?as=promises", "cluster/n1", "cluster/n3", "queue/waiting", "queue/ended",
     f"jobs/{LARGE}", "jobs/13001", "submit", "scheduler", "workflows", f"workflows/{WORKFLOW}", "services",
     "services/ana/crash-loop", "containers", "sites", "schedules", "volumes", "images", "usage",
+    "projects", "operations", "ingress", "backups",
 )  # fmt: skip
 """Every page of the console, for a cluster of four nodes."""
 
@@ -147,10 +148,27 @@ class _CannedResponses:
             "jobs": self._filter_jobs(query),
             "queue": {"leader": self.names[0], "waiting": 4, "jobs": self._queue()},
             **self.workloads,
+            **self._applications(),
             "events": [*self._events(query)],
             "images": [],
             "usage": self._usage(),
         }.get(words[0])  # fmt: skip
+
+    def _applications(self) -> dict[str, list[dict[str, Any]]]:
+        owned, node = {"name": "shop", "owner": "ana"}, self.names[0]
+        return {
+            "containers": [{**owned, "state": "running", "started": True, "node": node, "address": "10.77.1.2",
+                            "image": "debian:13", "size_bytes": GIB, "snapshots": ["snap0"]}],
+            "projects": [{**owned, "version": 2, "versions": [{"number": 1}, {"number": 2}],
+                          "services": self.workloads["services"][:2]}],
+            "operations": [{"id": "144ab23e6c", "owner": "ana", "kind": "move", "subject": "shop", "state": "running",
+                            "node": node, "step": 2, "steps": 5, "doing": "stop shop", "error": None,
+                            "created_unix_s": self.now, "finished_unix_s": None}],
+            "host-names": [{"host": "shop.example", "path": "", "owner": "ana", "service": "shop", "port": 8000,
+                            "shadowed": False, "certificate": "valid", "issuer": "acme", "expires_unix_s": self.now}],
+            "volume-backups": [{**owned, "state": "late", "every_s": 900, "keep": "24h,7d", "repository": node,
+                                "latest": {"unix_s": self.now - 7200}, "error": ""}],
+        }  # fmt: skip
 
     def _tasks_on(self, name: str) -> list[dict[str, Any]]:
         """Return tasks that fill the node's committed CPU: those of the listed jobs, and then those of an array."""
