@@ -97,7 +97,7 @@ async def remove(context: RequestContext) -> Any:
             "Run `fofoca node shutdown --for-good` on that host. If it has just failed, try again in a few seconds."
         )
     if not context.forwarded:
-        context.check_risks(*_volume_risks(context, name), *await _image_risks(context))
+        context.check_risks(*_volume_risks(context, name), *_backup_risks(context, name), *await _image_risks(context))
         if (refusal := await _stop_previous_failover(context, name)) is not None:
             return refusal
     await services.remove_host(name)
@@ -114,6 +114,17 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
         f"Move them with `fofoca drain {name} --move-volumes`, or give up their data with "
         "`fofoca volume rm --lost --owner USER NAME`."
     )
+    return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]
+
+
+def _backup_risks(context: RequestContext, name: str) -> list[Risk]:
+    if (backups := context.services.volume_backups) is None:
+        return []
+    catalogue = backups.catalogue
+    if not (stored := [key for key, _ in catalogue.policies.items() if catalogue.status(key).node == name]):
+        return []
+    danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(stored, NAMED_MAX)}."
+    remedy = f"If the host still works, start and drain {name}, and run `fofoca volume backup create` for each volume."
     return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]
 
 
