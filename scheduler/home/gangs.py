@@ -132,16 +132,18 @@ class Gangs(HomeComponent):
                 self.forget(job)
                 self._timeouts.pop(job.id, None)
 
-    def refused(self, fx: Effects, job: Job, indices: Sequence[int], reason: str) -> None:
+    def refused(self, fx: Effects, job: Job, indices: Sequence[int], reason: str, *, may_have_run: bool) -> None:
         """Handle a node's refusal of some tasks of a gang, by substituting another node or aborting the placement.
 
-        If the gang is already starting, the refusal is handled as the loss of a task.
+        If the gang is already starting, the refusal is handled as the loss of a task. `may_have_run` means that the
+        node no longer has the record of these attempts.
         """
         state = self._placements.get(job.id)
         gang = _gang(job)
         if state is None or state.starting:
             # Other members may already have started, or even finished.
-            self.lost(fx, job, indices[0], reason, may_restart(job, indices))
+            never_started = [index for index in indices if not (may_have_run and index in job.resumed)]
+            self.lost(fx, job, indices[0], reason, may_restart(job, never_started))
             return
         positions = sorted({index // gang.tasks_per_node for index in indices})
         substitutes: list[str] = []

@@ -108,7 +108,7 @@ class NodeResponses(HomeComponent):
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
             self._queue_client.resend(job)
         if job is not None and members:
-            self._gangs.refused(fx, job, members, reason)
+            self._gangs.refused(fx, job, members, reason, may_have_run=response.cause in MAY_HAVE_RUN)
 
     def on_started(
         self, fx: Effects, node: str, id_: AllocationId, endpoint: Endpoint = NO_ENDPOINT, unix_s: float = 0.0

@@ -12,6 +12,7 @@ from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEAD
 from scheduler.model.notice import NoticeKind
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
+from scheduler.model.spec.gang import Gang
 from scheduler.placement.requirements import FAILOVER_LABEL
 from tests.scheduler.home.test_home_properties import CAPACITY, Dispatcher
 
@@ -42,6 +43,16 @@ def test_failover_agent_reports_that_the_node_of_a_lost_task_failed():
     refuse(home, "n9", job)
     (task,) = home.machine.job(job).tasks
     assert (task.state, task.reason) == (State.LOST, "node n9 failed")
+
+
+@pytest.mark.parametrize(("on_lost", "state"), [(OnLost.FAIL, State.LOST), (OnLost.REQUEUE, State.PENDING)])
+def test_gang_that_ran_on_its_failed_home_runs_again_only_if_it_may(on_lost: OnLost, state: State):
+    home = Dispatcher(is_failover_agent=True)
+    home.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
+    job = home.submit(on_lost=on_lost, gang=Gang(1), constraints=(Constraint("node", Operator.IN, ("n9",)),))
+    home.boot()
+    refuse(home, "n9", job)
+    assert home.machine.job(job).tasks[0].state is state
 
 
 def test_requeued_task_of_failed_home_has_an_event_and_a_last_failure():
