@@ -122,9 +122,9 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
 
     A service name resolves to one of its running instances, preferably a ready one.
     """
-    if isinstance(found := job_unless_service(agents, text, only_reads=False), str):
-        return parse_task(found)
-    running = [each for each in found["instances"] if each["state"] == "running"]
+    if isinstance(target := job_unless_service(agents, text, only_reads=False), str):
+        return parse_task(target)
+    running = [each for each in target["instances"] if each["state"] == "running"]
     if not running:
         raise CommandError(f"Service {text} has no running instance. Run `fofoca service show {text}` to see why.")
     instance = max(running, key=lambda each: (each["ready"], each["version"]))

@@ -90,8 +90,8 @@ def logs(
     agents = connect.agents()
     status = None
     if isinstance(source, str) and ":" not in source:
-        found = job_unless_service(agents, source, owner, only_reads=True)
-        source, status = (JOB_TASKS.convert(found, None, None), None) if isinstance(found, str) else (source, found)
+        target = job_unless_service(agents, source, owner, only_reads=True)
+        source, status = (JOB_TASKS.convert(target, None, None), None) if isinstance(target, str) else (source, target)
     selected_attempt: int | str = "previous" if previous else attempt or 0
     options = LogOptions(
         agents, output_names(follow, only_stdout, only_stderr), tail, since_option(since), selected_attempt, follow
