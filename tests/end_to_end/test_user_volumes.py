@@ -204,6 +204,8 @@ def test_compose_directory_copy_refreshes_read_only_directories_and_keeps_writte
         "volumes: ['./html:/srv/:ro', './data:/data', './data:/backup:ro', './new:/new']}}\n"
     )
     deploy = ("service", "deploy", "--file", tmp_path / "compose.yaml")
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/file").write_text("unused")
     assert "--copy-folders" in lab(*deploy).err
     for text in ("first", "second"):
         for folder in (tmp_path / "html", tmp_path / "data"):
