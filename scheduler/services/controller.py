@@ -251,7 +251,7 @@ class ServiceController(Component):
                 return
 
     def publish(self, fx: Effects) -> None:
-        """Gossip whether this node has services. Before the cluster version rises, it gossips the exact digest."""
+        """Gossip whether this node has services. This does nothing until the cluster version has risen."""
         digest = NO_SERVICES if self.definitions.map.empty else SOME_SERVICES
         if digest != self._published and self._cluster_version.allows(CURRENT):
             self._published = digest

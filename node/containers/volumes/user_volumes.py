@@ -444,7 +444,10 @@ class UserVolumes:
             self._locks.remove(lock)
 
     def _exclusive_activity(self, owner: str, name: str) -> str:
-        """Return the activity that keeps tasks off a volume, or "". An import also does after the agent restarted."""
+        """Return the activity that keeps tasks off a volume, or "".
+
+        Locks do not survive a restart of the agent, so an unfinished import is recognized by its staging file.
+        """
         activities = (activity for key, activity, exclusive in self._locks if exclusive and key == f"{owner}/{name}")
         return next(
             activities, "imported" if os.path.exists(self.directory / owner / (staging.CREATING + name)) else ""
