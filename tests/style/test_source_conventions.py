@@ -92,7 +92,8 @@ def test_no_file_names_package_registry_host(folder: str) -> None:
     hosts = re.compile(r"(py" + r"pi\.org|python" + r"hosted\.org|--(extra-)?index" + r"-url|--trusted" + r"-host)")
     paths = [ROOT / folder] if (ROOT / folder).is_file() else sorted((ROOT / folder).rglob("*"))
     for path in paths:
-        if path.is_file() and path.suffix not in (".svg", ".png"):
+        # Tests that import a tool leave bytecode beside it.
+        if path.is_file() and path.suffix not in (".svg", ".png", ".pyc"):
             host = hosts.search(path.read_text())
             assert host is None or path.name == "pin-requirements", f"{relative_name(path)}: {host}"
 
