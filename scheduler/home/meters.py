@@ -181,7 +181,7 @@ class Meters(Component):
         """Close the last interval of an attempt on `node`. One that never ran adds only to the number of attempts."""
         held_s = result.held_s if result is not None and result.run_s else estimate_s
         meter = self._count(fx, job, id_, self._live.get(id_, _UNSTARTED), held_s, result, attempts=1, node=node)
-        self.forget(fx, id_)
+        self._forget(fx, id_)
         if result is None:
             self._awaited.setdefault(job.id, {})[id_] = meter
 
@@ -190,8 +190,13 @@ class Meters(Component):
         meter = self._awaited.get(job.id, {}).pop(id_, Meter(0.0, result.held_s))
         self._count(fx, job, id_, meter, result.held_s if result.run_s else meter.counted_s, result, attempts=0)
 
-    def forget(self, fx: Effects, id_: AllocationId) -> None:
-        """Discard an attempt's meter without closing its interval."""
+    def withdrawn(self, fx: Effects, job: Job, id_: AllocationId, *, may_have_run: bool) -> None:
+        """Handle an attempt that is not known to have started. If it did, its result adds the uncounted time."""
+        if may_have_run:
+            self._awaited.setdefault(job.id, {})[id_] = self._live.get(id_, _UNSTARTED)
+        self._forget(fx, id_)
+
+    def _forget(self, fx: Effects, id_: AllocationId) -> None:
         self._live.pop(id_, None)
         if id_ in self._stored:
             self._stored.remove(id_)

@@ -210,7 +210,7 @@ class TaskActions(Component):
             self._on_final(job, index)
         if index not in job.live and old.node:
             if step is Transition.REFUSE:
-                self._meters.forget(fx, id_)
+                self._meters.withdrawn(fx, job, id_, may_have_run=new.previous is not old.previous)
             else:
                 self._meters.ended(fx, job, id_, old.node, held_s, result)
             self.attempts.ended(old.node, id_)

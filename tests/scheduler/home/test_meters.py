@@ -260,3 +260,24 @@ def test_new_billing_weights_apply_only_to_later_time() -> None:
     request(cluster, "n1", CancelJob(job, 0.0))
     (row,) = cluster.agent("n1").parts.home.usage.rows()
     assert row.used.charged_ms / 1000 == pytest.approx(10 * 100 + 101.5, abs=20)
+
+
+def test_member_that_outlives_its_home_and_first_node_is_charged(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    Truth(cluster, monkeypatch)
+    monkeypatch.setattr(meters, "INTERVAL_S", 300.0)
+    job = cluster.submit("n1", sized(1000, gang=Gang(2), constraints=(Constraint("node", Operator.IN, ("n1", "n2")),)))
+    cluster.run(60)
+    cluster.world.hosts["n2"].crash()
+    cluster.world.hosts["n1"].lose_power()
+    cluster.world.hosts["n1"].power_on()
+    cluster.run(3)
+    request(cluster, "n1", HoldJob(job))
+    request(cluster, "n1", RequeueJob(job))
+    cluster.world.hosts["n2"].start()
+    cluster.run(30)
+    request(cluster, "n1", CancelJob(job, 0.0))
+    rows, _ = ended_tasks(cluster.agent("n1").parts.home.jobs, None, (0, 0), 9)
+    (charged,) = cluster.agent("n1").usage()
+    assert charged.used.core_ms >= 59_000
+    assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
