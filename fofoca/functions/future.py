@@ -161,4 +161,7 @@ def _require_success(future: Future[Any]) -> None:
     if future.cancelled() or future.exception() is not None:
         job_id, state = future._job.id if future._job else 0, "cancelled" if future.cancelled() else "failed"
         cause = None if future.cancelled() else future.exception()
-        raise DependencyFailed(job_id, state, "Its future is an argument of the call.") from cause
+        if isinstance(cause, DependencyFailed):  # In a chain of calls, the first failure is the useful one.
+            cause = cause.__cause__ or cause
+        detail = f" The cause is {type(cause).__name__}: {str(cause)[:200]}" if cause is not None else ""
+        raise DependencyFailed(job_id, state, f"Its future is an argument of the call.{detail}") from cause

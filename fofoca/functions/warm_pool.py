@@ -146,7 +146,8 @@ class WarmPool:
     def _grow(self) -> None:
         self._changed.notify_all()
         free = sum(each.call is None for each in self._workers)
-        for _ in range(min(len(self._backlog) - free, self._workers_max - len(self._workers))):
+        waiting = len(self._backlog) if self._has_calls() else 0
+        for _ in range(min(waiting - free, self._workers_max - len(self._workers))):
             self._workers.add(worker := _Worker())
             self._threads += 1
             threading.Thread(target=self._run, args=(worker,), name="fofoca-worker", daemon=True).start()
@@ -185,7 +186,7 @@ class WarmPool:
     def _start(self, worker: _Worker) -> Session | None:
         """Submit the worker's job and connect to it. Return None if it is no longer needed before it is placed."""
         with self._changed:
-            first = list(islice(self._backlog, UPLOADS_MAX))
+            first = list(islice(self._backlog, UPLOADS_MAX)) if self._has_calls() else []
         if not first:
             self._remove(worker)
             return None
