@@ -128,8 +128,15 @@ def create_site_routes(hosts: tuple[str, ...]) -> None:
 @connect.connection_options
 def remove(hosts: tuple[str, ...]) -> None:
     """Release host names, so that other users can use them. A name stays yours after its service is removed."""
+    routes = connect.agents().get("/v1/host-names").json()
     for host in hosts:
         connect.agents().delete(f"/v1/host-names/{quoted(host)}")
+        own = [each for each in routes if each["host"] == host]
+        effects = [
+            f"{each['owner']}'s {each['service']} no longer gets its requests" for each in own if each["service"]
+        ]
+        effects += ["its uploaded certificate was deleted"] * any(each["issuer"] == "operator" for each in own)
+        print(f"{host}: {', '.join(('released', *dict.fromkeys(effects)))}")
 
 
 @ingress.group()

@@ -63,7 +63,7 @@ class IngressDirectory:
         domains = None if operator else allowed_domains(self.settings, owner)
         for host in hosts:
             _claimed(host, owner, self.names.get(host))
-            if domains is not None and not is_within(host, domains):
+            if domains is not None and self.names.get(host) is None and not is_within(host, domains):
                 allowed = f"only these domains: {', '.join(domains)}" if domains else "no domain"
                 raise NotPermitted(f"Cannot use the host name {host}: an operator allows {owner} {allowed}.")
         new = [each for each in hosts if self.names.get(each) is None]
