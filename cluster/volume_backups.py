@@ -10,6 +10,7 @@ import msgspec
 
 INTERVAL_S_MIN, INTERVAL_S_MAX = 10.0, 366 * 86_400.0
 RETRY_S = 60.0
+MOVE_FAILED = "cannot move the repository"
 LATE_S_MIN = 300.0
 AUTO_RESTORE_S_MIN = 30.0
 PERIOD_S = {"h": 3_600, "d": 86_400, "w": 7 * 86_400, "m": 30 * 86_400}
@@ -50,6 +51,9 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     latest: Backup | None = None
     attempt_unix_s: float = 0.0
     error: str = ""
+    lost_with: str = ""
+    """The node with which an earlier repository was lost."""
+    lost_unix_s: float = 0.0
 
 
 class BackupState(enum.StrEnum):

@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import msgspec
 
 from cluster.operations import When
 from fofoca.api import quoted
 from node.base.errors import ApiProblem
-from node.operations.program import API, FAILED, Document, Plan, Program, Step, problem, result, user_name, warning
+from node.operations.program import (
+    API,
+    FAILED,
+    Document,
+    Plan,
+    Program,
+    Step,
+    patiently,
+    problem,
+    result,
+    user_name,
+    warning,
+)
 from node.operations.services import AwaitServices, Scale
 from node.operations.volumes import await_release, is_unavailable, require_node, run_transfer, volumes_of
 from scheduler.model.formatting import format_duration
@@ -53,6 +66,23 @@ class RestoreVolume(Step, frozen=True):
         yield result(f"{describe_volume(self.name)}: restored on {status['node']}. The data is {age} old ({taken}).")
 
 
+class BackUpVolume(Step, frozen=True):
+    """Back up a volume that has returned to an earlier time, so that no recovery brings back the rejected data."""
+
+    name: str
+
+    @property
+    def title(self) -> str:
+        return f"back up the {describe_volume(self.name)}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        try:
+            yield from patiently(partial(run_transfer, self.name, self.owner, {"kind": "backup"}, memo))
+        except ApiProblem as error:
+            advice = f"Run `fofoca volume backup create {self.name}`."
+            yield warning(f"{error} Its latest backup still has the data from before the restore. {advice}")
+
+
 def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     """Plan a restore. For a lost host without `owner`, an operator restores the volumes of all users."""
     if body.node:
@@ -79,7 +109,8 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     for user in dict.fromkeys(each["owner"] for each in services):  # The memo has the services by name only.
         own = [each for each in start if each.owner == user]
         by_owner += [*own, AwaitServices(tuple(each.name for each in own), owner=user)]
-    return Plan([*stop, *steps, *by_owner], [each["name"] for each in services])
+    backups = [BackUpVolume(each.name, owner=each.owner, when=When.ALWAYS) for each in steps if body.at_unix_s]
+    return Plan([*stop, *steps, *by_owner, *backups], [each["name"] for each in services])
 
 
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:

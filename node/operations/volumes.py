@@ -8,6 +8,7 @@ from functools import partial
 import msgspec
 
 from cluster.operations import When
+from cluster.volume_backups import MOVE_FAILED
 from node.base.errors import ApiProblem
 from node.operations.program import (
     API,
@@ -29,10 +30,13 @@ from node.operations.program import (
     user_name,
     warning,
 )
+from scheduler.model.cluster_version import VersionTooLow
 from scheduler.model.formatting import abbreviate_list, did_you_mean, format_size
 from scheduler.model.system_container import describe_volume
 
 RELEASE_POLL_S, DRAIN_POLL_S = 0.2, 0.5
+REPOSITORY_POLL_S = 2.0
+"""This also leaves time for a cordon to reach the operation's node."""
 NAMED_MAX = 20
 TRANSFER = "transfer"
 """The key of the memo under which a running transfer is noted, so that it can be cancelled."""
@@ -267,6 +271,36 @@ class Evacuate(Step, frozen=True):
             yield from MoveVolume(volume["name"], owner=volume["owner"]).perform(memo)
 
 
+class AwaitRepositories(Step, frozen=True):
+    """Wait until the backup repositories have left some cordoned nodes, and report those that cannot."""
+
+    nodes: tuple[str, ...]
+
+    @property
+    def title(self) -> str:
+        return f"move the backups of {abbreviate_list(self.nodes, 5)}"
+
+    def perform(self, memo: Document) -> Program[None]:
+        stored = yield from repositories_on(self.nodes)
+        while stored:
+            yield Pause(REPOSITORY_POLL_S)
+            stored = yield from repositories_on(self.nodes)
+            if not any(each["is_moving"] and not each["error"].startswith(MOVE_FAILED) for each in stored):
+                break
+        for each in stored:
+            reason = each["error"] if each["is_moving"] else "no other node can take them. Add a host"
+            yield warning(f"The backups of {describe(each)} stay on {each['repository']}: {reason.rstrip('.')}.")
+
+
+def repositories_on(nodes: Sequence[str]) -> Program[list[Document]]:
+    try:
+        return [each for each in (yield API.get("/v1/volume-backups")) if each["repository"] in nodes]
+    except ApiProblem as error:
+        if error.code != VersionTooLow.error_code:
+            raise
+        return []
+
+
 class Regroup(Step, frozen=True):
     """After an interrupted `Evacuate`, complete the move of each service whose volumes are now on several nodes."""
 
@@ -315,4 +349,6 @@ def plan_drain(body: DrainBody) -> Program[Plan]:
         if node.get("accepting", True):
             undo.append(Uncordon(name, when=When.FAILURE))
     drains = [Drain(name, body.deadline_s) for name in names]
-    return Plan([*drains, Evacuate(names), Regroup(names, when=When.FAILURE), *undo], nodes=names)
+    return Plan(
+        [*drains, Evacuate(names), AwaitRepositories(names), Regroup(names, when=When.FAILURE), *undo], nodes=names
+    )

@@ -156,7 +156,7 @@ def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     lab.ok("run", *SMALL, "--volume", "data:/d", "--constraint", "node=n3", "--", "sh", "-c", fill)
     lab.ok("volume", "backup", "set", "data", "--every", "never")
     assert repository() == "n1"
-    lab.ok("drain", "n1")
+    lab.ok("drain", "n1", "--move-volumes", "--wait")
     assert repository() == "n2"
     assert len(lab.ok("volume", "backup", "ls", "data", "--json").json) == 2
     (passphrase := tmp_path / "passphrase").write_text("correct horse\n")

@@ -6,6 +6,7 @@ The tests share one highly available lab, and the last one destroys a host.
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -115,6 +116,31 @@ def test_internal_and_uploaded_certificates_serve_projects_and_sites(lab: Comman
     assert lab.ok("site", "ls", "--json").json == []
     lab.ok("lab", "exec", "n1", "--", *CURL, *headers, "-H", "Host: site.example", "http://10.78.0.1:8650/")
     assert "sam" in fetch(lab, "n2", "https://site.example/", root).out
+
+
+def test_drain_moves_the_backups_of_a_deleted_volume_and_a_rollback_is_backed_up(lab: CommandLine) -> None:
+    def policy() -> dict:
+        return next(each for each in lab.ok("volume", "backup", "ls", "--json").json if each["name"] == "gone")
+
+    def run(script: str) -> str:
+        return lab.ok("run", *SMALL, "--volume", "gone:/d", "--", "sh", "-c", script).out
+
+    run("echo good >/d/x")
+    lab.ok("volume", "backup", "set", "gone", "--every", "never")
+    good = lab.ok("volume", "backup", "create", "gone", "--json").json
+    run("echo bad >/d/x")
+    lab.ok("volume", "backup", "create", "gone")
+    lab.ok("volume", "restore", "gone", "--at", time.strftime("%FT%T", time.localtime(good["unix_s"] + 1)))
+    for each in lab.ok("volume", "ls", "--json").json:
+        lab.ok("volume", "rm", each["name"], "--force")
+    assert policy()["note"] == "the volume was deleted"
+    lab.ok("node", "drain", holder := policy()["repository"], "--move-volumes", "--wait")
+    assert policy()["repository"] != holder
+    lab.ok("node", "uncordon", holder)
+    lab.ok("volume", "restore", "gone")
+    assert run("cat /d/x") == "good\n"
+    lab.ok("volume", "backup", "rm", "gone", "--force")
+    lab.ok("volume", "rm", "gone", "--force")
 
 
 def test_volume_of_a_lost_host_is_restored_consistently(lab: CommandLine) -> None:

@@ -124,7 +124,7 @@ def _backup_risks(context: RequestContext, name: str) -> list[Risk]:
     if not (stored := [key for key, _ in catalogue.policies.items() if catalogue.status(key).node == name]):
         return []
     danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(stored, NAMED_MAX)}."
-    remedy = f"If the host still works, start and drain {name}, and run `fofoca volume backup create` for each volume."
+    remedy = f"If the host still works, start it and run `fofoca node drain {name} --move-volumes` first."
     return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]
 
 

@@ -41,7 +41,11 @@ class BackupPolicyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The backup policy and state of a volume. `repository` is a node or an S3 address. `error` explains `failing`."""
+    """The backup policy and state of a volume.
+
+    `repository` is a node or an S3 address. `error` explains `failing`, and `note` explains any state. `is_moving`
+    means that the repository is leaving a cordoned node.
+    """
 
     name: str
     owner: str
@@ -54,6 +58,8 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     repository_id: str
     latest: Backup | None
     error: str
+    note: str
+    is_moving: bool
 
 
 class BackupStorageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -91,6 +97,8 @@ def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
         repository_id=policy.repository,
         latest=status.latest,
         error=status.error,
+        note=catalogue.note(key),
+        is_moving=catalogue.should_move(key),
     )
 
 

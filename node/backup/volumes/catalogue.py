@@ -25,6 +25,7 @@ STORAGE = Kind("backup-storage", str)
 """The object `default` is the S3 address for new repositories."""
 PASSWORDS, S3_KEYS = "restic", "s3"
 LIST_TIMEOUT_S = 20.0
+LOSS_SHOWN_S = 7 * 86_400.0
 
 log = logs.get("backups")
 
@@ -49,7 +50,18 @@ class BackupCatalogue:
 
     def _writer_of(self, repository: str) -> str:
         keys = (key for key, policy in self.policies.items() if policy.repository == repository)
-        return next((self._registry.node_of(*key.split("/", 1)) for key in keys), "")
+        return next(map(self.writer, keys), "")
+
+    def writer(self, key: str) -> str:
+        """Return the only node that changes a repository: that of the volume, or its own if the volume is deleted."""
+        return self._registry.node_of(*key.split("/", 1)) or self.status(key).node
+
+    def should_move(self, key: str) -> bool:
+        """Return whether a repository's node is cordoned, and another node can take the repository."""
+        node, writer, hosts = self.status(key).node, self.writer(key), self.hosts()
+        if node not in hosts or writer not in hosts or not self._is_cordoned(node):
+            return False
+        return any(each != writer and not self._is_cordoned(each) for each in hosts)
 
     def status(self, key: str) -> BackupStatus:
         policy = self.policies.get(key)
@@ -67,6 +79,23 @@ class BackupCatalogue:
         status = self.status(key)
         is_exposed = self.is_exposed(key) or (bool(status.node) and status.node not in self.hosts())
         return state_of(self.policies.get(key), status, time.time(), is_exposed=is_exposed)
+
+    def note(self, key: str) -> str:
+        """Explain a volume's backup state, or return "" if there is nothing to explain."""
+        status, node = self.status(key), self._registry.node_of(*key.split("/", 1))
+        if status.error:
+            return status.error
+        if status.node and status.node not in self.hosts():
+            is_gone = self._is_gone(status.node)
+            return f"the backups were lost with {status.node}" if is_gone else f"{status.node} is unreachable"
+        if not node:
+            return "the volume was deleted"
+        if node not in self.hosts():
+            return f"the volume's node {node} is unreachable"
+        if node == status.node:
+            return "the repository is on the volume's own node"
+        is_recent = time.time() - status.lost_unix_s < LOSS_SHOWN_S
+        return f"earlier backups were lost with {status.lost_with}" if is_recent else ""
 
     def require(self, key: str) -> BackupPolicy:
         if (policy := self.policies.get(key)) is None:
@@ -149,7 +178,7 @@ class BackupCatalogue:
         return None
 
     async def open_for_writing(self, key: str) -> Restic:
-        """Return the repository of a local volume. It is created, or moved off this node or a cordoned one."""
+        """Return a repository that this node writes. It is created, or moved off this node or a cordoned one."""
         policy, restic, me = self.require(key), await self.open(key), self._peers.name
         if restic is not None and isinstance(restic.location, str):
             if self.status(key).latest is None:
@@ -171,7 +200,10 @@ class BackupCatalogue:
             await source.copy_to(RemoteRepository(self._peers, node, policy.repository))
         else:
             await restic.run("init")
-        self.statuses.offer_soon(policy.repository, msgspec.structs.replace(self.status(key), node=node))
+        status = self.status(key)
+        if source is None and status.latest is not None:
+            status = msgspec.structs.replace(status, latest=None, lost_with=status.node, lost_unix_s=time.time())
+        self.statuses.offer_soon(policy.repository, msgspec.structs.replace(status, node=node), announce=True)
         if isinstance(source, RemoteRepository):
             await source.destroy()
         return restic

@@ -17,7 +17,7 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from cluster.volume_backups import is_due, retained
+from cluster.volume_backups import MOVE_FAILED, RETRY_S, BackupPolicy, is_due, retained
 from node.backup.volumes.catalogue import BackupCatalogue
 from node.backup.volumes.pause import Pauses
 from node.backup.volumes.repositories import RemoteRepository
@@ -67,17 +67,36 @@ class VolumeBackups:
         async with trio.open_nursery() as nursery:
             while True:
                 for key, policy in self.catalogue.policies.items():
-                    is_waiting = self._volumes.registry.node_of(*key.split("/", 1)) == self._node
-                    is_waiting = is_waiting and key not in self._scheduled
-                    status, is_exposed = self.catalogue.status(key), is_waiting and self.catalogue.is_exposed(key)
-                    if is_waiting and is_due(policy, status, time.time(), is_exposed=is_exposed):
+                    if key not in self._scheduled and (work := self._due_work(key, policy)) is not None:
                         self._scheduled.add(key)
-                        nursery.start_soon(self._run_scheduled, key)
+                        nursery.start_soon(self._run_scheduled, key, work)
                 await trio.sleep(CHECK_S)
 
-    async def _run_scheduled(self, key: str) -> None:
+    def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
+        if self.catalogue.writer(key) != self._node:
+            return None
+        status, is_stored = self.catalogue.status(key), self._volumes.registry.node_of(*key.split("/", 1))
+        if is_stored and is_due(policy, status, time.time(), is_exposed=self.catalogue.is_exposed(key)):
+            return self.back_up
+        return self._move_repository if self.catalogue.should_move(key) else None
+
+    async def _move_repository(self, key: str) -> None:
         try:
-            await self.back_up(key)
+            async with self._lock(key), self._slots:
+                await self.catalogue.open_for_writing(key)
+        except (NodeError, OSError) as failure:
+            self._record(key, error=f"{MOVE_FAILED}: {failure}")
+            await trio.sleep(RETRY_S)
+            raise
+        if self.catalogue.status(key).error.startswith(MOVE_FAILED):
+            self._record(key, error="")
+
+    def _lock(self, key: str) -> trio.Lock:
+        return self._locks.setdefault(key, trio.Lock())
+
+    async def _run_scheduled(self, key: str, work: Callable[[str], Awaitable[None]]) -> None:
+        try:
+            await work(key)
         except (NodeError, OSError) as error:
             log.warning("cannot back up a volume", volume=key, why=str(error))
         except Exception:
@@ -93,7 +112,7 @@ class VolumeBackups:
 
     async def back_up(self, key: str) -> None:
         """Back up a local volume, apply its retention, and record the outcome. Raises NodeError or OSError."""
-        async with self._locks.setdefault(key, trio.Lock()), self._slots:
+        async with self._lock(key), self._slots:
             started_unix_s = time.time()
             try:
                 with trio.move_on_after(BACKUP_S_MAX) as scope:
@@ -107,7 +126,7 @@ class VolumeBackups:
 
     def _record(self, key: str, **changes: object) -> None:
         policy = self.catalogue.policies.get(key)
-        if policy is not None and self._volumes.registry.node_of(*key.split("/", 1)) == self._node:
+        if policy is not None and self.catalogue.writer(key) == self._node:
             status = replace(self.catalogue.status(key), **changes)
             self.catalogue.statuses.offer_soon(policy.repository, status, announce=True)
 
@@ -208,9 +227,10 @@ class VolumeBackups:
         policy = self.catalogue.require(key)
 
         async def fetch(directory: Path) -> Path:
-            if (restic := await self.catalogue.open(key)) is None:
-                raise Conflict("no reachable host has its backup repository")
-            await restic.run("restore", "--no-lock", "--quiet", "--target", str(directory), backup)
+            async with self._lock(key):  # A backup that becomes due meanwhile waits instead of failing.
+                if (restic := await self.catalogue.open(key)) is None:
+                    raise Conflict("no reachable host has its backup repository")
+                await restic.run("restore", "--no-lock", "--quiet", "--target", str(directory), backup)
             if not await trio.Path(directory / TOP).is_dir():
                 raise Conflict(f"the repository has no backup {backup}")
             return directory / TOP

@@ -138,6 +138,11 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
 
     data = DataDirectory(data_dir)
     directory = data.user_volumes
+    if count := len(list(data.backups.glob("*/config"))):
+        advice = "To move them, start the agent and run `fofoca node drain NODE --move-volumes`."
+        click.echo(
+            f"fofoca: warning: {data.backups} has the only backups of {count} of the volumes. {advice}", err=True
+        )
     if not (stored := sorted(str(each.relative_to(directory)) for each in volume_paths(directory))):
         return
     names = printable(abbreviate_list(stored, 5))

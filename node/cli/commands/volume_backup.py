@@ -35,7 +35,7 @@ _print_policies = output.table(
     EVERY=lambda each: format_duration(each["every_s"]) if each["every_s"] else "on request", KEEP="keep",
     LATEST=lambda each: each["latest"] and output.age(each["latest"]["unix_s"]),
     PAUSE=lambda each: each["latest"] and f"{each['latest']['pause_s']:.2f}s",
-    REPOSITORY="repository", NOTE="error",
+    REPOSITORY="repository", NOTE="note",
 )  # fmt: skip
 
 

@@ -60,6 +60,8 @@ class World:
             case ["nodes", _, action]:
                 self.drained = action == "drain"
                 return {}
+            case ["volume-backups"]:
+                return []
             case ["volumes"]:
                 used = MOUNTED * self.is_running
                 return [
