@@ -109,6 +109,7 @@ class JobOptions(TypedDict, total=False):
     domains: int
     within_wait: float | str
     prefer_within: str
+    include_node: Sequence[str]
     dependency: Sequence[SupportsInt | str | Mapping[str, Any]]
     begin: float | datetime | str
     nice: int
@@ -235,6 +236,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "domains": ("gang.domains_max", "number", False),
     "within_wait": ("gang.within_wait_s", "time", False),
     "prefer_within": ("gang.prefer_within", "text", False),
+    "include_node": ("gang.including", "text", True),
     "dependency": ("queueing.after", "dependencies", False),
     "begin": ("queueing.begin_unix_s", "moment", False),
     "nice": ("queueing.nice", "number", False),

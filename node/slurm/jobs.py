@@ -277,6 +277,8 @@ class JobRow:
 
     def requested_nodes(self, *, excluded: bool = False) -> str:
         """Return the nodes that the job requests by name, or those that it excludes, as a host list."""
+        if not excluded and (names := (self.asked.get("gang") or {}).get("including")):
+            return compress_hosts(names)
         forms = _BY_NAME[2:] if excluded else _BY_NAME[:2]
         for each in self.asked.get("constraints", ()):
             if each.startswith(forms) and "|" not in each:

@@ -104,8 +104,13 @@ def job_body(
         body["env"] |= variables
     body |= size
     body["constraints"] = _constraints(options)
+    listed = list(dict.fromkeys(expand_hosts(options["nodelist"]))) if options.get("nodelist") else []
     if body["gang"] is not None:
         body["gang"] |= _topology(options)
+    if listed and len(listed) < (body["gang"] or {}).get("nodes", 1):
+        body["gang"]["including"] = listed
+    elif listed:
+        body["constraints"].append(f"node in ({', '.join(listed)})")
     body["pids_max"] = PIDS_MAX
     return {name: value for name, value in body.items() if value not in (None, {}, [])}
 
@@ -294,8 +299,6 @@ def _constraints(options: Mapping[str, str]) -> list[str]:
     constraints = [expression.replace("[", "(").replace("]", ")")] if expression else []
     if options.get("exclude"):
         constraints.append(f"node not in ({', '.join(expand_hosts(options['exclude'], 'exclude'))})")
-    if options.get("nodelist"):
-        constraints.append(f"node in ({', '.join(expand_hosts(options['nodelist']))})")
     return constraints
 
 

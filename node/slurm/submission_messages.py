@@ -104,6 +104,8 @@ def _with_option_name(problem: ApiProblem) -> str:
 def lasting_cause(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], forecast: Mapping[str, Any]) -> str:
     """Return why no node could ever run a job, without temporary shortages. Return "" if the forecast has no cause."""
     names = {node["name"] for node in nodes}
+    if unknown := set(body.get("gang", {}).get("including", ())) - names:
+        return f"--nodelist: there is no node {compress_hosts(sorted(unknown))}"
     for each in body.get("constraints", ()):
         operator, _, listed = each.removesuffix(")").partition(" (")
         if operator == "node in" and (unknown := set(listed.split(", ")) - names):

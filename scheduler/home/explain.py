@@ -393,7 +393,7 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
 def _describe_needed_nodes(job: Job) -> str:
     gang = job.spec.gang
     count, rule = _format_node_count(gang.nodes if gang else 1), rule_in(topology_constraints(gang))
-    return f"{count} {rule.describe()}" if rule.domains_max else count
+    return f"{count} {rule.describe()}" if rule.is_mandatory else count
 
 
 def _counterparts_have_finished(job: Job) -> bool:

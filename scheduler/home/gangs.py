@@ -322,7 +322,7 @@ class Gangs(HomeComponent):
 
     def _is_suitable(self, job: Job, names: Sequence[str]) -> bool:
         """Return whether nodes in rank order satisfy a gang's topology rule and have capacity for its components."""
-        if not (_gang(job).within or _gang(job).components):
+        if not (_gang(job).within or _gang(job).including or _gang(job).components):
             return True
         nodes = [node for name in names if (node := self._view.get(name)) is not None]
         if _gang(job).components:

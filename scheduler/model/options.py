@@ -458,6 +458,8 @@ GANG = (
     Option("prefer-within", "gang.prefer_within", text("LABEL"),
            "Run the gang on nodes with as few different values of this label as possible, without waiting.",
            default="switch", since=4),
+    Option("include-node", "gang.including", many("NODE"), "Make this node one of the gang's nodes.",
+           "The scheduler chooses the others.", slurm="nodelist", since=5),
 )  # fmt: skip
 
 QUEUEING = (

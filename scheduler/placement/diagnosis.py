@@ -100,10 +100,10 @@ class Diagnosis:
         for node in nodes:
             able_before, fitting_before = self.able, self.fitting
             self.add_node(node)
-            if rule.domains_max:
+            if rule.is_mandatory:
                 able[rule.domain_of(node.labels)] += self.able - able_before
                 fitting[rule.domain_of(node.labels)] += self.fitting - fitting_before
-        if rule.domains_max:
+        if rule.is_mandatory:
             self.able, self.fitting = rule.capacity(able), rule.capacity(fitting)
 
     def add_node(self, node: Node) -> None:

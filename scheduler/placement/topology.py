@@ -1,4 +1,4 @@
-"""Keep a gang's nodes within few topology domains, such as racks or leaf switches.
+"""Keep a gang's nodes within few topology domains, such as racks or leaf switches, or include particular nodes.
 
 A domain is the set of nodes with the same value of a label. The home node, the queue leader, forecasts and explanations
 all choose a gang's nodes with `choose_gang_nodes`.
@@ -29,6 +29,12 @@ class TopologyRule(NamedTuple):
     label: str = SWITCH
     """A node label, or alternatives such as `r2|r3`, each of which is a feature that defines one domain."""
     domains_max: int = 0
+    including: tuple[str, ...] = ()
+    """The domains that the gang must use. With the label `node`, each node is a domain."""
+
+    @property
+    def is_mandatory(self) -> bool:
+        return bool(self.domains_max or self.including)
 
     def domain_of(self, labels: Mapping[str, str]) -> str | None:
         if "|" not in self.label:
@@ -41,9 +47,13 @@ class TopologyRule(NamedTuple):
 
     def capacity(self, counts: Counter[str | None]) -> int:
         """Return the size of the largest gang that this mandatory rule allows, given the node count of each domain."""
+        if self.including:
+            return counts.total() if all(counts[each] for each in self.including) else 0
         return sum(heapq.nlargest(self.domains_max, (count for domain, count in counts.items() if domain is not None)))
 
     def describe(self) -> str:
+        if self.including:
+            return f"including {', '.join(self.including)}"
         if "|" in self.label:
             return f"that share one of the features {self.label}"
         if self.domains_max == 1:
@@ -56,6 +66,8 @@ _DEFAULT_RULE = TopologyRule()
 
 def topology_constraints(gang: Gang | None) -> tuple[Constraint, ...]:
     """Return the constraints that a gang's topology options imply."""
+    if gang is not None and gang.including:
+        return (Constraint("node", Operator.DOMAINS, ("0", *gang.including)),)
     if gang is None or not (label := gang.within or gang.prefer_within):
         return ()
     rule = Constraint(label, Operator.DOMAINS, (str(gang.domains_max if gang.within else 0),))
@@ -66,7 +78,7 @@ def rule_in(constraints: Iterable[Constraint]) -> TopologyRule:
     """Return the rule among a job's constraints. Without one, a gang prefers few switches."""
     for each in constraints:
         if each.operator is Operator.DOMAINS:
-            return TopologyRule(each.label, int(each.values[0]))
+            return TopologyRule(each.label, int(each.values[0]), each.values[1:])
     return _DEFAULT_RULE
 
 
@@ -76,6 +88,12 @@ def choose_nodes(candidates: Sequence[Node], count: int, rule: TopologyRule) -> 
     Return [] if the rule cannot be satisfied. The smallest domain that is large enough is used, which leaves larger
     domains for larger gangs.
     """
+    if names := set(rule.including):
+        required = [node for node in candidates if node.name in names]
+        others = choose_nodes(
+            [node for node in candidates if node.name not in names], count - len(names), _DEFAULT_RULE
+        )
+        return required + others if len(required) == len(names) and len(required + others) == count else []
     by_domain: dict[str | None, list[Node]] = {}
     for node in candidates:
         by_domain.setdefault(rule.domain_of(node.labels), []).append(node)
@@ -117,6 +135,6 @@ def shortest_prefix(candidates: Iterable[Node], count: int, rule: TopologyRule) 
     for node in candidates:
         prefix.append(node)
         counts[rule.domain_of(node.labels)] += 1
-        if len(prefix) >= count and (not rule.domains_max or rule.capacity(counts) >= count):
+        if len(prefix) >= count and (not rule.is_mandatory or rule.capacity(counts) >= count):
             return prefix
     return []

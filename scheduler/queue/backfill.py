@@ -125,7 +125,7 @@ class BackfillReservation:
 
 
 class TopologyReservation(BackfillReservation):
-    """The reservation of a gang that may span only a limited number of racks or switches."""
+    """The reservation of a gang that may span only a limited number of racks or switches, or needs particular nodes."""
 
     def __init__(self, queued: QueuedJob, view: ClusterView) -> None:
         super().__init__(queued)
@@ -262,7 +262,7 @@ class BackfillPlan:
             if members := eq_class.members:
                 able = assign_nodes(members, able, lambda size, node: fits(size, node.largest))
             count = (
-                rule.capacity(Counter(rule.domain_of(node.labels) for node in able)) if rule.domains_max else len(able)
+                rule.capacity(Counter(rule.domain_of(node.labels) for node in able)) if rule.is_mandatory else len(able)
             )
             self._feasible_counts[key] = count
         return count >= eq_class.nodes
@@ -334,7 +334,7 @@ class BackfillPlan:
     def _new_reservation(self, queued: QueuedJob) -> BackfillReservation:
         if queued.eq_class.members:
             return ComponentReservation(queued, self._view, self._releases)
-        is_confined = queued.eq_class.nodes and rule_in(queued.eq_class.constraints).domains_max
+        is_confined = queued.eq_class.nodes and rule_in(queued.eq_class.constraints).is_mandatory
         return TopologyReservation(queued, self._view) if is_confined else BackfillReservation(queued)
 
     def _update_node_time(self, reservation: BackfillReservation, name: str, node: Node | None) -> None:

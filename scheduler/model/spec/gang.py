@@ -53,6 +53,8 @@ class Gang(Part, frozen=True):
     """The waiting time after which `within` becomes a preference. 0 means never."""
     components: tuple[GangComponent, ...] = ()
     """The sizes of a heterogeneous gang's nodes, in rank order. Each is at least as large as the job's request."""
+    including: tuple[str, ...] = ()
+    """The names of nodes that must be among the gang's nodes."""
 
     @property
     def size(self) -> int:
@@ -80,6 +82,11 @@ def check(gang: Gang, request: Resources) -> None:
     wait_s = gang.within_wait_s
     require(0 <= wait_s <= WAIT_S_MAX, "gang.within_wait_s", wait_s, f"Use 0 to {WAIT_S_MAX:.0f} seconds.")
     require(not wait_s or gang.within, "gang.within_wait_s", wait_s, "This option requires within.")
+    names, has_rule = gang.including, gang.within or gang.prefer_within or gang.components
+    expected = f"Name up to {gang.nodes} different nodes, or increase the number of nodes."
+    require(len(set(names)) == len(names) <= gang.nodes and all(names), "gang.including", ",".join(names), expected)
+    expected = "This option cannot be combined with within, prefer_within or components."
+    require(not (names and has_rule), "gang.including", ",".join(names), expected)
     if gang.components:
         _check_components(gang, request)
 

@@ -51,6 +51,9 @@ def racks_of(cluster: Cluster, job: int) -> str:
         (Gang(nodes=5, within="rack", domains_max=2), "aabbb"),
         (Gang(nodes=2, within="rack=c|rack=b"), "bb"),
         (Gang(nodes=2, within="row"), ""),
+        (Gang(nodes=3, including=("n6",)), "aac"),
+        (Gang(nodes=2, including=("n6", "n2")), "bc"),
+        (Gang(nodes=2, including=("n7",)), ""),
     ],
 )
 def test_gang_uses_the_fewest_and_smallest_racks(cluster: Cluster, gang: Gang, racks: str) -> None:
@@ -96,3 +99,13 @@ def test_topology_rule_becomes_a_preference_after_the_maximum_wait(cluster: Clus
     job = cluster.submit("n1", whole_nodes(cluster, Gang(nodes=4, within="rack", within_wait_s=15.0)))
     assert racks_of(cluster, job) == ""
     assert racks_of(cluster, job) == "bbbc"
+
+
+def test_gang_waits_for_the_node_that_it_must_include(cluster: Cluster) -> None:
+    blocker = cluster.submit("n1", whole_nodes(cluster, on="n6"))
+    cluster.run(10)
+    gang = cluster.submit("n1", whole_nodes(cluster, Gang(nodes=2, including=("n6",))))
+    assert racks_of(cluster, gang) == ""
+    assert "2 nodes including n6" in cluster.agent("n1").explain(gang).summary
+    cluster.world.hosts["n1"].request(CancelJob(blocker, 0.0), lambda _: None)
+    assert racks_of(cluster, gang) in ("ac", "bc")
