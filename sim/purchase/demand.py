@@ -117,8 +117,8 @@ class Demand:
                 )
                 if mean and capacity:
                     has_risen = recent > RISEN_FACTOR * mean or recent >= capacity > mean
-                    share = round(max(mean, recent) / capacity, 9)  # Rounding errors must not hide a load of 100%.
-                    loads.append(Load(BATCH, partition, resource, share, has_risen))
+                    load = round(max(mean, recent) / capacity, 9)  # Rounding errors must not hide a load of 100%.
+                    loads.append(Load(BATCH, partition, resource, load, has_risen))
         return loads
 
 

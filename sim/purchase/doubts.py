@@ -35,8 +35,8 @@ MISSING_INPUTS = {
     "gpu_requests": "Add gres/gpu to AccountingStorageTRES in slurm.conf, and export AllocTRES and ReqTRES.",
     "memory_requests": "If the cluster allocates memory, export AllocTRES, and check that SelectTypeParameters in "
     "slurm.conf includes memory.",
-    "holds": "Export the Eligible column, which shows holds and dependencies. Leave out periods with downtime or "
-    "reservations, and add the limits with --assoc and --qos if you have not.",
+    "holds": "Leave out periods with downtime, reservations or other nodes than today. If you have not, export the "
+    "Eligible column, which shows holds and dependencies, and add the limits with --assoc and --qos.",
     "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
     "waiting for resources, remove their rows.",
     "real_demand": "If those jobs were mistakes, remove their rows. If they are pending, export again later.",

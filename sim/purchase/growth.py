@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from random import Random
+from statistics import variance
 
 from sim.replay.workload import DAY_S, Workload
 
 EVERY_ACCOUNT = ""
 GOLDEN_RATIO = 0.6180339887498949
+PATTERN_DAYS_MIN = 4
+SHIFT_S = 3_600.0
+"""How far a copy on the same day can be from its original. Simultaneous copies would be an artificial burst."""
 
 
 def growth_factor(growth: Mapping[str, float], account: str, share: float) -> float:
@@ -17,19 +21,35 @@ def growth_factor(growth: Mapping[str, float], account: str, share: float) -> fl
     return float((1 + growth.get(account, growth.get(EVERY_ACCOUNT, 0.0))) ** share)
 
 
+def pattern_share(work: Workload) -> float:
+    """Return the share of the differences between days that chance does not explain, such as a weekly peak.
+
+    If jobs arrive independently, the variance of a day's demand equals the mean sum of its jobs' squared demands.
+    """
+    first_s = work.submit_s[0]
+    totals, squares = [0.0] * int((work.submit_s[-1] - first_s) // DAY_S), 0.0
+    for submit_s, need, run_s in zip(work.submit_s, work.needs, work.run_s, strict=True):
+        if (day := int((submit_s - first_s) // DAY_S)) < len(totals):
+            totals[day] += need * run_s
+            squares += (need * run_s) ** 2
+    spread = variance(totals) if len(totals) >= PATTERN_DAYS_MIN else 0.0
+    return max(0.0, 1 - squares / len(totals) / spread) if spread else 0.0
+
+
 def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: int = 0) -> Workload:
     """Return the workload after growth, such as 0.3 for 30% more jobs, by account. The key "" applies to all others.
 
     `share` is the part of the growth period that has passed, and growth compounds. An added job is a copy of a real
-    job on another day at the same time of day. Jobs are chosen evenly from small to large, so that the demand grows by
-    the same factor as the number of jobs. A higher growth includes all jobs that a lower growth adds. `seed`
-    selects the days of the added jobs.
+    job at the same time of day. It stays on its day with the probability `pattern_share`, so that peaks grow too, and
+    otherwise moves to a random day. Jobs are chosen evenly from small to large, so that the demand grows by the same
+    factor as the number of jobs. A higher growth includes all jobs that a lower growth adds. `seed` selects the days
+    of the added jobs.
     """
     if not (share and any(growth.values()) and len(work)):
         return work
     first_s = work.submit_s[0]
     span_s = work.submit_s[-1] - first_s
-    days = int(span_s // DAY_S) + 1
+    days, same_day_share = int(span_s // DAY_S) + 1, pattern_share(work)
     ranks: Counter[str] = Counter()
     jobs: list[tuple[float, int]] = []
     for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):
@@ -45,6 +65,8 @@ def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: 
             moved_s = offset_s % DAY_S + rng.randrange(days) * DAY_S
             if moved_s > span_s:  # The last day is incomplete. Draw again, so that no day receives a double share.
                 moved_s = offset_s % DAY_S + rng.randrange(days - 1) * DAY_S
+            if rng.random() < same_day_share:
+                moved_s = min(span_s, abs(offset_s + rng.uniform(-SHIFT_S, SHIFT_S)))
             jobs.append((first_s + (moved_s if days > 1 else rng.uniform(0, span_s)), job))
     jobs.sort()
     grown = work.select([job for _, job in jobs])

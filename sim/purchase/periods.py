@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from math import ceil, floor, sqrt
 from random import Random
-from statistics import fmean
+from statistics import fmean, variance
 from typing import NamedTuple
 
 from sim.purchase.demand import covered_s
@@ -24,6 +24,7 @@ PERIOD_JOBS_MAX = 25_000
 WEEK_BLOCKS_MIN = 8
 """A history of this many weeks is drawn by week, which preserves runs of busy days."""
 PAIRS_MIN = 3
+WEEKLY_RESIDUE = 0.25
 ROUNDING = 1e-9
 SLOT_S, SLOTS = 900.0, 9
 
@@ -44,6 +45,8 @@ class Periods(NamedTuple):
     """The standard deviation of the logarithm of the factor by which a drawn block is scaled."""
     lead_s: float = 0.0
     """The time by which the first block begins before the first job."""
+    cycle: int = 1
+    """It is 7 if the days follow a weekly pattern. A drawn week then has each weekday once."""
 
     @property
     def edges_s(self) -> list[float]:
@@ -60,12 +63,16 @@ class Periods(NamedTuple):
         if not self.blocks:
             return work, self.first_s
         rng, block_s = Random(f"period {seed}"), self.block_days * DAY_S
-        pool = rng.choices(range(len(self.blocks)), k=len(self.blocks))
+        count = len(self.blocks)
+        pools = [
+            rng.choices(each, k=len(each)) for each in (range(first, count, self.cycle) for first in range(self.cycle))
+        ]
         warm_up = ceil(min(self.days, WEEK_DAYS * 2) / 2 / self.block_days)
         jobs: list[int] = []
         times_s: list[float] = []
         for index in range(warm_up + self.days // self.block_days):
-            block, factor, phase = rng.choice(pool), rng.lognormvariate(-(self.noise**2) / 2, self.noise), rng.random()
+            block = rng.choice(pools[(index - warm_up) % self.cycle])
+            factor, phase = rng.lognormvariate(-(self.noise**2) / 2, self.noise), rng.random()
             for job in self.blocks[block]:
                 copies = int(factor + (phase + job * GOLDEN_RATIO) % 1)
                 jobs += [job] * copies
@@ -88,7 +95,17 @@ def periods_of(work: Workload) -> Periods:
     if days >= 2 * WEEK_DAYS - 1:
         length = max(1, min(WEEKS_MAX, floor(weeks / PERIODS_WANTED), floor(weeks * PERIOD_JOBS_MAX / len(work))))
         days, parts = length * WEEK_DAYS, round(weeks / length)
-    return Periods(first_s, span_s, days, parts, blocks, block_days, _noise(work, blocks), lead_s)
+    demands = [sum(work.needs[job] * work.run_s[job] for job in block) for block in blocks]
+    cycle = WEEK_DAYS if block_days == 1 and _is_weekly(demands) else 1
+    return Periods(first_s, span_s, days, parts, blocks, block_days, _noise(demands), lead_s, cycle)
+
+
+def _is_weekly(demands: Sequence[float]) -> bool:
+    """Return whether the weekday explains most of the variance between days. It takes three weeks to tell."""
+    if len(demands) < PAIRS_MIN * WEEK_DAYS - 1:
+        return False
+    within = fmean(variance(demands[day::WEEK_DAYS]) for day in range(WEEK_DAYS))
+    return within < WEEKLY_RESIDUE * variance(demands)
 
 
 def _lead_s(work: Workload) -> float:
@@ -101,9 +118,8 @@ def _lead_s(work: Workload) -> float:
     return quietest * SLOT_S if 2 * counts[quietest] < counts[0] and counts[0] * DAY_S > 4 * len(work) * SLOT_S else 0.0
 
 
-def _noise(work: Workload, blocks: Sequence[range]) -> float:
+def _noise(demands: Sequence[float]) -> float:
     """Return Silverman's bandwidth for the random part of the blocks' demand. A regular pattern has none."""
-    demands = [sum(work.needs[job] * work.run_s[job] for job in block) for block in blocks]
     spreads = []
     for lag in range(1, WEEK_DAYS + 1):
         changes = [abs(a - b) / (a + b) for a, b in zip(demands, demands[lag:], strict=False) if a and b]

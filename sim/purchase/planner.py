@@ -464,7 +464,7 @@ class _Planner:
             "Users submit the same kinds of jobs as in the trace, and do not submit more when waits get shorter."
         )
         if any(request.growth.values()):
-            notes.append("Growth adds copies of real jobs on other days. The copies count toward their owners' limits.")
+            notes.append("Growth adds copies of real jobs. The copies count toward their owners' limits.")
         notes += [
             f"New {each.node.name} nodes join the partition{'s'[: len(each.partitions) > 1]} "
             f"{', '.join(each.partitions)}."

@@ -315,7 +315,9 @@ def _spread(plan: PurchasePlan) -> list[str]:
         for metric, (low_s, high_s) in zip(plan.metrics, plan.confidence.intervals_s, strict=False)
     ]
     if not (plan.request.targets and plan.is_feasible):
-        return lines
+        return (
+            [] if plan.basis.jobs_left_out and not plan.is_feasible else lines
+        )  # The waits would omit the jobs that cannot run.
     met, tried = plan.variations if plan.variations[1] else plan.confidence.drawn
     if tried:
         lines.append(

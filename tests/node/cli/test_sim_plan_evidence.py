@@ -212,3 +212,13 @@ def test_daily_burst_is_not_doubled_if_the_first_one_was_late(fofoca):
     submits = [(day * DAY + 150 * (day == 0), job) for day in range(6) for job in range(4)]
     rows = [ran(at_s + job, at_s + job, job // 2 * HOUR, HOUR) for at_s, job in submits]
     assert plan(fofoca, rows, "--target", "p95_wait<30m")["recommendation"]["add"] == {"new": 2}
+
+
+def test_load_of_every_resource_grows_by_the_same_factor(fofoca):
+    Path("slurm.conf").write_text("SelectTypeParameters=CR_Core_Memory\n" + Path("slurm.conf").read_text())
+    rows = [ran(job, job * 10 * HOUR, 0, 5 * HOUR) for job in range(12)]
+    loads = plan(fofoca, rows, "--growth", "100%", "--target", "p95_wait<100h", "--confidence", "0")["load"]
+    assert {each["resource"]: round(each["without_purchase"] / each["today"], 1) for each in loads} == {
+        "cpu": 2,
+        "memory": 2,
+    }

@@ -1,0 +1,40 @@
+"""Growth and drawn periods preserve a weekly peak, and do not turn random busy days into one."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+from sim.purchase.growth import grow, pattern_share
+from sim.purchase.periods import periods_of
+from sim.replay.workload import DAY_S, Job, Workload
+
+
+def history(peak_factor: int) -> Workload:
+    rng, work, time_s = Random(1), Workload("history"), 0.0
+    while time_s < 28 * DAY_S:
+        work.append(Job(0, time_s, 3600.0, 3600.0, 1, 0))
+        time_s += rng.expovariate(30 / DAY_S * (peak_factor if time_s // DAY_S % 7 == 0 else 1))
+    return work
+
+
+def on_peak_days(work: Workload) -> int:
+    return sum(each // DAY_S % 7 == 0 for each in work.submit_s)
+
+
+def test_growth_doubles_a_weekly_peak():
+    work = history(10)
+    assert on_peak_days(grow(work, {"": 1.0})) > 1.9 * on_peak_days(work)
+
+
+def test_drawn_week_has_one_peak():
+    work = history(10)
+    for seed in range(10):
+        drawn, start_s = periods_of(work).draw(work, seed)
+        days = Counter(each // DAY_S for each in drawn.submit_s if each >= start_s)
+        assert sum(count > 150 for count in days.values()) == 1
+
+
+def test_independent_arrivals_have_no_pattern():
+    assert pattern_share(history(1)) < 0.4
+    assert periods_of(history(1)).cycle == 1
