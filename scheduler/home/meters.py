@@ -45,6 +45,8 @@ class Meter(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The attempt's request if it was resized, which can differ from its job's."""
     cpu_milli_s: float = 0.0
     memory_bytes_s: float = 0.0
+    is_withdrawn: bool = False
+    """Whether the home gave the attempt up without knowing if, or until when, it ran."""
 
     def until(self, held_s: float, amount: Resources) -> Meter:
         """Return the meter after an interval with `amount`."""
@@ -80,6 +82,9 @@ class Meters(Component):
                 job = self._jobs.get(id_.job)
                 if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
                     self._set_stored(job, id_, _decode(row))
+                elif job is not None:
+                    self._stored.add(id_)
+                    self._awaited.setdefault(job.id, {})[id_] = _decode(row)
                 else:
                     fx.delete(META, key)
 
@@ -171,7 +176,12 @@ class Meters(Component):
     def without_outage(self, job: Job, id_: AllocationId, result: Result) -> Result:
         """End a lost attempt when its home gave it up. Its node reports the time at which it returned."""
         meter = self._awaited.get(job.id, {}).get(id_)
-        if meter is None or not (result.lost and result.error) or result.held_s <= meter.counted_s:
+        if (
+            meter is None
+            or meter.is_withdrawn
+            or not (result.lost and result.error)
+            or result.held_s <= meter.counted_s
+        ):
             return result
         return replace(result, ended_unix_s=result.ended_unix_s - (result.held_s - meter.counted_s))
 
@@ -185,15 +195,24 @@ class Meters(Component):
         if result is None:
             self._awaited.setdefault(job.id, {})[id_] = meter
 
-    def ended_late(self, fx: Effects, job: Job, id_: AllocationId, result: Result) -> None:
+    def withdrawn(self, fx: Effects, job: Job, id_: AllocationId, *, may_have_run: bool) -> None:
+        """Handle an attempt that is not known to have started. If it did, its result adds the uncounted time.
+
+        That result can arrive after another restart or failover, so the ledger keeps the meter.
+        """
+        meter = replace(self._live.get(id_, _UNSTARTED), is_withdrawn=True)
+        self._forget(fx, id_)
+        if may_have_run:
+            self._awaited.setdefault(job.id, {})[id_] = meter
+            if self._cluster_version.allows(CURRENT):
+                self._stored.add(id_)
+                fx.put(META, f"{METER}{id_}", _encode(meter))
+
+    def ended_late(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Correct the estimate for an attempt that was cancelled, released or given up before its result arrived."""
         meter = self._awaited.get(job.id, {}).pop(id_, Meter(0.0, result.held_s))
-        self._count(fx, job, id_, meter, result.held_s if result.run_s else meter.counted_s, result, attempts=0)
-
-    def withdrawn(self, fx: Effects, job: Job, id_: AllocationId, *, may_have_run: bool) -> None:
-        """Handle an attempt that is not known to have started. If it did, its result adds the uncounted time."""
-        if may_have_run:
-            self._awaited.setdefault(job.id, {})[id_] = self._live.get(id_, _UNSTARTED)
+        held_s, attempts = result.held_s if result.run_s else meter.counted_s, meter.is_withdrawn and result.run_s > 0
+        self._count(fx, job, id_, meter, held_s, result, attempts=int(attempts), node=node)
         self._forget(fx, id_)
 
     def _forget(self, fx: Effects, id_: AllocationId) -> None:
@@ -202,8 +221,9 @@ class Meters(Component):
             self._stored.remove(id_)
             fx.delete(META, f"{METER}{id_}")
 
-    def drop(self, job_id: int) -> None:
-        self._awaited.pop(job_id, None)
+    def drop(self, fx: Effects, job_id: int) -> None:
+        for id_ in self._awaited.pop(job_id, ()):
+            self._forget(fx, id_)
 
     def standing(self, job: Job) -> tuple[Resources | None, float]:
         """Return the total request of a job's live tasks if any was resized, and their mean counted time."""

@@ -180,21 +180,22 @@ class TaskActions(Component):
         id_ = AllocationId(job.id, index, old.attempt)
         held_s = self._meters.held_s(fx.now, job, id_)
         result = result and self._meters.with_mean_request(job, id_, result)
+        is_resumed = index in job.resumed and old.state is not State.RUNNING
         boot_epoch = self._view.boot_epoch(node)
         follows = job.spec.gang is not None and index > 0
         new = advance(
             old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result, follows_first_rank=follows,
             may_have_run=index in job.resumed and result is None and (is_lost or step is Transition.RETRY),
         )  # fmt: skip
-        if step is Transition.LOSE and new.result is None:  # No later result changes a lost task.
+        if step is Transition.LOSE and new.result is None:  # No later result replaces this estimate.
             new = replace(new, result=self._meters.estimate(fx.now, job, id_, reason))
         if step in COUNTED:
             fx.count(COUNTED[step])
         job.put(index, new)
-        # Most refusals need not be durable, with two exceptions. A gang member is withdrawn without its node's
-        # response, so it may have run and its result may still arrive. For a task that must not run twice, the refusal
-        # proves that it did not run.
-        durable_refusal = job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
+        # Most refusals need not be durable, with two exceptions. A gang member or a lost attempt may have run, and its
+        # result may still arrive. For a task that must not run twice, the refusal proves that it did not run.
+        is_recorded = new.previous is not old.previous
+        durable_refusal = is_recorded or job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
         if step not in (Transition.ADMIT, Transition.START, Transition.REFUSE) or (
             step is Transition.REFUSE and durable_refusal
         ):
@@ -209,8 +210,9 @@ class TaskActions(Component):
         if new.state.final:
             self._on_final(job, index)
         if index not in job.live and old.node:
-            if step is Transition.REFUSE:
-                self._meters.withdrawn(fx, job, id_, may_have_run=new.previous is not old.previous)
+            awaits_result = result is None and (is_recorded or (step is Transition.LOSE and new.result is None))
+            if step is Transition.REFUSE or (is_resumed and awaits_result):
+                self._meters.withdrawn(fx, job, id_, may_have_run=awaits_result)
             else:
                 self._meters.ended(fx, job, id_, old.node, held_s, result)
             self.attempts.ended(old.node, id_)
@@ -228,7 +230,7 @@ class TaskActions(Component):
         if new is not old:
             job.put(id_.index, new)
             put_task(fx, job.id, id_.index, new)
-            self._meters.ended_late(fx, job, id_, result)
+            self._meters.ended_late(fx, job, id_, node, result)
             fx.job_changed(job.id)
 
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:

@@ -50,9 +50,11 @@ _held = msgspec.msgpack.Decoder(AllocationRecord)
 def _without_late_results(old: TaskRecord, new: TaskRecord) -> TaskRecord:
     """Return `new` without late results.
 
-    A cancelled or replaced attempt may receive its result after the task has finished.
+    A cancelled or replaced attempt may receive its result after the task has finished. A lost one may receive its
+    times.
     """
-    late = old.state is State.CANCELLED and old.result is None
+    has_only_times = old.state is State.LOST and new.result is not None and new.result.exit_code is None
+    late = (old.state is State.CANCELLED or has_only_times) and old.result is None
     previous = tuple(
         msgspec.structs.replace(after, result=None) if before.result is None else after
         for before, after in zip(old.previous, new.previous, strict=True)

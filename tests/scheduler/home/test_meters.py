@@ -281,3 +281,23 @@ def test_member_that_outlives_its_home_and_first_node_is_charged(monkeypatch: py
     (charged,) = cluster.agent("n1").usage()
     assert charged.used.core_ms >= 59_000
     assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
+
+
+@pytest.mark.parametrize("on_lost", [OnLost.REQUEUE, OnLost.FAIL])
+def test_attempt_that_was_lost_with_its_home_is_charged_when_its_node_reports_it(on_lost: OnLost) -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    cluster.submit("n1", sized(1000, on_lost=on_lost, constraints=(Constraint("node", Operator.IN, ("n3",)),)))
+    cluster.run(20)
+    home, host = cluster.world.hosts["n1"], cluster.world.hosts["n3"]
+    ((id_, container),) = host.containers.items()
+    result = Result(started_unix_s=container.started_unix_s, ended_unix_s=host.unix(), error="restarted")
+    host.lose_power()
+    for _ in range(2):  # The second start stands for the return of the home after a failover.
+        home.crash()
+        home.start()
+        cluster.run(900)
+    home.post(MessagesReceived("n3", next(codec.encode([Ended(id_, result)]))))
+    cluster.run(1)
+    (charged,) = cluster.agent("n1").usage()
+    assert (charged.used.core_ms, charged.used.attempts) == (pytest.approx(result.held_s * 1000, abs=1), 1)
+    assert not cluster.agent("n1").parts.home._meters._stored
