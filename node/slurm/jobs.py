@@ -82,7 +82,10 @@ class JobRow:
         held: bool = False,
         element_id: int = 0,
         task: Mapping[str, Any] | None = None,
+        part: tuple[int, int, int] | None = None,
     ) -> None:
+        self.part = part
+        """The seconds of run time, CPU time and suspension of a truncated row."""
         self.job, self.state, self.index, self.waiting, self.nodes = job, state, index, waiting, nodes
         self.start_unix_s, self.end_unix_s = start_unix_s, end_unix_s
         self.result: Mapping[str, Any] = result or {}
@@ -322,13 +325,34 @@ class JobRow:
 
     def run_s(self, now_unix_s: float | None = None) -> float:
         """Return the run time in seconds, so far or in total. As in Slurm, it excludes suspensions."""
+        if self.part is not None:
+            return self.part[0]
         if not self.start_unix_s or (self.state == "NODE_FAIL" and not self.end_unix_s):
             return 0.0
         until_s = self.end_unix_s or (now_unix_s if now_unix_s is not None else time.time())
         return max(0.0, until_s - self.start_unix_s - self.suspended_s(until_s))
 
+    def truncated(self, since_unix_s: float, until_unix_s: float) -> JobRow:
+        """Return the row with only the part of its run that lies in an interval.
+
+        The times of suspensions and resizes are not stored, so each part gets its share of them.
+        """
+        end_unix_s = self.end_unix_s or (0.0 if self.state == "NODE_FAIL" else time.time())
+        if not self.start_unix_s or end_unix_s <= self.start_unix_s:
+            return self
+        start, end = (min(max(each, since_unix_s), until_unix_s) for each in (self.start_unix_s, end_unix_s))
+        whole_s = max(1, int(end_unix_s) - int(self.start_unix_s))
+        # Shares of the total are rounded at both ends, so that adjacent intervals add up to it.
+        first, last = (min(1.0, max(0.0, (int(each) - int(self.start_unix_s)) / whole_s)) for each in (start, end))
+        totals = int(self.run_s()), self.cpu_time_s, int(self.suspended_s())
+        run_s, cpu_s, suspended_s = (round(each * last) - round(each * first) for each in totals)
+        end = end if self.end_unix_s or end < end_unix_s else 0.0
+        return self.replace(start_unix_s=start, end_unix_s=end, part=(run_s, cpu_s, suspended_s))
+
     def suspended_s(self, now_unix_s: float | None = None) -> float:
         """Return the time for which the job was suspended or frozen by preemption."""
+        if self.part is not None:
+            return self.part[2]
         if "started_unix_s" in self.result or self.end_unix_s:
             return float(self.result.get("frozen_s", 0.0))
         now_unix_s = now_unix_s or time.time()
@@ -340,6 +364,8 @@ class JobRow:
 
         The time in which a member of a gang had already finished does not count.
         """
+        if self.part is not None:
+            return self.part[1]
         if not self.end_unix_s:
             tasks = [self.task] if self.index is not None else self.job.get("listed") or ()
             resizes = () if self.is_exclusive else (each["resize"] for each in tasks if "resize" in each)

@@ -9,6 +9,7 @@ import enum
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import TypeVar
 
 import trio
@@ -246,11 +247,13 @@ async def _apply_policy(
         if groups and not await trio.to_thread.run_sync(is_in_groups, owner, groups):
             expected = f"Only members of these groups may use this partition: {', '.join(groups)}."
             raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
+    size = attrgetter("request", "limit", "limits")
+    has_same_size = previous is not None and size(spec) == size(previous)
     if previous is None or spec.queueing.account != previous.queueing.account:
         user_bounds.check_new_work(rules, policy, owner, spec)
-    elif (spec.request, spec.limit, spec.limits) == (previous.request, previous.limit, previous.limits):
+    elif has_same_size:
         return spec, []
-    if previous is not None and context.job.state is not State.PENDING:
+    if previous is not None and context.job.state is not State.PENDING and not has_same_size:
         user_bounds.check_resize(policy)
     # A site reserves less than its limits by design, and its owner cannot raise the request.
     return user_bounds.clamp(replace(policy, bursting=True) if kind is Work.SITE else policy, spec)

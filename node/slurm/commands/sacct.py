@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from math import inf
 from typing import Any
 
 from node.base.errors import ApiProblem, InvalidValue
@@ -29,6 +30,7 @@ from node.slurm.job_selection import (
 )
 from node.slurm.jobs import JobRow, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges
 
 OPTIONS = table_of(
@@ -40,6 +42,7 @@ OPTIONS = table_of(
     "federation local array help/h usage",
     optional="json yaml",
 )
+IGNORED = frozenset({"flags", "file", "completion", "env-vars"})
 NOT_ELIGIBLE = ("JobHeld", "BeginTime", "Dependency")
 """The reasons for which a pending job is not eligible to start."""
 STEP_QUERIES_MAX = 200
@@ -54,6 +57,10 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError(f"error: Invalid argument: {parsed.words[0]}")
     if "helpformat" in parsed:
         return print_fields()
+    if "timelimit-max" in parsed and "timelimit-min" not in parsed:
+        print("sacct: warning: --timelimit-max has no effect without --timelimit-min", file=sys.stderr)
+    for name in sorted(parsed.values.keys() & IGNORED):
+        print(f"sacct: warning: --{name} is not supported, and has no effect", file=sys.stderr)
     shown = list(_select_records(parsed))
     if "batch-script" in parsed:
         return _print_scripts({record.line.job["id"] for record in shown})
@@ -123,6 +130,7 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
             and _was_in_state(parsed, record.line, since_s, until_s)
         ):
             line = narrowed(record.line, elements)
+            line = line.truncated(since_s, until_s) if "truncate" in parsed else line
             yield from (
                 record._replace(line=each) for each in (one_row_per_element(line) if "array" in parsed else [line])
             )
@@ -198,6 +206,9 @@ def _passes_filters(parsed: ParsedOptions, record: AccountingRecord) -> bool:
     return (
         _within(parsed.get("nnodes"), line.node_count)
         and _within(parsed.get("ncpus"), line.cpus)
+        and _has_time_limit(parsed, line.asked.get("time_limit_s") or inf)
+        and line.reason.lower() in [each.lower() for each in parsed.each("reason") or [line.reason]]
+        and set(parsed.each("constraints")) <= set(re.split(r"[&|()]", line.features))
         and _has_group(parsed.each("group") + parsed.each("gid"), line.asked.get("gid") or 0)
     )
 
@@ -210,6 +221,14 @@ def _within(range_text: str, count: int) -> bool:
     if not first.isdecimal() or not (last or first).isdecimal():
         raise OptionError(f"error: Invalid number or range: {range_text}")
     return int(first) <= count <= int(last or first)
+
+
+def _has_time_limit(parsed: ParsedOptions, limit_s: float) -> bool:
+    """Apply -k and -K. As in Slurm, -k alone selects exactly that limit."""
+    bounds = [
+        parse_time(parsed.get(name), name) or inf for name in ("timelimit-min", "timelimit-max") if name in parsed
+    ]
+    return "timelimit-min" not in parsed or bounds[0] <= limit_s <= bounds[-1]
 
 
 def _has_group(groups: Sequence[str], gid: int) -> bool:

@@ -89,7 +89,8 @@ def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
         f"CPU Efficiency: {_percent(use.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
         f"Job Wall-clock time: {format_elapsed(use.longest_s)}",
         f"Memory Utilized: {_size(use.peak_bytes)}",
-        f"Memory Efficiency: {_percent(use.peak_bytes, requested_bytes)} of {_size(requested_bytes)}",
+        f"Memory Efficiency: {_percent(use.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
+        + " per node" * (line.node_count > 1),
     ]
 
 

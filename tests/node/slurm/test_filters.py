@@ -63,6 +63,10 @@ def test_squeue_only_job_state_prints_only_states(capsys: pytest.CaptureFixture[
         ("--group=root", True),
         ("--gid=77", False),
         ("--wckeys=x", False),
+        ("--reason=None", True),
+        ("--reason=Priority", False),
+        ("--constraints=ib", False),
+        ("--timelimit-min=5", False),
     ],
 )
 def test_sacct_applies_filter(words: str, matches: bool, capsys: pytest.CaptureFixture[str]) -> None:
@@ -135,3 +139,13 @@ def test_sacct_state_filter_finds_cancelled_elements_of_unfinished_array(
     monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [summary])
     assert sacct.main(["-aXnP", "-o", "jobid", "-s", "CA", "-S", "2020-01-01", "-E", "now"]) == 0
     assert capsys.readouterr().out == "7_[9]\n"
+
+
+def test_sacct_truncates_a_job_to_the_interval(capsys: pytest.CaptureFixture[str]) -> None:
+    AgentClient().jobs()[0]["listed"] = [{"index": 0, "attempt": 1, "node": "n1", "state": "running"}]
+    for start, end in (("2020-01-01", "2020-01-02"), ("2020-01-02", "2020-01-02T00:00:10")):
+        assert sacct.main(["-XnaPT", "-S", start, "-E", end, "-o", "start,end,elapsedraw,cputimeraw"]) == 0
+    assert capsys.readouterr().out.split() == [
+        "2020-01-01T00:00:00|2020-01-02T00:00:00|86400|345600",
+        "2020-01-02T00:00:00|2020-01-02T00:00:10|10|40",
+    ]
