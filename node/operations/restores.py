@@ -25,7 +25,7 @@ from node.operations.program import (
 )
 from node.operations.services import AwaitServices, Scale
 from node.operations.volumes import await_release, is_unavailable, require_node, run_transfer, volumes_of
-from scheduler.model.formatting import format_duration
+from scheduler.model.formatting import abbreviate_list, format_duration
 from scheduler.model.system_container import describe_volume
 
 VOLUMES_MAX = 200
@@ -97,6 +97,7 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     for name in dict.fromkeys(body.volumes):
         steps.append((yield from _step(name, (yield from user_name(owner)), body)))
     restored = {(each.owner, each.name) for each in steps}
+    left = {(each["owner"], each["name"]) for each in (yield API.list_volumes(owner=owner)) if is_unavailable(each)}
     services = [
         each
         for each in (yield API.list_services(owner=owner))
@@ -104,17 +105,26 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     ]
     # A volume that was given up can already be in use again, so the services of lost volumes are stopped too.
     stop = [Scale(each["name"], 0, owner=each["owner"]) for each in services]
-    start = [Scale(each["name"], each["replicas"], True, owner=each["owner"], when=When.ALWAYS) for each in services]
-    by_owner: list[Step] = []
-    for user in dict.fromkeys(each["owner"] for each in services):  # The memo has the services by name only.
-        own = [each for each in start if each.owner == user]
-        by_owner += [*own, AwaitServices(tuple(each.name for each in own), owner=user)]
+    has_many_owners = len({each["owner"] for each in services}) > 1
+    start: list[Step] = []
+    awaited: dict[str, list[str]] = {}
+    for each in services:
+        key = f"{each['owner']}/{each['name']}" if has_many_owners else each["name"]
+        start.append(Scale(each["name"], each["replicas"], True, key, owner=each["owner"], when=When.ALWAYS))
+        if lacking := [name for name in each["volumes"] if (each["owner"], name) in left - restored]:
+            yield warning(
+                f"{key} cannot start without the {describe_volume(lacking[0])}, which is not restored. To start it "
+                f"with an empty one, run `fofoca volume rm --lost --owner {each['owner']} {lacking[0]}`."
+            )
+        else:
+            awaited.setdefault(each["owner"], []).append(key)
+    waits = [AwaitServices(tuple(keys), owner=user) for user, keys in awaited.items()]
     backups = [BackUpVolume(each.name, owner=each.owner, when=When.ALWAYS) for each in steps if body.at_unix_s]
-    return Plan([*stop, *steps, *by_owner, *backups], [each["name"] for each in services])
+    return Plan([*stop, *steps, *start, *waits, *backups], [each["name"] for each in services])
 
 
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
-    host, steps, skipped = body.lost_host, [], []
+    host, steps, skipped, without_backups = body.lost_host, [], [], []
     volumes = [each for each in (yield API.list_volumes(owner=owner)) if each["node"] == host]
     if not (lost := [each for each in volumes if is_unavailable(each)]):
         reason = "its volumes are available" if volumes else "it has none. Run `fofoca volume ls`"
@@ -125,10 +135,16 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
         except ApiProblem as error:
             if error.status not in (404, 409):
                 raise
-            skipped.append(f"{each['owner']}'s {describe_volume(each['name'])} is not restored. {error}")
-            yield warning(skipped[-1])
+            if error.status == 404:
+                without_backups.append(f"{each['owner']}/{each['name']}")
+            else:
+                skipped.append(f"{each['owner']}'s {describe_volume(each['name'])} is not restored. {error}")
+    if without_backups:
+        skipped.append(f"These volumes have no backups, and are not restored: {abbreviate_list(without_backups, 50)}.")
     if not steps:
         raise problem(f"No volume of {host} has a reachable backup. {' '.join(skipped[:3])}", FAILED)
+    for text in skipped:
+        yield warning(text)
     return steps
 
 

@@ -48,11 +48,12 @@ class Deploy(Step, frozen=True):
 
 
 class Scale(Step, frozen=True):
-    """Set the number of a service's instances."""
+    """Set the number of a service's instances. `key` replaces the name in the memo, if several owners have services."""
 
     name: str
     replicas: int
     shared: bool = False
+    key: str = ""
 
     @property
     def title(self) -> str:
@@ -60,7 +61,7 @@ class Scale(Step, frozen=True):
 
     def perform(self, memo: Document) -> Program[None]:
         query = {"shared": 1 if self.shared else None, "owner": self.owner}
-        remember(memo, self.name, (yield API.scale_service(self.name, self.replicas, **query)))
+        remember(memo, self.key or self.name, (yield API.scale_service(self.name, self.replicas, **query)))
 
 
 class RollBack(Step, frozen=True):

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from node.base.errors import Conflict
 from scheduler.model.job import JobSpec
+from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.spec.files import Files
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name
+from scheduler.placement.fit import fits
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
 from scheduler.scheduler import Scheduler
@@ -29,10 +31,27 @@ def related(specs: Sequence[JobSpec], volumes: Collection[str], name: str) -> tu
         names = grown
 
 
+def awaited_demand(machine: Scheduler, node_of: Callable[[str, str], str], now: float) -> dict[str, Resources]:
+    """Return, by node, the requests of the services that can only start there, and that have no placed instance.
+
+    A restore or drain moves several volumes before their services start. The nodes' reports do not show this demand.
+    """
+    demand: dict[str, Resources] = {}
+    for view in machine.services("", now):
+        spec = view.service.spec_of(view.service.version)
+        if spec is not None and spec.files.personal_volumes and not any(each.node for each in view.instances):
+            node = node_of(view.service.owner, next(iter(spec.files.personal_volumes)))
+            demand[node] = demand.get(node, NOTHING) + spec.request * max(1, view.service.replicas)
+    return demand
+
+
 def candidates(
-    machine: Scheduler, owner: str, name: str, stored: Mapping[str, str], providers: Sequence[str], now: float
-) -> list[str]:
-    """Return the nodes to which a volume can go, the best first. `stored` has the nodes of the owner's volumes.
+    machine: Scheduler, owner: str, name: str, stored: Mapping[str, str], providers: Sequence[str], now: float,
+    awaited: Mapping[str, Resources],
+) -> list[str]:  # fmt: skip
+    """Return the nodes to which a volume can go, the best first.
+
+    `stored` has the nodes of the owner's volumes, and `awaited` is the result of `awaited_demand`.
 
     If related volumes are on another node, only that node qualifies. Otherwise a node must accept tasks and meet the
     constraints of the volume's services. Snapshots on unreachable hosts are ignored, because a container runs without
@@ -57,7 +76,9 @@ def candidates(
     for spec in specs:
         has_capacity = machine.nodes_for_stored_work(replace(spec, files=Files()))
         nodes = sorted((each for each in nodes if each in has_capacity), key=lambda each: not has_capacity[each])
-    return nodes
+    needed = sum((spec.request for spec in specs), NOTHING)
+    free = {each.node: each.permitted - each.committed for each in accepting}
+    return sorted(nodes, key=lambda each: not fits(needed + awaited.get(each, NOTHING), free[each]))
 
 
 def is_reachable_host(node: NodeStatus) -> bool:

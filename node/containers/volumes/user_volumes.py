@@ -40,7 +40,7 @@ from node.base.errors import (
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import NAME, VolumeError
 from node.containers.volumes import directories, staging, subdirectories
-from node.containers.volumes.destinations import candidates, is_reachable_host
+from node.containers.volumes.destinations import awaited_demand, candidates, is_reachable_host
 from node.containers.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
 from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode
 from node.peers.rpc import Peers
@@ -304,9 +304,8 @@ class UserVolumes:
         assert self._machine is not None, "`follow` is called before requests are served"
         stored, providers = {each.name: each.node for each in self.registry.of(owner)}, _providers(self._machine)
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
-        nodes = (
-            [requested] if requested else candidates(self._machine, owner, name, stored, providers, trio.current_time())
-        )
+        awaited = awaited_demand(self._machine, self.registry.node_of, now := trio.current_time())
+        nodes = [requested] if requested else candidates(self._machine, owner, name, stored, providers, now, awaited)
         for node in nodes:
             try:
                 await self._peers.call(node, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)

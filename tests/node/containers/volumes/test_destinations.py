@@ -13,7 +13,7 @@ def destinations(name, stored):
     cluster = Cluster()
     cluster.world.hosts["n3"].lose_power()
     cluster.run(30)
-    return sorted(candidates(cluster.agent("n1"), "ana", name, stored, ["n1", "n2", "n3"], 0.0))
+    return sorted(candidates(cluster.agent("n1"), "ana", name, stored, ["n1", "n2", "n3"], 0.0, {}))
 
 
 @pytest.mark.parametrize(
@@ -31,3 +31,10 @@ def test_container_follows_only_its_reachable_snapshots(stored, expected):
 def test_snapshot_of_an_unreachable_container_names_the_volume_to_give_up():
     with pytest.raises(Conflict, match=r"`fofoca volume rm --lost container\.box`"):
         destinations("container.box.backup", {"container.box": "n3"})
+
+
+@pytest.mark.parametrize(("taken", "first"), [("n1", "n2"), ("n2", "n1")])
+def test_volume_avoids_the_node_that_stopped_services_will_fill(taken, first):
+    cluster = Cluster()
+    awaited = {taken: cluster.world.hosts[taken].capacity * 2}
+    assert candidates(cluster.agent("n1"), "ana", "data", {}, ["n1", "n2"], 0.0, awaited)[0] == first
