@@ -24,10 +24,10 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 class Client:
     """A keep-alive connection to a node's API that sends pre-encoded requests and parses as little as possible."""
 
-    def __init__(self, node: int = 0) -> None:
+    def __init__(self, node: int = 0, token: str = "") -> None:
         lab = record.load()
         assert lab is not None
-        self._token = lab.token
+        self._token = token or lab.token
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.connect(lab.nodes[node].api_socket)
         self._unread = b""
@@ -78,13 +78,13 @@ def command() -> str:
 
 
 @contextmanager
-def lab(nodes: int, cpus: int, runtime: str) -> Iterator[Client]:
+def lab(nodes: int, cpus: int, runtime: str, *more: str) -> Iterator[Client]:
     """Start a lab, yield a client for its first node, and remove the lab afterwards.
 
     Like any lab of three or more nodes, it is highly available unless FOFOCA_LAB_HA is 0 or etcd is missing.
     """
     os.environ.setdefault("FOFOCA_LAB", "bench")
-    options = ["--nodes", str(nodes), "--cpu", str(cpus), "--memory", "8G", "--runtime", runtime]
+    options = ["--nodes", str(nodes), "--cpu", str(cpus), "--memory", "8G", "--runtime", runtime, *more]
     subprocess.run([command(), "lab", "up", *options], check=True, stdout=subprocess.DEVNULL)
     try:
         time.sleep(1.0)

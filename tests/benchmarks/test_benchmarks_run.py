@@ -132,7 +132,14 @@ def test_backtest_benchmark_runs(tmp_path):
 
 @pytest.mark.parametrize(
     "script",
-    ["headline.py", "queue/etcd_memory.py", "gateway/density.py", "overcommit/real_node.py", "sim/check_pyss.py"],
+    [
+        "headline.py",
+        "queue/aged.py",
+        "queue/etcd_memory.py",
+        "gateway/density.py",
+        "overcommit/real_node.py",
+        "sim/check_pyss.py",
+    ],
 )
 def test_benchmark_that_needs_other_software_or_hours_of_history_starts(script):
     assert "usage:" in run(f"{script} --help")
