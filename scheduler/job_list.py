@@ -91,7 +91,7 @@ def select_in_batches(jobs: JobTable, job_filter: JobFilter) -> Iterator[list[Jo
             {job.id: job for job, _ in named}.values(), key=lambda job: job.id, reverse=job_filter.newest_first
         )
     else:
-        candidates = list(jobs.values())
+        candidates = list((jobs if job_filter.owner is None else jobs.by_owner.get(job_filter.owner, {})).values())
         if job_filter.newest_first:
             candidates.reverse()
     remaining = len(candidates) if job_filter.limit is None else job_filter.limit

@@ -492,6 +492,8 @@ class Agent:
         base.members.remove_host = remove_once
         parts.usage_copies.follow()
         nursery.start_soon(parts.usage_copies.run)
+        if parts.home.activity is not None:
+            nursery.start_soon(parts.home.activity.run)
         nursery.start_soon(parts.host_removal.resolve_dependencies)
         nursery.start_soon(parts.handlers.run_claims.run, self._location)
         if self._failover_host:

@@ -63,6 +63,7 @@ from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.disk_space import DiskSpace, NewWorkCheck
 from node.driver.driver import SchedulerDriver
+from node.driver.home_activity import HomeActivity
 from node.driver.home_registry import HomeRegistry
 from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
@@ -369,6 +370,7 @@ class Assembly:
         load = LoadHistory(self._directory.load, machine, build_base.gossip)
         meter = self.containers.meter(build_base)
         nursery.start_soon(self.containers.follow_devices, build_base, services.devices, meter)
+        home.activity = HomeActivity(build_base.peers.name, build_base.store, machine)
         usage_copies = UsageCopies(build_base.store, driver)
         read_ledger = partial(read_home, self._config.ledger, self._config.cluster.name, locator=locator)
         return SchedulerParts(

@@ -23,6 +23,7 @@ from node.containers.volumes import implied
 from node.containers.volumes.project_plan import plan_together
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.driver import SchedulerDriver
+from node.driver.home_activity import HomeActivity
 from node.peers.rpc import Peers
 from scheduler.core.records import SETTINGS
 from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
@@ -81,6 +82,7 @@ class HomeService:
         """Passes an event to the scheduler unchanged, and returns its result once that is durable."""
         self.on_submitted: Callable[[Sequence[JobSpec]], Awaitable[None]] | None = None
         """Called with the resolved specs of accepted jobs, before their IDs are returned."""
+        self.activity: HomeActivity | None = None
         self._driver = driver
         self._images = images
         self._secrets = secrets
@@ -126,7 +128,10 @@ class HomeService:
                 await self.check_service_limits((service_key(event.owner, event.name), event.spec, event.replicas))
                 if event.spec.files.personal_volumes:
                     await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
-        return await self.request(event)
+        result = await self.request(event)
+        if self.activity is not None:
+            await self.activity.announce()
+        return result
 
     async def _provide_job_volumes(self, event: SubmitJob | SubmitJobs) -> None:
         """Run the scheduler's checks, and create the new volumes of the jobs that are not repeated submissions."""
@@ -434,6 +439,8 @@ class HomeService:
 
     def changed(self, job_id: int) -> None:
         self._waiting.pop(job_id, ParkingLot()).unpark_all()
+        if self.activity is not None:
+            self.activity.on_job_changed()
 
     async def _resolve_image(self, owner: str, spec: JobSpec) -> JobSpec:
         if spec.image == HOST_IMAGE:

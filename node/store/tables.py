@@ -75,6 +75,11 @@ class Table(Generic[V]):
         if value != self.get(name):
             self._store.offer_soon([self._successor(name, value)], announce=announce)
 
+    async def send(self, name: str) -> None:
+        """Send an offered object to all reachable nodes, and wait for their responses."""
+        if (record := self._store.cache.replica.get(f"{self._kind}/{name}")) is not None:
+            await self._store.offer([record])
+
     def _successor(self, name: str, value: V | None) -> Record:
         key = f"{self._kind}/{name}"
         return successor(key, self._store.cache.replica.get(key), b"" if value is None else encode(value), time.time())

@@ -591,6 +591,10 @@ class Home(Component):
 
     # --- Retention
 
+    @property
+    def has_unfinished_jobs(self) -> bool:
+        return len(self._jobs) > len(self._retention)
+
     def _drop(self, fx: Effects, job_id: int) -> None:
         self._on_stopped(fx, job_id)
         job = self._jobs.remove(job_id)
@@ -599,7 +603,7 @@ class Home(Component):
         self.quotas.update_job(job)
         self.queue_client.remove(job_id)
         self.usage.drop(fx, job_id)
-        self._meters.drop(job_id)
+        self._meters.drop(fx, job_id)
         self._retention.drop(fx, job)
         self.intake.forget(fx, job)
 

@@ -16,14 +16,18 @@ class JobTable(dict[int, Job]):
         super().__init__()
         self._arrays: defaultdict[int, list[int]] = defaultdict(list)
         """The sorted IDs of the arrays whose elements have IDs, by node number."""
+        self.by_owner: dict[str, dict[int, Job]] = {}
 
     def add(self, job: Job) -> None:
         if _has_elements(job):
             insort(self._arrays[home_number(job.id)], job.id)
-        self[job.id] = job
+        self[job.id] = self.by_owner.setdefault(job.record.owner, {})[job.id] = job
 
     def remove(self, job_id: int) -> Job:
         job = self.pop(job_id)
+        del (owned := self.by_owner[job.record.owner])[job_id]
+        if not owned:
+            del self.by_owner[job.record.owner]
         if _has_elements(job):
             ids = self._arrays[home_number(job_id)]
             del ids[bisect_right(ids, job_id) - 1]

@@ -36,6 +36,9 @@ class JobRetention(Component):
         self._dropped: deque[tuple[int, Iterator[int]]] = deque()
         self._timers.handle(sweep=self.on_sweep_timer)
 
+    def __len__(self) -> int:
+        return self._jobs
+
     def add(self, job: Job) -> list[int]:
         """Register a finished job, and return the jobs that must be dropped as a result, oldest first."""
         owner = job.record.owner

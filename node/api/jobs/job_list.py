@@ -96,6 +96,9 @@ async def list_jobs(context: RequestContext) -> Response:
         return await _response(summaries)
     states = node_documents.states(services)
     target_homes = {issuing_home(services, each) for each in job_filter.ids} - {""} if job_filter.ids else set(states)
+    if not job_filter.ids and (activity := services.jobs.activity) is not None:
+        alive = {name for name, state in states.items() if state in REACHABLE_STATES}
+        target_homes = activity.homes_for(job_filter, target_homes, alive)
     archived = node_documents.archived_homes(services, target_homes if job_filter.ids else None)
     others = {name: states.get(name, "") for name in target_homes if name != services.node and name not in archived}
     responses, missing = await fan_out(context, [name for name, state in others.items() if state in REACHABLE_STATES])

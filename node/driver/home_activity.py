@@ -1,0 +1,87 @@
+"""Record which nodes are the home of recent jobs, so that a job list need not call every node of a large cluster.
+
+Each home that has jobs stores one time in the cluster store: it has no job that was unfinished after that time. The
+time is infinite while the home is in use. A home therefore writes only when it becomes busy or has long been idle.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from math import inf
+
+import trio
+
+from node.base.aligned_sleep import aligned_sleep
+from node.store.store import Store
+from node.store.tables import Kind, Table
+from scheduler import Scheduler
+from scheduler.job_list import JobFilter
+from scheduler.model.cluster_version import CURRENT
+
+BUSY_UNTIL = Kind("home-activity", float)
+NODES_CALLED_MAX = 16
+"""A list calls all nodes of a cluster up to this size, which is cheap and does not depend on replication."""
+CHECK_S, IDLE_S = 10.0, 600.0
+ANNOUNCE_S = 1.0
+"""How long a submission waits for the other nodes to learn that its home is busy."""
+CLOCK_SKEW_S = 60.0
+
+
+class HomeActivity:
+    """Publishes the activity of the home `node`, and selects the homes that a list must call."""
+
+    def __init__(self, node: str, store: Store, machine: Scheduler) -> None:
+        self._node, self._machine = node, machine
+        self._table = Table(store, BUSY_UNTIL)
+        self._changed_s = trio.current_time()
+        self._checks = 0
+        """The checks since the cluster version allowed this record. By the fourth, every home has written its own."""
+        self._is_announced = False
+        self._announcing = trio.Lock()
+
+    def on_job_changed(self) -> None:
+        self._changed_s = trio.current_time()
+        if self._table.get(self._node) != inf and self._machine.parts.version.allows(CURRENT):
+            self._table.offer_soon(self._node, inf, announce=True)
+            self._is_announced = False
+
+    async def announce(self) -> None:
+        """Make sure that a list on any node includes the job that was just submitted."""
+        if self._is_announced or self._machine.parts.view.alive_count <= NODES_CALLED_MAX:
+            return
+        async with self._announcing:
+            if not self._is_announced:
+                with trio.move_on_after(ANNOUNCE_S):
+                    await self._table.send(self._node)
+                self._is_announced = True
+
+    async def run(self) -> None:
+        """Keep this home's record up to date, until cancelled."""
+        while True:
+            if self._machine.parts.version.allows(CURRENT):
+                self._check()
+            await aligned_sleep(CHECK_S)
+
+    def _check(self) -> None:
+        self._checks += 1
+        home, stored = self._machine.parts.home, self._table.get(self._node)
+        if home.has_unfinished_jobs or (home.jobs and stored is None):
+            self.on_job_changed()
+        elif stored == inf and trio.current_time() - self._changed_s >= IDLE_S:
+            self._table.offer_soon(self._node, time.time())
+
+    def homes_for(self, job_filter: JobFilter, nodes: Collection[str], alive: Collection[str]) -> set[str]:
+        """Return the nodes that may have jobs which match a filter.
+
+        A node that is not `alive` may have failed before it could publish its record.
+        """
+        if len(nodes) <= NODES_CALLED_MAX or self._checks < 4:
+            return set(nodes)
+        is_unfinished = bool(job_filter.states) and not any(state.final for state in job_filter.states)
+        since_unix_s = inf if is_unfinished else max(job_filter.since_unix_s, job_filter.active_since_unix_s)
+        return {
+            node
+            for node in nodes
+            if node not in alive or ((until := self._table.get(node)) and until + CLOCK_SKEW_S >= since_unix_s)
+        }
