@@ -85,7 +85,7 @@ class _CacheDecorator:
 
 _CACHED: Any = type(lru_cache(int))
 _BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer"}
-_SPECIAL = frozenset({*_BUFFERS, Stored, _Indirect})
+_SPECIAL = frozenset({*_BUFFERS, Stored, _Indirect, type})
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -102,6 +102,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self._needs.setdefault(value, len(self._needs))
         if type(value) not in _SPECIAL or (references := self._references) is None:
             return None
+        if isinstance(value, type):
+            if not _is_importable_warning(value):
+                return None
+            references.modules.add(value.__module__)
+            return "warning", f"{value.__module__}:{value.__name__}", 0
         if isinstance(value, _Indirect):
             return "pickle", value.name, 0
         if isinstance(value, Stored):
@@ -138,6 +143,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return function, tuple(
             code.co_filename if flag else each for each, flag in zip(arguments, is_placeholder, strict=True)
         )
+
+
+def _is_importable_warning(kind: type) -> bool:
+    by_value = ("builtins", "__main__", *cloudpickle.list_registry_pickle_by_value())
+    is_named = issubclass(kind, Warning) and kind.__module__.partition(".")[0] not in by_value
+    return is_named and getattr(sys.modules.get(kind.__module__), kind.__name__, None) is kind
 
 
 def _defining_module(value: object) -> list[str]:

@@ -97,7 +97,8 @@ class _Initializer:
     """Runs the initializer once, and shares the global variables and class attributes that it uses with the calls.
 
     cloudpickle gives these the values that they have in the client whenever it loads a call. Those replace the
-    process's own values only if the client has changed them in the meantime.
+    process's own values only if the client has changed them in the meantime, and never those that the initializer
+    has assigned.
     """
 
     def __init__(self) -> None:
@@ -122,6 +123,9 @@ class _Initializer:
             spaces: list[Any] = [*self._namespaces.values(), *classes]
             names = ((space, name) for space in spaces for name in space if not name.startswith("__"))
             self._received = {(id(space), name): _comparable(space[name]) for space, name in names}
+            for each in unpickler.definitions:  # Identity does not reveal the assignment of the same object.
+                for name in _assigned_globals(getattr(each, "__code__", None)):
+                    self._received.pop((id(each.__globals__), name), None)
             self._call, self._spaces, self._is_outdated = (function, args), spaces, True
         self._is_done = True
         self.refresh()
@@ -129,7 +133,11 @@ class _Initializer:
     def refresh(self) -> None:
         """Call the initializer if it has not succeeded yet, or if the client has replaced a value that it had made."""
         if self._is_outdated:
+            before = [(space, name, space[name]) for space in self._spaces for name in space]
             self._call[0](*self._call[1])
+            for space, name, value in before:
+                if name in space and space[name] is not value:
+                    self._received.pop((id(space), name), None)
             self._is_outdated = False
             self._owned = [(space, name) for space in self._spaces for name in space]
 
@@ -151,6 +159,14 @@ class _Initializer:
                     self._call = _rebound(self._call[0], self._call[1], own, namespace[name])
                 return
         namespace[name] = own
+
+
+def _assigned_globals(code: Any) -> Iterator[str]:
+    import dis
+
+    for each in dis.get_instructions(code) if code is not None else ():
+        if each.opname == "STORE_GLOBAL":
+            yield each.argval
 
 
 def _rebound(function: Any, args: Iterable[object], old: object, new: object) -> tuple[Any, list[object]]:
@@ -224,10 +240,19 @@ class _Unpickler(pickle.Unpickler):
 
         return define
 
+    def _warning_class(self, module: str, name: str) -> object:
+        """Return a warning category, or a substitute. scikit-learn sends all filters, including those of a notebook."""
+        try:
+            return self.find_class(module, name)
+        except (ImportError, AttributeError):
+            return type(name, (Warning,), {})
+
     def persistent_load(self, reference: int | tuple[str, str, int]) -> object:
         if isinstance(reference, int):
             return _load_need(self._needs[reference])
         kind, name, identity = reference
+        if kind == "warning":
+            return self._warning_class(*name.split(":"))
         if kind == "stored" and name in _stored:
             return _stored[name]
         with open(_path(f"{OBJECTS}/{name}"), "rb") as file:

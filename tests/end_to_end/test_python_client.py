@@ -8,6 +8,7 @@ import importlib
 import itertools
 import json
 import os
+import pickle
 import re
 import stat
 import subprocess
@@ -317,6 +318,24 @@ def state(): return triangle(ARGS.limit), MODEL, CACHE, State.model
         assert pool.submit(script["state"]).result(TIMEOUT_S) == (3, 1, {"a": 1}, 1)
         script["CACHE"]["b"] = 0
         assert pool.submit(script["state"]).result(TIMEOUT_S) == (3, 2, {"a": 2, "b": 0}, 2)
+
+
+@pytest.mark.parametrize("before", [None, "a"])
+def test_variable_that_the_initializer_assigns_belongs_to_the_process(client: library.Client, before) -> None:
+    source = "def setup(value):\n global path\n path = value\ndef state(): return path"
+    exec(source, script := {"__name__": "__main__", "path": before})
+    with library.Executor(client, cpu=0.1, initializer=script["setup"], initargs=["a"]) as pool:
+        assert pool.submit(script["state"]).result(TIMEOUT_S) == "a"
+        script["path"] = "b"
+        assert pool.submit(script["state"]).result(TIMEOUT_S) == "a"
+
+
+def test_warning_filter_of_a_package_that_tasks_lack_is_harmless(client: library.Client, monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "notebook_only", module := type(sys)("notebook_only"))
+    exec("class Provisional(Warning): pass", vars(module))
+    with library.Executor(client, cpu=0.1) as pool:
+        assert pool.submit(issubclass, module.Provisional, Warning).result(TIMEOUT_S)
+        assert pool.submit(str, pickle.UnpicklingError).result(TIMEOUT_S) == str(pickle.UnpicklingError)
 
 
 def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, monkeypatch) -> None:
