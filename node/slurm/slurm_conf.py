@@ -37,7 +37,7 @@ NOT_IMPORTED = {
     "nodename": {"weight": "node ordering", "corespeccount": "cores reserved for the system",
                  "memspeclimit": "memory reserved for the system"},
     "partitionname": {"allowgroups": "access by group", "allowqos": "access by QOS", "qos": "partition QOS",
-                      "maxnodes": "maximum nodes per job", "oversubscribe": "processor sharing",
+                      "maxnodes": "maximum nodes per job", "oversubscribe": "sharing of nodes or processors",
                       "priorityjobfactor": "partition priority weight", "exclusiveuser": "exclusive nodes per user",
                       "denyaccounts": "denied accounts", "maxcpuspernode": "CPU limit per node"},
     "": {"jobsubmitplugins": "site-specific submission rules",
@@ -78,6 +78,13 @@ class SlurmSite:
     """The global parameters, by their names in lower case."""
     not_taken_live: list[str] = field(default_factory=list)
     """The part of `not_taken` that also affects a live cluster, and that `partitions` and `rules` do not show."""
+
+    @property
+    def whole_node_partitions(self) -> set[str]:
+        """The partitions that give each job whole nodes."""
+        is_linear = self.rules.get("selecttype", "").lower() == "select/linear"
+        modes = {each["partitionname"]: each.get("oversubscribe", each.get("shared", "")) for each in self.partitions}
+        return {name for name, mode in modes.items() if is_linear or mode.lower() == "exclusive"}
 
     def skip(self, text: str) -> None:
         self.not_taken.append(text)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
@@ -11,7 +11,7 @@ from sim.planning.scenario import Scenario
 from sim.purchase.calibration import JOBS_MIN, recorded_delays
 from sim.purchase.causes import UNEXPLAINED, Causes
 from sim.purchase.demand import unknown_jobs
-from sim.purchase.offers import partition_members
+from sim.purchase.offers import Offer, partition_members
 from sim.purchase.request import WaitTarget
 from sim.replay.jobs import AGENTS
 from sim.replay.workload import Workload
@@ -42,6 +42,7 @@ MISSING_INPUTS = {
     "real_demand": "If those jobs were mistakes, remove their rows. If they are pending, export again later.",
     "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --retire.",
     "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
+    "node_size": "Give the node type the cores and memory of today's nodes, and express its advantage with speed=.",
     "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
 }
 """How to supply each input whose lack can prevent an answer."""
@@ -188,6 +189,24 @@ def unrunnable_doubts(ample: Scenario, metrics: Sequence[WaitTarget]) -> Iterato
         jobs = work.select([job for job in range(len(work)) if metric.applies(work, job)])
         if ample.with_workload(jobs).queue().refusals(jobs).total() == len(jobs):
             yield Doubt(f"No job of partition {metric.partition} can run on an existing or offered node.", ["offers"])
+
+
+def size_doubts(today: Scenario, bought: Iterable[Offer]) -> Iterator[Doubt]:
+    """Yield a doubt for each bought type whose size is new to a partition in which jobs receive whole nodes.
+
+    A replay gives each job its recorded cores, so it would run several such jobs on a larger node.
+    """
+    members, sizes = partition_members(today), {each.name: each.processors for each in today.hosts}
+    for offer in bought:
+        for name in sorted(today.source.whole_nodes):
+            existing = {sizes[each] for each in members.get(name, sizes)}
+            if (name in offer.partitions or name not in members) and offer.node.cpu_milli // 1000 not in existing:
+                reason = (
+                    f"Jobs{f' in partition {name}' if name else ''} receive whole nodes, and the history does not show "
+                    f"how they would use the {offer.node.cpu_milli // 1000} cores of a {offer.node.name} node."
+                )
+                yield Doubt(reason, ["node_size"])
+                break
 
 
 def _paired_waits(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 from math import ceil
 from random import Random
 
@@ -17,7 +18,7 @@ from sim.purchase.calibration import CALIBRATED, PLAIN, WaitModel
 from sim.purchase.causes import CAUSES, Attribution, Causes, free_changes, without_limits
 from sim.purchase.confidence import ConfidentSearch, trials_needed
 from sim.purchase.demand import Load, service_loads, unknown_jobs, with_unserved
-from sim.purchase.doubts import Doubt, unrunnable_doubts, unserved_doubts
+from sim.purchase.doubts import Doubt, size_doubts, unrunnable_doubts, unserved_doubts
 from sim.purchase.evidence import weigh_evidence
 from sim.purchase.forecasts import Forecast, Forecaster, Progress, Trial, can_replay
 from sim.purchase.future import Future, future_of, place_services, retired_nodes
@@ -113,6 +114,7 @@ class _Planner:
                 reason = "A purchase meets the targets only if the unexplained waits of the history disappear."
                 models, doubts = evidence.models[:1], doubts or [Doubt(reason, ["holds"])]
         history, chosen = self._history(models[0]), fleet or self._nothing
+        doubts += size_doubts(self._today, compress(request.offers, chosen))
         self._forecast_evidence(history, chosen)
         by_month = self._months(history)
         return PurchasePlan(

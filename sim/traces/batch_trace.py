@@ -52,6 +52,8 @@ class BatchTrace(NamedTuple):
     """The time of the first submission, or 0 if the trace has relative times."""
     unserved: Sequence[Unserved] | None = None
     """The jobs that waited in vain, or None if the format cannot distinguish them from other jobs that never ran."""
+    whole_nodes: frozenset[str] = frozenset()
+    """The partitions in which jobs received whole nodes, so that their sizes depend on the nodes of that time."""
 
     @property
     def details(self) -> Mapping[int, Details]:

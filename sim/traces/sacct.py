@@ -21,6 +21,7 @@ times decrease within the hour that is repeated in autumn, the reader assumes th
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import chain
@@ -83,6 +84,8 @@ SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"
     COLUMNS["job"]
 )
 """Columns that identify sacct output. A job ID column is not sufficient, because other programs write one too."""
+ROUNDED_MAX = 0.1
+"""The share of a partition's core time above which its jobs count as receiving whole nodes."""
 ADVICE = "; run sacct with --parsable2 and without --noheader, or add --mapping if the file is not sacct output"
 _CPUS = re.compile(rf"(?:^|,)cpu=(\d{{1,{DIGITS_MAX}}})(?:,|$)")
 _ELEMENTS = re.compile(r"(\d{1,9})(?:-(\d{1,9})(?::([1-9]\d{0,8}))?)?")
@@ -115,6 +118,7 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
     findings = Findings(path, strict)
 
     unserved: dict[tuple[str, int], Unserved] = {}
+    whole_nodes: set[str] = set()
 
     def read(decimal_ids: bool = False) -> list[TraceRow]:
         nonlocal unserved
@@ -122,6 +126,7 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
             _report_unused_columns(findings, table.names)
             reader = _Reader(findings, table, decimal_ids)
             rows, unserved = table.read(reader.parse_row), reader.unserved
+        whole_nodes.update(name for name, each in reader.rounded_s.items() if each > ROUNDED_MAX * reader.core_s[name])
         if reader.steps and not rows and reader.steps == reader.decimals:
             findings.assume(
                 "all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps"
@@ -138,7 +143,8 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
     for row in rows:  # A job can be pending in one dump and have run in the next.
         assert isinstance(row.key, tuple)
         unserved.pop(row.key[:2], None)
-    return batch_trace(findings, _mark_requeued(rows), processors, unserved.values())
+    trace = batch_trace(findings, _mark_requeued(rows), processors, unserved.values())
+    return trace._replace(whole_nodes=frozenset(whole_nodes))
 
 
 def _shifted(row: TraceRow, job: Job) -> TraceRow:
@@ -180,6 +186,8 @@ class _Reader:
         self._rows = RowBuilder()
         self.steps = self.decimals = 0
         self.unserved: dict[tuple[str, int], Unserved] = {}
+        self.core_s, self.rounded_s = Counter[str](), Counter[str]()
+        """By partition, the core time of all jobs, and of those that received more than twice their request."""
         self._decimal_ids = decimal_ids
         self._by_end = normalize_name(table.names[table.columns["run"]]) == "end"
         if self._by_end and table.columns["start"] < 0:
@@ -206,6 +214,9 @@ class _Reader:
         limit_s, submit_s = self._limit_s(self._cell(row, "limit")), self._time_s(self._cell(row, "submit"))
         start_s, eligible_s = self._optional_time_s(row, "start"), self._optional_time_s(row, "eligible")
         details = self._details(row, need)
+        self.core_s[details.partition] += need * run_s
+        if columns["asked"] != columns["need"] and 0 < 2 * self._cpus(row[columns["asked"]].strip()) < need:
+            self.rounded_s[details.partition] += need * run_s
         job = row[columns["job"]].strip()
         return self._rows.make(job, details, submit_s, start_s, run_s, limit_s, need, eligible_s)
 

@@ -99,6 +99,7 @@ def read_inputs(
     rules = applicable_settings(source, rules, source.bad, on_nodes=True)
     if site is not None:
         source = with_slurm_memory(site, source, findings)
+        source = source._replace(whole_nodes=source.whole_nodes | site.whole_node_partitions)
     fits_pool = max(source.workload.needs) <= nodes.processors and all(each.speed == 1 for each in nodes.types)
     policy = default_policy(source, on_nodes=True) if fits_pool and not rules else AGENTS
     scenario = Scenario(source, nodes, rules, policy, services=services)

@@ -222,3 +222,16 @@ def test_load_of_every_resource_grows_by_the_same_factor(fofoca):
         "cpu": 2,
         "memory": 2,
     }
+
+
+@pytest.mark.parametrize("source", ["slurm.conf", "history"])
+def test_plan_declines_larger_nodes_if_jobs_receive_whole_nodes(fofoca, source):
+    rows = [ran(job, job * 10 * HOUR, 0, 18 * HOUR) for job in range(12)]
+    if source == "history":
+        rows = [row.replace("|cpu=16,mem=1G,node=1\n", "|cpu=2,mem=1G,node=1\n") for row in rows]
+    else:
+        Path(source).write_text(Path(source).read_text().replace("Default=YES", "Default=YES OverSubscribe=EXCLUSIVE"))
+    words = ("--growth", "20%", "--target", "p95_wait<100h", "--confidence", "0")
+    assert plan(fofoca, rows, *words)["verdict"] == "buy"
+    result = plan(fofoca, rows, *words, "--node-type", "big:cpu=64,memory=256G,price=0.5")
+    assert (result["verdict"], result["doubts"][0]["missing"]) == ("cannot_tell", ["node_size"])
