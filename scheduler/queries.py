@@ -143,6 +143,9 @@ class Queries:
                 weights = billing_weights(policy.settings, spec.queueing.partition)
                 if qos_priority or weights:
                     summary = replace(summary, qos_priority=qos_priority, billing_weights=dict(weights))
+                if former := {each.partition for each in job.record.former_terms} - {spec.queueing.partition}:
+                    by_partition = {each: dict(billing_weights(policy.settings, each)) for each in former}
+                    summary = replace(summary, former_billing_weights=by_partition)
             if summary.waits_for in ("resources", "priority") and not exclude_unfit_nodes(job):
                 shape = (spec.request, requirements(spec), spec.gang, spec.placement.depends_on_siblings and job.id)
                 if shape not in unschedulable and len(unschedulable) < DIAGNOSED_SHAPES_MAX:

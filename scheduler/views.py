@@ -91,6 +91,7 @@ class JobSummary(JobFacts, frozen=True):
     task_time_limits: dict[int, float | None] = {}
     qos_priority: int = 0
     billing_weights: dict[str, float] = {}
+    former_billing_weights: dict[str, dict[str, float]] = {}
     dependency_states: tuple[str, ...] = ()
     """The state of each dependency in the spec: "satisfied", "failed" or "pending"."""
     cancelled_by: str = ""

@@ -147,7 +147,8 @@ def requested(line: JobRow) -> str:
 
 def _tres(line: JobRow, cpus: int, memory_bytes: int, extra: dict[str, int]) -> str:
     counts, billing = tuple(sorted(extra.items())), cpus
-    if weights := line.job.get("billing_weights"):
+    former = line.job.get("former_billing_weights", {})
+    if weights := former.get(line.asked.get("partition", ""), line.job.get("billing_weights")):
         from scheduler.model.resources import Resources  # imported lazily: slow, and few clusters have weights
 
         billing = int(round(Resources(1000 * cpus, memory_bytes, counts).weighted_sum(weights), 3))  # Slurm truncates

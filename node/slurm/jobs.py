@@ -121,7 +121,7 @@ class JobRow:
     def asked(self) -> Mapping[str, Any]:
         """The job's specification, including the changes that applied to this row's attempt."""
         spec: Mapping[str, Any] = self.job["asked"]
-        if own := self.result.get("asked") or self.task.get("resize"):
+        if own := self.result.get("asked") or {**self.task.get("asked", {}), **self.task.get("resize", {})}:
             spec = {**spec, **own}
         return {**spec, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else spec
 

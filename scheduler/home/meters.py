@@ -19,11 +19,11 @@ from msgspec.structs import replace
 from scheduler.core.effects import Effects
 from scheduler.core.records import META, METER, Rows
 from scheduler.home.jobs import Job
-from scheduler.home.usage import UsageCounters, interval_usage
+from scheduler.home.usage import Payer, UsageCounters, interval_usage
 from scheduler.model.allocated import task_request
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.condition import NO_CONDITION, FreezeTotals
-from scheduler.model.job import State
+from scheduler.model.job import State, terms_at
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.task import AllocationId, Resize, Result
 from scheduler.model.usage import UsageTotals
@@ -60,6 +60,11 @@ _UNSTARTED = Meter(0.0)
 _encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder(Meter).decode
 
 
+def _payer(job: Job, attempt: Meter | Result) -> Payer:
+    """Return the account, partition and QOS with which an attempt started. An update moves only waiting tasks."""
+    return terms_at(job.record.former_terms, attempt.started_unix_s) or job.spec.queueing
+
+
 class Meters(Component):
     def __init__(
         self, shared: Shared, jobs: Mapping[int, Job], counters: UsageCounters, exclusive: ExclusiveJobs
@@ -92,10 +97,10 @@ class Meters(Component):
         """Start an attempt's meter. Only its node has the start time of an attempt from before this home's restart."""
         reported_unix_s = job.started_unix_s.get(id_.index) if id_.index in job.resumed else None
         self._live.setdefault(id_, Meter(reported_unix_s or self._wall.unix_s(now)))
-        self._weights_of(job)
+        self._weights_of(_payer(job, self._live[id_]))
 
-    def _weights_of(self, job: Job) -> Mapping[str, float]:
-        partition = job.spec.queueing.partition
+    def _weights_of(self, payer: Payer) -> Mapping[str, float]:
+        partition = payer.partition
         if partition not in self._weights:
             self._weights[partition] = billing_weights(self._settings, partition)
         return self._weights[partition]
@@ -104,7 +109,8 @@ class Meters(Component):
         """Close the intervals whose billing weights have changed, at their old rate, and return their jobs."""
         new = {partition: billing_weights(self._settings, partition) for partition in self._weights}
         changed = {partition for partition, weights in new.items() if weights != self._weights[partition]}
-        ids = [id_ for id_ in self._live if self._jobs[id_.job].spec.queueing.partition in changed] if changed else []
+        live = self._live.items() if changed else ()
+        ids = [id_ for id_, meter in live if _payer(self._jobs[id_.job], meter).partition in changed]
         jobs = [self._close(fx, id_) for id_ in ids]
         self._weights = new
         return jobs
@@ -236,14 +242,12 @@ class Meters(Component):
             return None, counted_s
         return sum((self._request(job, *each) for each in meters.items()), NOTHING), counted_s
 
-    def _open_intervals(self) -> Iterator[tuple[Job, UsageTotals]]:
+    def _open_intervals(self) -> Iterator[tuple[Job, Payer, UsageTotals]]:
         for id_, meter in self._live.items():
             job = self._jobs[id_.job]
-            length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
-            yield (
-                job,
-                interval_usage(self._weights_of(job), job.spec, self._amount(job, id_.index, meter), length_s, None, 0),
-            )
+            length_s, payer = self.held_s(self._wall.now, job, id_) - meter.counted_s, _payer(job, meter)
+            amount = self._amount(job, id_.index, meter)
+            yield job, payer, interval_usage(self._weights_of(payer), job.spec, amount, length_s, None, 0)
 
     def _count(
         self,
@@ -257,7 +261,9 @@ class Meters(Component):
         node: str = "",
     ) -> Meter:
         amount, length_s = self._amount(job, id_.index, meter, node), held_s - meter.counted_s
-        self._counters.add(fx, job, interval_usage(self._weights_of(job), job.spec, amount, length_s, result, attempts))
+        payer = _payer(job, result if result is not None and result.started_unix_s else meter)
+        used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result, attempts)
+        self._counters.add(fx, job, payer, used)
         return meter.until(held_s, amount) if result is None else meter
 
     @staticmethod

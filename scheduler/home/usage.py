@@ -22,10 +22,11 @@ from scheduler.core.records import USAGE, Rows, read_table
 from scheduler.home.jobs import Job
 from scheduler.model.allocated import occupied
 from scheduler.model.cluster_version import CURRENT, ActiveVersion
-from scheduler.model.job import JobSpec
+from scheduler.model.job import FormerTerms, JobSpec
 from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Account
+from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result
 from scheduler.model.usage import UsageTotals as UsageTotals
 from scheduler.settings.associations import charged_account, qos_setting, usage_reset_unix_s
@@ -36,6 +37,8 @@ from scheduler.settings.store import ClusterSettings
 DAY_S = 86_400
 RETENTION_DAYS = 400
 _JOB, _DEFINED = "job", "defined"
+Payer = Queueing | FormerTerms
+"""The account, partition and QOS to which usage is charged."""
 
 
 class UsageKey(NamedTuple):
@@ -108,7 +111,7 @@ class UsageCounters:
         """Called with each increment of the daily totals."""
         self._days: dict[UsageKey, UsageTotals] = {}
         self._jobs: dict[int, UsageTotals] = {}
-        self.open_intervals: Callable[[], Iterable[tuple[Job, UsageTotals]]] = tuple
+        self.open_intervals: Callable[[], Iterable[tuple[Job, Payer, UsageTotals]]] = tuple
         self.changes = 0
         self.changed_days: set[int] = set()
         """The days whose totals have changed since they were last copied to the cluster store."""
@@ -138,7 +141,7 @@ class UsageCounters:
 
     def _with_open_intervals(self) -> Iterator[tuple[UsageKey, UsageTotals]]:
         yield from self._days.items()
-        yield from ((self._key(self._clock.now, job), used) for job, used in self.open_intervals())
+        yield from ((self._key(self._clock.now, job, payer), used) for job, payer, used in self.open_intervals())
 
     def of_jobs(self, jobs: dict[int, Job]) -> Iterator[JobUsage]:
         for job_id, used in self._jobs.items():
@@ -154,19 +157,19 @@ class UsageCounters:
         if charges:
             fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))
 
-    def _key(self, now: float, job: Job) -> UsageKey:
+    def _key(self, now: float, job: Job, payer: Payer) -> UsageKey:
         day, settings = int(self._clock.unix_s(now) // DAY_S), self._settings
-        queueing, owner, reset_s = job.spec.queueing, job.record.owner, 0
+        owner, reset_s = job.record.owner, 0
         if not settings.empty:
-            qos = qos_setting(settings, queueing.qos)
-            reset_s = usage_reset_unix_s(settings, owner, charged_account(settings, owner, queueing.account))
+            qos = qos_setting(settings, payer.qos)
+            reset_s = usage_reset_unix_s(settings, owner, charged_account(settings, owner, payer.account))
             reset_s = max(reset_s, qos.usage_reset_unix_s if qos is not None else 0)
-        is_defined = self._version.allows(CURRENT) and settings.get(Account, queueing.account) is not None
+        is_defined = self._version.allows(CURRENT) and settings.get(Account, payer.account) is not None
         since_s = reset_s if reset_s // DAY_S == day else 0
-        return UsageKey(day, queueing.account, owner, queueing.qos, since_s, is_defined)
+        return UsageKey(day, payer.account, owner, payer.qos, since_s, is_defined)
 
-    def add(self, fx: Effects, job: Job, used: UsageTotals) -> None:
-        key = self._key(fx.now, job)
+    def add(self, fx: Effects, job: Job, payer: Payer, used: UsageTotals) -> None:
+        key = self._key(fx.now, job, payer)
         if key not in self._days:
             self._drop_days_before(fx, key.day - RETENTION_DAYS)
         self._days[key] = self._days.get(key, UsageTotals()) + used

@@ -187,6 +187,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `preempted_unix_s`: present if preemption is stopping the latest attempt, or has ended the task.
     - `previous`: the most recent earlier attempts, oldest first.
     - `time_limit_s`: present if the task's time limit differs from the job's.
+    - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
     - `resize`: the current size of a running task that was resized.
     """
 
@@ -209,6 +210,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     started_unix_s: float = 0.0
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    asked: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     resize: Resize | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
@@ -344,6 +346,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `unschedulable` is present if the waiting tasks could not start even on idle nodes, and gives the main reason.
     `task_time_limits_s` has the limits that were set for individual pending tasks, by index.
     `qos_priority` and `billing_weights` are present if the current settings define them for the job.
+    `former_billing_weights` has the weights of each partition in which its earlier attempts started.
     `dependency_states` has `satisfied`, `failed` or `pending` for each entry of `asked.after` except `singleton`.
     `cancelled_by` names the user who cancelled the job, unless that was its owner.
     `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
@@ -372,6 +375,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     task_time_limits_s: dict[str, float | None] | msgspec.UnsetType = msgspec.UNSET
     qos_priority: int | msgspec.UnsetType = msgspec.UNSET
     billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
+    former_billing_weights: dict[str, dict[str, float]] | msgspec.UnsetType = msgspec.UNSET
     dependency_states: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     cancelled_by: str | msgspec.UnsetType = msgspec.UNSET
     operator_holds: str | msgspec.UnsetType = msgspec.UNSET

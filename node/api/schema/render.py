@@ -84,6 +84,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         task_time_limits_s={str(index): each for index, each in job.task_time_limits.items()} or msgspec.UNSET,
         qos_priority=job.qos_priority or msgspec.UNSET,
         billing_weights=job.billing_weights or msgspec.UNSET,
+        former_billing_weights=job.former_billing_weights or msgspec.UNSET,
         dependency_states=job.dependency_states or msgspec.UNSET,
         cancelled_by=job.cancelled_by or msgspec.UNSET,
         operator_holds=job.operator_holds or msgspec.UNSET,
@@ -156,6 +157,7 @@ def _failure(failure: Failure | None) -> FailureDocument | None:
 
 
 def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
+    terms = terms_at(task.former_terms, task.started_unix_s)
     return to_document(
         TaskDocument,
         task,
@@ -170,6 +172,7 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
+        asked=_payer_fields(terms) if terms and task.result is None else msgspec.UNSET,
         resize=task.resize or msgspec.UNSET,
         result=_result(task.result, task.former_terms),
         previous=tuple(
@@ -179,13 +182,17 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
     )
 
 
+def _payer_fields(terms: FormerTerms) -> dict[str, str]:
+    return {"account": terms.account, "partition": terms.partition, "qos": terms.qos}
+
+
 def _result(result: Result | None, former: Sequence[FormerTerms]) -> ResultDocument | None:
     if result is None:
         return None
     frozen_s = round(result.stood.sum_s, 3) if result.stood is not None else msgspec.UNSET
     asked: dict[str, Any] = {}
     if terms := terms_at(former, result.started_unix_s):
-        asked = {"account": terms.account, "partition": terms.partition, "qos": terms.qos}
+        asked |= _payer_fields(terms)
         asked |= _request_fields(terms.request)
     asked |= dict(zip(("cpu_milli", "memory_bytes"), result.last_request or (), strict=False))
     mean_request = result.mean_request or msgspec.UNSET

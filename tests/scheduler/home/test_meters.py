@@ -17,7 +17,7 @@ from scheduler.model.events import CancelJob, HoldJob, MessagesReceived, Requeue
 from scheduler.model.job import ArrayRange, Constraint, OnLost, Operator, State
 from scheduler.model.messages import Ended
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Ranking, User
+from scheduler.model.settings import Partition, Ranking, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result
@@ -301,3 +301,21 @@ def test_attempt_that_was_lost_with_its_home_is_charged_when_its_node_reports_it
     (charged,) = cluster.agent("n1").usage()
     assert (charged.used.core_ms, charged.used.attempts) == (pytest.approx(result.held_s * 1000, abs=1), 1)
     assert not cluster.agent("n1").parts.home._meters._stored
+
+
+def test_running_element_is_charged_where_it_started_although_its_array_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(run_mean_s=1e9)
+    Truth(cluster, monkeypatch)
+    for name, weight in (("dear", 10.0), ("cheap", 1.0)):
+        request(cluster, "n1", SetSetting(f"partition/{name}", Partition(billing={"cpu": weight}), 0.0))
+    cluster.run(10)
+    queueing = Queueing(partition="dear")
+    job = cluster.submit("n1", sized(1000, array=ArrayRange(0, 1, 1, 1), queueing=queueing))
+    cluster.run(15)
+    spec = cluster.agent("n1").job(job).spec
+    request(cluster, "n1", UpdateJob(job, replace(spec, queueing=replace(queueing, partition="cheap"))))
+    assert cluster.agent("n1").job(job).spec.queueing.partition == "cheap"
+    cluster.run(25)
+    request(cluster, "n1", CancelJob(job, 0.0))
+    (charged,) = cluster.agent("n1").usage()
+    assert charged.used.charged_ms == pytest.approx(10 * charged.used.core_ms, abs=10)
