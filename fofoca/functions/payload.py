@@ -23,7 +23,7 @@ import cloudpickle
 from fofoca.archives import Archive, pack_bytes
 from fofoca.errors import ClusterWarning, RemoteError, RemoteTraceback
 from fofoca.functions import worker
-from fofoca.functions.pickling import sent_sources
+from fofoca.functions.pickling import load, sent_sources
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 WORKER = f"{worker.DIRECTORY}/worker.py"
@@ -157,8 +157,8 @@ def _decode_record(record: Sequence[Any], large: Mapping[str, IO[bytes]], versio
         return Outcome([], RemoteError(f"The result is lost, because a later call deleted {values}."), seconds)
     try:
         if isinstance(values, str):
-            return Outcome(pickle.load(large[values]), error, seconds)  # noqa: S301
-        return Outcome(pickle.loads(values), error, seconds, values if len(values) <= SMALL_BYTES else b"")  # noqa: S301
+            return Outcome(load(large[values]), error, seconds)
+        return Outcome(load(io.BytesIO(values)), error, seconds, values if len(values) <= SMALL_BYTES else b"")
     except Exception as failure:  # noqa: BLE001 (unpickling can raise anything, and only this record is affected)
         failure.add_note(f"The function returned, but this process cannot unpickle its result. {_compare(versions)}")
         return Outcome([], failure, seconds)
@@ -178,7 +178,7 @@ def _compare(remote: Mapping[str, str]) -> str:
 def _decode_exception(exception: bytes, traceback: str) -> BaseException:
     error: BaseException
     try:
-        error = pickle.loads(exception)  # noqa: S301
+        error = load(io.BytesIO(exception))
     except Exception:  # noqa: BLE001 (the exception's class may be missing here, or may not support pickling)
         error = RemoteError(f"The call raised an exception that cannot be pickled: {traceback.splitlines()[-1]}")
     if isinstance(error, ModuleNotFoundError) and error.name == "fofoca":

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Generic, TypeVar
+from typing import IO, Any, Generic, TypeVar
+from weakref import WeakSet
 
 import cloudpickle
 
@@ -24,6 +25,7 @@ OBJECTS_MAX = 32
 
 sent_sources: set[str] = set()
 """The files whose code was sent by value."""
+_sent_classes: WeakSet[type] = WeakSet()
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,6 +58,21 @@ def dumps(
     buffer = io.BytesIO()
     _Pickler(buffer, {} if needs is None else needs, kind, references).dump(value)
     return buffer.getvalue()
+
+
+def load(file: IO[bytes]) -> Any:
+    """Unpickle a result. The classes of this process keep their own methods and attributes."""
+    return _ResultUnpickler(file).load()
+
+
+class _ResultUnpickler(pickle.Unpickler):
+    """cloudpickle would replace a class's contents with the task's copy, whose methods have outdated globals."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        target = super().find_class(module, name)
+        if module.startswith("cloudpickle") and name == "_class_setstate":
+            return lambda kind, state: kind if kind in _sent_classes else target(kind, state)
+        return target
 
 
 def small(data: bytes, references: References) -> bytes:
@@ -129,6 +146,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, CodeType):
             return self._reduce_code(value)
         reduced = super().reducer_override(value)
+        if isinstance(value, type) and reduced is not NotImplemented:
+            _sent_classes.add(value)
         if self._references is not None and reduced is NotImplemented:
             self._references.modules.update(_defining_module(value))
         return reduced

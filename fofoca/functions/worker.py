@@ -215,6 +215,8 @@ class _Unpickler(pickle.Unpickler):
         self._bytearrays: dict[int, bytearray] = {}
         self.definitions: list[Any] = []
         """The functions and classes that were sent with their code."""
+        self.new: list[object] = []
+        """The classes that this process did not have yet."""
 
     def load(self) -> Any:
         saved = _initializer.snapshot()
@@ -257,7 +259,7 @@ class _Unpickler(pickle.Unpickler):
             return _stored[name]
         with open(_path(f"{OBJECTS}/{name}"), "rb") as file:
             if kind == "stored":
-                return _stored.setdefault(name, _Unpickler(file, []).load())
+                return _stored.setdefault(name, _ValueUnpickler(file, []).load())
             if kind == "pickle":
                 return _Unpickler(file, self._needs).load()
             if kind == "bytes":
@@ -271,19 +273,38 @@ class _Unpickler(pickle.Unpickler):
             return view.toreadonly() if kind == "read-only" else view
 
 
+class _ValueUnpickler(_Unpickler):
+    """Loads a result or a value of `put`, whose older copy of a class must not replace the one of the current call."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        target = super().find_class(module, name)
+        if module.startswith("cloudpickle") and name == "_class_setstate":
+            return lambda kind, state: target(kind, state) if any(kind is each for each in self.new) else kind
+        if module.startswith("cloudpickle") and name in ("_make_skeleton_class", "_make_skeleton_enum"):
+            known = list(sys.modules[module]._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+
+            def define(*arguments: object) -> object:
+                kind = target(*arguments)
+                self.new += [kind] * all(kind is not each for each in known)
+                return kind
+
+            return define
+        return target
+
+
 def _loads(data: bytes, needs: list[int | bytes]) -> Any:
     return _Unpickler(io.BytesIO(data), needs).load()
 
 
 def _load_need(need: int | bytes) -> object:
-    if isinstance(need, bytes):
-        return _loads(need, [])[0]
-    with open(_path(f"{NEEDS}/{need}/{RESULT}"), "rb") as file:
-        values = pickle.load(file)[0]  # noqa: S301 (the user's own data)
-    if isinstance(values, bytes):
-        return _loads(values, [])[0]
-    with open(_path(f"{NEEDS}/{need}/{values}"), "rb") as file:
-        return _Unpickler(file, []).load()[0]
+    values: Any = need
+    if isinstance(need, int):
+        with open(_path(f"{NEEDS}/{need}/{RESULT}"), "rb") as file:
+            values = pickle.load(file)[0]  # noqa: S301 (the user's own data)
+        if isinstance(values, str):
+            with open(_path(f"{NEEDS}/{need}/{values}"), "rb") as file:
+                return _ValueUnpickler(file, []).load()[0]
+    return _ValueUnpickler(io.BytesIO(values), []).load()[0]
 
 
 class _Budget:

@@ -338,6 +338,18 @@ def test_warning_filter_of_a_package_that_tasks_lack_is_harmless(client: library
         assert pool.submit(str, pickle.UnpicklingError).result(TIMEOUT_S) == str(pickle.UnpicklingError)
 
 
+def test_result_does_not_give_its_class_outdated_globals(client: library.Client) -> None:
+    exec("LIMIT = 1\nclass Model:\n def limit(self): return LIMIT", script := {"__name__": "__main__"})
+    with library.Executor(client, cpu=0.1) as pool:
+        made, stored = pool.submit(script["Model"]), pool.put(script["Model"]())
+        assert type(made.result(TIMEOUT_S)) is script["Model"]
+        script["LIMIT"] = 9
+        assert script["Model"]().limit() == 9
+        limits = pool.submit(lambda *models: [each.limit() for each in models], script["Model"](), made, stored)
+        assert limits.result(TIMEOUT_S) == [9, 9, 9]
+        assert pool.submit(lambda each: each.limit(), stored).result(TIMEOUT_S) == 1
+
+
 def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, monkeypatch) -> None:
     source = "class Model:\n weight = 0\n def load(self): self.weight = 42\ndef use(): return model.weight"
     monkeypatch.setitem(sys.modules, "__main__", main := type(sys)("__main__"))
