@@ -550,7 +550,7 @@ class Agent:
                 path, address_of = self._directory.ingress, parts.services.control.address_of
                 caddy = IngressController(path, ingress, machine, base.peers, address_of, parts.sites.config.listen)
                 serving.start_soon(caddy.run)
-                serving.start_soon(volume_backups.restore_automatically, base, parts, backups, send)
+                serving.start_soon(volume_backups.restore_automatically, base, backups, send)
             await self._stop.wait()
             base.events.finish()
             serving.cancel_scope.cancel()

@@ -35,9 +35,10 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts) -> VolumeB
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, set_frozen)
 
 
-async def restore_automatically(base: BaseParts, parts: SchedulerParts, backups: VolumeBackups, send: Send) -> None:
-    """On the queue leader, start a restore for each volume whose host has failed for longer than its policy allows.
+async def restore_automatically(base: BaseParts, backups: VolumeBackups, send: Send) -> None:
+    """Start a restore for each volume whose host has failed for longer than its policy allows.
 
+    The first reachable host does this. The queue leader cannot, because it may be the failed host's failover agent.
     This needs high availability. Without a quorum to decide, both sides of a partition would restore.
     """
     catalogue, is_wanted = backups.catalogue, trio.Event()
@@ -56,12 +57,12 @@ async def restore_automatically(base: BaseParts, parts: SchedulerParts, backups:
             for key, policy in catalogue.policies.items()
             if policy.auto_restore_s and base.volumes.registry.node_of(*key.split("/", 1)) not in ("", *reachable)
         }
-        if parts.driver.machine.leader != base.peers.name or not base.store.has_quorum_writes:
+        if min(base.volumes.hosts(), default="") != base.peers.name or not base.store.has_quorum_writes:
             continue
         restoring = {(each.owner, each.subject) for each in base.operations.all() if not each.is_finished}
         for key in [key for key, at_s in due_s.items() if at_s <= now_s]:
             (owner, _, name), due_s[key] = key.partition("/"), now_s + RETRY_S
-            request = API.post("/v1/volume-restores", {"volumes": [name]}, owner=owner)
+            request = API.post("/v1/volume-restores", {"volumes": [name], "if_unavailable": True}, owner=owner)
             try:
                 if (owner, name) not in restoring:
                     # As in any failover, the services start again even if the bounds for users have changed since.

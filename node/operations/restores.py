@@ -35,13 +35,15 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The volumes to restore: those in `volumes`, or all unavailable ones of `lost_host` that have backups.
 
     `at_unix_s` selects the last backup up to that time. `node` is the destination. By default, an available volume
-    stays on its node, and Fofoca chooses a node for any other.
+    stays on its node, and Fofoca chooses a node for any other. With `if_unavailable` or `lost_host`, a volume is
+    skipped if it has become available by its turn.
     """
 
     volumes: list[str] = []
     lost_host: str = ""
     at_unix_s: float | None = None
     node: str = ""
+    if_unavailable: bool = False
 
 
 class RestoreVolume(Step, frozen=True):
@@ -51,6 +53,7 @@ class RestoreVolume(Step, frozen=True):
     backup: str
     unix_s: float
     node: str = ""
+    if_unavailable: bool = False
     is_exclusive = True
 
     @property
@@ -58,7 +61,10 @@ class RestoreVolume(Step, frozen=True):
         return f"restore the {describe_volume(self.name)}"
 
     def perform(self, memo: Document) -> Program[None]:
-        yield from await_release(self.name, self.owner)
+        volume = yield from await_release(self.name, self.owner)
+        if self.if_unavailable and not (volume and is_unavailable(volume)):
+            yield result(f"{describe_volume(self.name)}: not restored, because it is no longer unavailable.")
+            return
         body = {"kind": "restore", "node": self.node, "backup": self.backup}
         status = yield from run_transfer(self.name, self.owner, body, memo)
         taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_s))
@@ -127,7 +133,7 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
     host, steps, skipped, without_backups = body.lost_host, [], [], []
     volumes = [each for each in (yield API.list_volumes(owner=owner)) if each["node"] == host]
     if not (lost := [each for each in volumes if is_unavailable(each)]):
-        reason = "its volumes are available" if volumes else "it has none. Run `fofoca volume ls`"
+        reason = "its volumes are available" if volumes else "it has none that you can see. Run `fofoca volume ls`"
         raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
     for each in lost:
         try:
@@ -153,4 +159,5 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
     if not (eligible := [each for each in backups if body.at_unix_s is None or each["unix_s"] <= body.at_unix_s]):
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
-    return RestoreVolume(name, eligible[-1]["id"], eligible[-1]["unix_s"], body.node, owner=owner)
+    backup, if_unavailable = eligible[-1], body.if_unavailable or bool(body.lost_host)
+    return RestoreVolume(name, backup["id"], backup["unix_s"], body.node, if_unavailable, owner=owner)

@@ -200,3 +200,15 @@ def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: 
         eventually("the renewal", lambda: expiry_unix_s() > first_unix_s)
         eventually("the first certificate has expired", lambda: time.time() > first_unix_s + 1)
         assert (fetch(lab, "n2", "https://a.example/", root).out, issued()) == ("up\n", 2)
+
+
+@pytest.mark.skipif(not (POSTGRES or WEED), reason="no variable enables the long scenarios")
+def test_volume_of_the_queue_leader_is_restored_automatically_and_only_once(lab: CommandLine) -> None:
+    lab.ok("run", *SMALL, "--volume", "data:/d", "--constraint", "node=n1", "--", "touch", "/d/x")
+    lab.ok("volume", "backup", "set", "data", "--every", "never", "--auto-restore", "30s")
+    lab.ok("volume", "backup", "create", "data")
+    lab.ok("lab", "kill", "n1", "--host")
+    eventually("the restore", lambda: node_of(lab, "data") != "n1", 120)
+    lab.ok("lab", "start", "n1")
+    eventually("the old copy is set aside", lambda: "data-on-n1" in lab.ok("volume", "ls").out, 90)
+    assert len(lab.ok("volume", "ls", "--json").json) == 2

@@ -57,6 +57,7 @@ class VolumeBackups:
         """One pause at a time, because a task can use several volumes."""
         self._locks: dict[str, trio.Lock] = {}
         self._scheduled: set[str] = set()
+        self._restores: dict[str, Transfer] = {}
         self._has_policies = trio.Event()
         catalogue.policies.subscribe(lambda changes: self._has_policies.set() if changes else None)
 
@@ -73,7 +74,8 @@ class VolumeBackups:
                 await trio.sleep(CHECK_S)
 
     def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
-        if self.catalogue.writer(key) != self._node:
+        is_restoring = key in self._restores and not self._restores[key].finished.is_set()
+        if is_restoring or self.catalogue.writer(key) != self._node:
             return None
         status, is_stored = self.catalogue.status(key), self._volumes.registry.node_of(*key.split("/", 1))
         if is_stored and is_due(policy, status, time.time(), is_exposed=self.catalogue.is_exposed(key)):
@@ -227,7 +229,7 @@ class VolumeBackups:
         policy = self.catalogue.require(key)
 
         async def fetch(directory: Path) -> Path:
-            async with self._lock(key):  # A backup that becomes due meanwhile waits instead of failing.
+            async with self._lock(key):  # The repository must not move meanwhile.
                 if (restic := await self.catalogue.open(key)) is None:
                     raise Conflict("no reachable host has its backup repository")
                 await restic.run("restore", "--no-lock", "--quiet", "--target", str(directory), backup)
@@ -235,7 +237,8 @@ class VolumeBackups:
                 raise Conflict(f"the repository has no backup {backup}")
             return directory / TOP
 
-        return self._transfers.restore(owner, name, policy.volume_id, fetch)
+        self._restores[key] = self._transfers.restore(owner, name, policy.volume_id, fetch)
+        return self._restores[key]
 
 
 def _can_clone(directory: Path) -> bool:

@@ -79,6 +79,8 @@ NOW = 1_700_000_000.0
 class FakeJobs:
     """An in-memory job store. Tests change task states with `move`."""
 
+    activity = None
+
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
         self.parts = SimpleNamespace(
