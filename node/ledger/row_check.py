@@ -6,6 +6,7 @@ later nor be skipped, which would silently lose its job.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -26,6 +27,7 @@ from scheduler.core.records import (
     AllocationRecord,
     parse_task_key,
     read_table,
+    read_tasks_by_job,
 )
 from scheduler.executor.draining import DRAIN_KEY, DrainRecord
 from scheduler.home.usage import UsageTotals
@@ -102,6 +104,9 @@ def find_bad_rows(rows: Content) -> Iterator[BadRow]:
 def _table_error(rows: Content, table: str) -> str:
     kind, has_own_key = _KINDS[table]
     try:
+        if table == TASKS:  # There can be a million, so they are decoded job by job.
+            deque(read_tasks_by_job(rows), maxlen=0)
+            return ""
         records: dict[str, Any] = read_table(rows, table, kind)
         if all(has_own_key(key, record) for key, record in records.items()):
             return ""

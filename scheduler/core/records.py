@@ -28,7 +28,7 @@ meta         timelines          Timelines, as JSON. The job IDs that this ledger
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TypeVar
 
 import msgspec
@@ -132,6 +132,16 @@ def read_table(rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
     if not contains_specs(kind):
         return {key: decode(row) for key, row in stored.items()}
     return {key: upgrade(decode(upgrade_job_row(row) if table == JOBS else row)) for key, row in stored.items()}
+
+
+def read_tasks_by_job(rows: Rows) -> Iterator[tuple[int, dict[int, TaskRecord]]]:
+    """Yield each job's task records by index. Decoding all jobs at once would need much more memory."""
+    decode, stored = msgspec.msgpack.Decoder(TaskRecord).decode, rows.get(TASKS, {})
+    keys: dict[str, list[str]] = {}
+    for key in stored:
+        keys.setdefault(key[: key.index(".")], []).append(key)
+    for job, own in keys.items():
+        yield int(job), {int(key[len(job) + 1 :]): decode(stored[key]) for key in own}
 
 
 def parse_task_key(key: str) -> tuple[int, int]:

@@ -21,13 +21,11 @@ import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import (
-    TASKS,
     Rows,
     delete_task,
-    parse_task_key,
     put_job,
     put_task,
-    read_table,
+    read_tasks_by_job,
 )
 from scheduler.home.attempts import AdmitOptions, Attempts
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
@@ -73,7 +71,7 @@ from scheduler.model.messages import (
 from scheduler.model.notice import NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges, union_ranges
 from scheduler.model.service import check_no_time_limit
-from scheduler.model.task import AllocationId, TaskRecord
+from scheduler.model.task import AllocationId
 from scheduler.model.validate import validate
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.job_policy import check_volumes
@@ -154,11 +152,10 @@ class Home(Component):
         self.intake.restore(fx, rows, unix_s)
         self.usage.restore(fx, rows, self._jobs)
         self.quotas.recount_budgets()
-        for key, task in read_table(rows, TASKS, TaskRecord).items():
-            job_id, index = parse_task_key(key)
+        for job_id, records in read_tasks_by_job(rows):
             if job_id in self._jobs:
-                self._jobs[job_id].put(index, task)
-            else:
+                self._jobs[job_id].load_tasks(records)
+            for index in () if job_id in self._jobs else records:
                 delete_task(fx, job_id, index)
         self._meters.restore(fx, rows)
         self.ranges.restore(fx, rows)

@@ -15,8 +15,8 @@ from math import inf
 
 import msgspec
 
-from scheduler.core.records import JOBS, TASKS, Rows, parse_task_key, read_table
-from scheduler.home.bound_range import BoundRange, RangeSizer
+from scheduler.core.records import JOBS, Rows, read_table, read_tasks_by_job
+from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
@@ -227,6 +227,27 @@ class Job:
             self._note_start(record.result.started_unix_s)
             self.last_end_unix_s = max(self.last_end_unix_s, record.result.ended_unix_s)
             self.range_sizer.add(record.result.run_s)
+
+    def load_tasks(self, records: dict[int, TaskRecord]) -> None:
+        """Add the task records from the ledger. Most are those of succeeded array tasks, which are added at once."""
+        if isinstance(self.tasks, PackedRecords):
+            plain = {
+                index: (each, each.result)
+                for index, each in records.items()
+                if each.state is State.SUCCEEDED and each.result is not None and not each.previous
+            }
+            self.tasks.load(plain)
+            self._counts[Phase.SUCCEEDED] += len(plain)
+            results = [result for _, result in plain.values()]
+            self._note_start(min((each.started_unix_s for each in results if each.started_unix_s), default=0.0))
+            self.last_end_unix_s = max((each.ended_unix_s for each in results), default=0.0)
+            for each in results[-SAMPLES_MAX:]:
+                self.range_sizer.add(each.run_s)
+            records = {index: each for index, each in records.items() if index not in plain}
+        for index, record in records.items():
+            self.put(index, record)
+        failures = (failure for index, record in records.items() for failure in _failures(index, record))
+        self.last_failure = max(failures, key=lambda each: each.unix_s, default=None)
 
     def set_started(self, index: int, unix_s: float) -> None:
         """Record the start time of a live task, according to its node's wall clock."""
@@ -440,7 +461,8 @@ class Job:
 
     def resume(self) -> None:
         """Rebuild the in-memory lists of tasks that wait for a first attempt or a retry, after an agent restart."""
-        tried = ((position, position) for position in map(self.indices.index, self.tasks))
+        is_complete, positions = len(self.tasks) == len(self.indices), map(self.indices.index, self.tasks)
+        tried = [(0, len(self.indices) - 1)] if is_complete else [(position, position) for position in positions]
         self._untried.remove(union_ranges(tried, self.record.cancelled_tasks, self._bound))
         self._cancelled_untried = size(self.record.cancelled_tasks)
         if self.record.released:
@@ -448,8 +470,6 @@ class Job:
         self._retries = sorted(index for index, record in self.unpacked.items() if phase_of(record) is Phase.WAITING)
         self.apply_holds()
         self.resumed.update(self.live)
-        failures = (failure for index, record in self.tasks.items() for failure in _failures(index, record))
-        self.last_failure = max(failures, key=lambda each: each.unix_s, default=None)
 
     # --- User-visible state
 
@@ -530,10 +550,9 @@ class Job:
 
 def any_unfinished(rows: Rows) -> bool:
     jobs = {record.id: Job(record, 0.0) for record in read_table(rows, JOBS, JobRecord).values()}
-    for key, task in read_table(rows, TASKS, TaskRecord).items():
-        job_id, index = parse_task_key(key)
+    for job_id, records in read_tasks_by_job(rows):
         if job_id in jobs:
-            jobs[job_id].put(index, task)
+            jobs[job_id].load_tasks(records)
     for job in jobs.values():
         job.resume()
     return not all(job.finished for job in jobs.values())

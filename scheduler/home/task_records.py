@@ -44,7 +44,7 @@ class PackedRecords(Mapping[int, TaskRecord]):
         self.others: dict[int, TaskRecord] = {}
         self._indices = indices
         self._is_packed = bytearray()
-        """One flag per position, up to the end of the last block with a packed record."""
+        """One flag per position, at least up to the end of the last block with a packed record."""
         self._blocks: dict[int, bytes] = {}
         self._loose: dict[int, dict[int, bytes]] = {}
         """The encoded records that are not compressed yet, by block and offset."""
@@ -55,11 +55,20 @@ class PackedRecords(Mapping[int, TaskRecord]):
         if record.state is not State.SUCCEEDED or record.result is None:
             self.others[index] = record
             return
-        values = list(astuple(record))
-        values[_RESULT] = astuple(record.result)
-        self._pack(self._indices.index(index), _encode(values))
+        self._pack(self._indices.index(index), _encoded(record, record.result))
         self._count += 1
         self.others.pop(index, None)
+
+    def load(self, succeeded: Mapping[int, tuple[TaskRecord, Result]]) -> None:
+        """Add the first records, which are those of succeeded tasks. This compresses each block only once."""
+        blocks: dict[int, dict[int, bytes]] = {}
+        self._is_packed = bytearray(len(self._indices) if succeeded else 0)
+        for index, (record, result) in succeeded.items():
+            position = self._indices.index(index)
+            self._is_packed[position] = True
+            blocks.setdefault(position // BLOCK_TASKS, {})[position % BLOCK_TASKS] = _encoded(record, result)
+        self._blocks = {number: zlib.compress(_encode(block), 1) for number, block in blocks.items()}
+        self._count = len(succeeded)
 
     def _pack(self, position: int, values: bytes) -> None:
         number, offset = divmod(position, BLOCK_TASKS)
@@ -97,6 +106,12 @@ class PackedRecords(Mapping[int, TaskRecord]):
     def _has_packed(self, index: int) -> bool:
         position = self._indices.index(index) if index in self._indices else len(self._is_packed)
         return position < len(self._is_packed) and bool(self._is_packed[position])
+
+
+def _encoded(record: TaskRecord, result: Result) -> bytes:
+    values = list(astuple(record))
+    values[_RESULT] = astuple(result)
+    return _encode(values)
 
 
 @lru_cache(maxsize=4)

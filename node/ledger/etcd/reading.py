@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterable, Sequence
 
 import msgspec
@@ -14,7 +15,10 @@ from node.ledger.etcd.transactions import SPLIT, WHOLE, read_part_key, read_row_
 from node.ledger.protocol import Content, LedgerCorrupt
 
 PAGE_ROWS_MAX = 1_024
+TASK_PAGE_ROWS = 8_192
+"""For each page, etcd visits all remaining keys of the range. Task rows are numerous, but small."""
 PAGE_BYTES = 4 << 20
+_TASK_KEY = re.compile(rb"(.*?/rows/tasks)/\d+\.\d+\0", re.DOTALL)
 _COPY = b" copy"
 
 
@@ -81,16 +85,19 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
     pairs: list[tuple[bytes, bytes]] = []
     revision, rows = "0", 8
     while True:
+        in_tasks = _TASK_KEY.fullmatch(key)
+        page_end, limit = (min(end, in_tasks[1] + b"0"), TASK_PAGE_ROWS) if in_tasks else (end, rows)
         response = await etcd.call(
-            "/v3/kv/range", {"key": text(key), "range_end": text(end), "limit": str(rows), "revision": revision}
+            "/v3/kv/range", {"key": text(key), "range_end": text(page_end), "limit": str(limit), "revision": revision}
         )
         page = [(data(each, "key"), data(each, "value")) for each in response.get("kvs", ())]
         pairs += [(name.removeprefix(prefix), value) for name, value in page]
-        if not response.get("more", False):
+        has_more = response.get("more", False)
+        if not has_more and page_end == end:
             return pairs
         if revision == "0":  # A later page's header has the newest revision, not the one that was read.
             revision = response["header"]["revision"]
-        key = page[-1][0] + b"\0"
+        key = page[-1][0] + b"\0" if has_more else page_end
         size_bytes = sum(len(value) for _, value in page)
         rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
 

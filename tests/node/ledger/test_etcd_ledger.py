@@ -13,6 +13,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from node.ledger.etcd import reading
 from node.ledger.etcd.client import EtcdError
 from node.ledger.etcd.ledger import EtcdLedger
 from node.ledger.etcd.lock import LEASE_S, LockHolder, RecordLock
@@ -375,3 +376,14 @@ async def test_home_requests_its_ledger_again_after_losing_a_race_with_the_failo
 
     monkeypatch.setattr(home, "_replace", lose_the_race)
     await home.acquire()
+
+
+async def test_task_rows_are_read_in_their_own_pages(tmp_path: Path, etcd: FakeEtcd, monkeypatch) -> None:
+    monkeypatch.setattr(reading, "TASK_PAGE_ROWS", 20)
+    ledger = await open_ledger(etcd, tmp_path / "lock")
+    rows = {
+        table: {f"{job}.{index}": b"x" for job in (1001, 2001) for index in range(33)} for table in ("tasks", "usage")
+    }
+    await ledger.commit([Put(table, key, value) for table, each in rows.items() for key, value in each.items()])
+    assert await ledger.load() == rows
+    await ledger.close()
