@@ -13,6 +13,7 @@ from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate, f
 from sim.purchase.causes import Attribution, Causes
 from sim.purchase.doubts import Doubt, idle_doubts, input_doubts, wait_doubts
 from sim.purchase.forecasts import Progress
+from sim.purchase.hidden_limits import Level, hidden_limits
 from sim.purchase.request import AUTO, WaitTarget
 from sim.results.validation import GOOD, Validation, compare_waits
 
@@ -34,6 +35,7 @@ class Evidence(NamedTuple):
     """The causes of the recorded waits, if there are any."""
     doubts: Sequence[Doubt]
     not_started: int
+    hidden_limits: dict[str, Level]
 
 
 def weigh_evidence(today: Scenario, metrics: Sequence[WaitTarget], model: str, progress: Progress) -> Evidence:
@@ -41,7 +43,7 @@ def weigh_evidence(today: Scenario, metrics: Sequence[WaitTarget], model: str, p
     work = today.source.workload
     if not len(work):
         tests = [backtest(work, {PLAIN: []}, each) for each in metrics]
-        return Evidence(compare_waits(work, []), None, [WaitModel()], [WaitModel()], tests, None, [], 0)
+        return Evidence(compare_waits(work, []), None, [WaitModel()], [WaitModel()], tests, None, [], 0, {})
     progress("replaying the trace on today's cluster")
     attribution = Attribution(today)
     starts_s = attribution.starts_s
@@ -65,4 +67,5 @@ def weigh_evidence(today: Scenario, metrics: Sequence[WaitTarget], model: str, p
     doubts = doubts or list(idle_doubts(today, metrics, starts_s))
     doubts = list({each.reason: each for each in doubts}.values())
     validation = compare_waits(work, starts_s)
-    return Evidence(validation, calibration, models, credible, tests, causes[""], doubts, starts_s.count(None))
+    limits = hidden_limits(today, starts_s)
+    return Evidence(validation, calibration, models, credible, tests, causes[""], doubts, starts_s.count(None), limits)

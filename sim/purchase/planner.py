@@ -23,6 +23,7 @@ from sim.purchase.evidence import weigh_evidence
 from sim.purchase.forecasts import Forecast, Forecaster, Progress, Trial, can_replay
 from sim.purchase.future import Future, future_of, place_services, retired_nodes
 from sim.purchase.growth import grow
+from sim.purchase.hidden_limits import limit_doubts
 from sim.purchase.offers import Expansion
 from sim.purchase.periods import periods_of
 from sim.purchase.request import AUTO, PurchaseRequest, parse_wait_target
@@ -105,6 +106,8 @@ class _Planner:
             evidence.credible,
             [*evidence.doubts, *unserved_doubts(self._recorded, self._today, self._metrics)],
         )
+        if not any("limits" in each.missing for each in doubts):
+            doubts += limit_doubts(evidence.hidden_limits, self._future.scenario.source.workload, self._metrics)
         doubts += unrunnable_doubts(self._ample, self._metrics)
         drawn = self._draw(models, max(trials_needed(request.confidence), DRAWN_MIN * self._is_thorough), 0)
         fleet, exhaustive, needed = self._search(models[0], drawn)

@@ -235,3 +235,17 @@ def test_plan_declines_larger_nodes_if_jobs_receive_whole_nodes(fofoca, source):
     assert plan(fofoca, rows, *words)["verdict"] == "buy"
     result = plan(fofoca, rows, *words, "--node-type", "big:cpu=64,memory=256G,price=0.5")
     assert (result["verdict"], result["doubts"][0]["missing"]) == ("cannot_tell", ["node_size"])
+
+
+def test_plan_declines_if_a_minor_hidden_limit_would_outlast_the_purchase(fofoca):
+    # Each day, ana's second job waits an hour for her first on an idle cluster. Others wait much longer for nodes.
+    own = [ran(2 * day + turn, day * DAY, turn * HOUR, HOUR, 4) for day in range(6) for turn in range(2)]
+    others = [
+        ran(100 + 6 * day + turn, day * DAY + 3 * HOUR, turn // 2 * 5 * HOUR, 5 * HOUR).replace("|ana|", f"|u{turn}|")
+        for day in range(6)
+        for turn in range(6)
+    ]
+    result = plan(fofoca, own + others, "--target", "p99_wait<2h", "--confidence", "0")
+    assert result["verdict"] == "cannot_tell"
+    assert "user ana never ran more than 1 jobs" in result["doubts"][-1]["reason"]
+    assert plan(fofoca, own + others, "--target", "p50_wait<2h", "--confidence", "0")["doubts"] == []
