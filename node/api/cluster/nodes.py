@@ -111,7 +111,8 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
     names = abbreviate_list(stored, NAMED_MAX)
     danger = f"{name} holds the only copy of these volumes, which become unavailable: {names}."
     remedy = (
-        f"Move them with `fofoca drain {name} --move-volumes`, or give up their data with "
+        f"Move them with `fofoca drain {name} --move-volumes`. Or restore those that have backups with "
+        f"`fofoca volume restore --lost-host {name}`, and give up the others with "
         "`fofoca volume rm --lost --owner USER NAME`."
     )
     return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]

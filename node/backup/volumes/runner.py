@@ -74,8 +74,10 @@ class VolumeBackups:
                 await trio.sleep(CHECK_S)
 
     def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
-        is_restoring = key in self._restores and not self._restores[key].finished.is_set()
-        if is_restoring or self.catalogue.writer(key) != self._node:
+        if key in self._restores and self._restores[key].finished.is_set():
+            del self._restores[key]
+            self._record(key, error="")  # The error was about the files that the restore has replaced.
+        if key in self._restores or self.catalogue.writer(key) != self._node:
             return None
         status, is_stored = self.catalogue.status(key), self._volumes.registry.node_of(*key.split("/", 1))
         if is_stored and is_due(policy, status, time.time(), is_exposed=self.catalogue.is_exposed(key)):

@@ -70,7 +70,11 @@ def set_(
     """Schedule the backups of a volume, or change the given options. The first backup starts at once."""
     times = {"every_s": _seconds(every, "--every"), "auto_restore_s": _seconds(auto_restore, "--auto-restore")}
     with errors_named(_OPTIONS):
-        return connect.agents().patch(_path(name), {"keep": keep, "before": before, **times}, owner=owner).json()
+        policy = connect.agents().patch(_path(name), {"keep": keep, "before": before, **times}, owner=owner).json()
+    if keep and "h" not in keep:
+        advice = f"To retain the recent backups too, use --keep 24h,{keep}."
+        click.echo(f"fofoca: warning: Each backup now deletes the earlier ones of the same day. {advice}", err=True)
+    return policy
 
 
 @backup.command("ls", short_help="List backup schedules, or a volume's backups.")
