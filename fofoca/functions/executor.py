@@ -158,7 +158,7 @@ class Executor(concurrent.futures.Executor):
         data = pickling.small(pickling.dumps((fn, args, kwargs), needs, Future, references), references)
         with self._lock:
             is_busy = not all(each.done() for each in reversed(self._unfinished))
-        self._jobs.prepare_uploads(references.modules, throttle=is_busy)
+        self._jobs.prepare_uploads(references, throttle=is_busy)
         return self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.uploads)), list(needs))
 
     def _submit(self, call: _Pickled, needs: list[Future[Any]]) -> Future[Any]:
@@ -270,7 +270,7 @@ class Executor(concurrent.futures.Executor):
         needs, references = dict[Future[Any], int](), self._jobs.references()
         chunks = (calls[start : start + size] for start in range(0, len(calls), size))
         function, *sections = (pickling.dumps(each, needs, Future, references) for each in (fn, *chunks))
-        self._jobs.prepare_uploads(references.modules, throttle=False)
+        self._jobs.prepare_uploads(references, throttle=False)
         uploads, sizes = list(references.uploads), shape.batch_sizes()
         if self._warm is not None:
             batches, origin = [Batch(self._track(Future()), each) for each in sizes], find_caller()

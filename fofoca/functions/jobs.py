@@ -20,6 +20,7 @@ from fofoca.errors import InvalidArgument
 from fofoca.files import upload_archive
 from fofoca.functions import payload, pickling, worker
 from fofoca.functions.local_modules import LocalModules
+from fofoca.functions.lost_state import LostState
 from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.watcher import Receiver, Watcher
 from fofoca.job_body import merged
@@ -54,7 +55,7 @@ class Jobs:
         self._requested = merged({"env": {worker.THREADS: threads}, "life": {"init": True}}, body)
         self._python, self._pip, self._initializer = python, pip, initializer
         self._lock = threading.RLock()
-        self._modules = LocalModules()
+        self._modules, self._lost_state = LocalModules(), LostState()
         self._has_new_modules = bool(body.get("security", {}).get("api_access"))
         if self._has_new_modules:
             self._modules.add_client()
@@ -93,11 +94,13 @@ class Jobs:
     def _upload_changes(self) -> UploadChanges:
         return UploadChanges(self._requested.get("files", {}).get("uploads", ()))
 
-    def prepare_uploads(self, modules: Iterable[str], *, throttle: bool) -> None:
+    def prepare_uploads(self, references: pickling.References, *, throttle: bool) -> None:
         """Upload the user's files at the first call, and new own modules. Warn once if the files have changed."""
         with self._lock:
             _ = self._common_uploads
-            self._add_modules(modules)
+            self._add_modules(references.modules)
+            if self._initializer is None:  # An initializer may set up that state.
+                self._lost_state.check(references.generators, self._modules.sources)
         if path := self._upload_changes.first_change(throttle=throttle) or self._modules.changes.first_change(
             throttle=throttle
         ):

@@ -17,6 +17,8 @@ from weakref import WeakSet
 
 import cloudpickle
 
+from fofoca.functions.lost_state import global_generators
+
 Value_co = TypeVar("Value_co", covariant=True)
 
 LARGE_BYTES = 128 << 10
@@ -44,6 +46,7 @@ class References:
     store: Callable[[memoryview], tuple[str, str]]
     uploads: dict[str, None] = field(default_factory=dict)
     modules: set[str] = field(default_factory=set)
+    generators: set[str] = field(default_factory=set)
 
     def add(self, content: bytes | memoryview) -> str:
         name, digest = self.store(memoryview(content))
@@ -148,6 +151,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         reduced = super().reducer_override(value)
         if isinstance(value, type) and reduced is not NotImplemented:
             _sent_classes.add(value)
+        if self._references is not None and isinstance(value, FunctionType) and reduced is not NotImplemented:
+            self._references.generators.update(global_generators(value))
         if self._references is not None and reduced is NotImplemented:
             self._references.modules.update(_defining_module(value))
         return reduced

@@ -30,6 +30,8 @@ RESYNC_S = 10.0
 RESYNC_JOBS_PER_S = 50
 RETRY_S = 1.0
 
+_CAUSE = "The future of the failed call has the cause."
+
 log = logging.getLogger("fofoca")
 
 
@@ -143,7 +145,7 @@ class Watcher:
             for dependency in job.raw["asked"].get("after", ()):
                 needed = yield from self._operations.status(int(dependency.split(":")[1].partition("+")[0]))
                 if needed.is_finished and needed.state != "succeeded":
-                    return DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result.")
+                    return DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result. {_CAUSE}")
             return None
         crash = crash_of(job, task)
         if not task.artifacts:

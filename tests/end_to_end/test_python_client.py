@@ -350,6 +350,20 @@ def test_result_does_not_give_its_class_outdated_globals(client: library.Client)
         assert pool.submit(lambda each: each.limit(), stored).result(TIMEOUT_S) == 1
 
 
+def test_state_that_tasks_do_not_get_causes_warnings(client: library.Client, tmp_path, monkeypatch) -> None:
+    exec("import random\nrng = random.Random(0)\ndef draw(): return rng.random()", script := {"__name__": "__main__"})
+    (tmp_path / "tuned.py").write_text("LIMIT = 1\ncalls = 0\ndef limit():\n global calls\n calls += 1\n return LIMIT")
+    monkeypatch.syspath_prepend(tmp_path)
+    tuned = importlib.import_module("tuned")
+    with library.Executor(client, cpu=0.1) as pool:
+        with pytest.warns(library.ClusterWarning, match="random generator rng"):
+            pool.submit(script["draw"])
+        tuned.LIMIT = tuned.limit() + 1
+        with pytest.warns(library.ClusterWarning) as caught:
+            pool.submit(tuned.limit)
+        assert [str(each.message).split()[0] for each in caught] == ["tuned.LIMIT"]
+
+
 def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, monkeypatch) -> None:
     source = "class Model:\n weight = 0\n def load(self): self.weight = 42\ndef use(): return model.weight"
     monkeypatch.setitem(sys.modules, "__main__", main := type(sys)("__main__"))
