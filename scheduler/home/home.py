@@ -371,6 +371,8 @@ class Home(Component):
         if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
             self._job_policy.check_time_limit(event.spec)
         if not event.operator:
+            spec = self._job_policy.bound_time_limit(job.record.owner, job.spec, event.spec)
+            event = msgspec.structs.replace(event, spec=spec)
             self._job_policy.check_update(job.record.owner, job.spec, event.spec)
             self.quotas.check_growth(job, event.spec)
         try:

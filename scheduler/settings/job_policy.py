@@ -125,6 +125,14 @@ class JobPolicy:
             return spec  # The owner has lost access, which `apply` reports. Running jobs keep the requested names.
         return msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, account=account, qos=qos))
 
+    def bound_time_limit(self, owner: str, former: JobSpec, spec: JobSpec) -> JobSpec:
+        """Give a job whose update leaves it without a time limit the longest one that its limits and budgets allow."""
+        has_moved = spec.kind is JobKind.BATCH and spec.queueing.partition != former.queueing.partition
+        if spec.time_limit_s is not None or (former.time_limit_s is None and not has_moved):
+            return spec
+        limit_s = default_time_limit_s(self.settings, owner, spec, self.exclusive_demand(owner, spec).total)
+        return msgspec.structs.replace(spec, time_limit_s=limit_s and float(limit_s))
+
     def check_update(self, owner: str, former: JobSpec, spec: JobSpec) -> None:
         """Raise LimitExceeded if the job's QOS denies the updated job. Unchanged violations are tolerated."""
         for violation in self._denied(owner, spec):
