@@ -1,7 +1,7 @@
 # make demo   run a guided tour: three local nodes run jobs, survive an agent crash and a host failure, and are removed
 # make test   run all checks (ruff, mypy) and the main test suite
 # make test-long   run the long tests: upgrades, browsers, packages, conformance and load
-# make test-hosts [DEBIAN=12] [SUITE=three_hosts|checkout]   test the package on emulated hosts that boot systemd (needs root)
+# make test-hosts [DEBIAN=12] [SUITE=two_hosts|three_hosts|checkout]   test the package on emulated hosts that boot systemd (needs root)
 # make docs   build the manual as a searchable site in site/, and check its links
 # make test-fast   run all checks, and the quick tests that need neither root nor real agents or containers
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)

@@ -27,8 +27,8 @@ INSTALLED = (
     "python3-venv,make,git,gcc,libc6-dev,zstd,squashfs-tools,acl,attr,fuse3,bindfs,gdb,strace,linux-perf,bubblewrap"
 )
 """LXC and lxcfs are preinstalled, so that the mounts and firewall rules of their services count as the host's own."""
-DOWNLOADED = "etcd-server"
-"""The hosts install these packages from a local repository, as dependencies of Fofoca."""
+DOWNLOADED = "etcd-server restic caddy"
+"""The hosts install these packages from a local repository, as dependencies of Fofoca or for the ingress."""
 SYSTEM_IMAGE = "/srv/debian.tar"
 """The path on each host of a Debian root file system with systemd, for system containers."""
 LOCAL_REPOSITORY = f"""
