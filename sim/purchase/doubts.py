@@ -28,6 +28,8 @@ EXCESS_MAX, RUNS_MIN = 0.02, 50
 RELEVANT_SHARE = 0.1
 """Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
 CEILING_SHARE = 0.25
+FEW_UNSERVED = 0.01
+"""Below this share, stuck jobs cause a doubt only if they decide a metric."""
 
 MISSING_INPUTS = {
     "limits": "Add the limits of users and accounts with --assoc and --qos, or with --settings. Nodes that were "
@@ -141,7 +143,8 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
                 )
                 yield Doubt(reason, ["real_demand"])
                 return
-        if sum(waits_s) - sum(of_ran_s) <= UNEXPLAINED_MAX * sum(waits_s):
+        has_effect = count > FEW_UNSERVED * len(waits_s) or metric.statistic(waits_s) > 2 * metric.statistic(of_ran_s)
+        if not has_effect or sum(waits_s) - sum(of_ran_s) <= UNEXPLAINED_MAX * sum(waits_s):
             continue
         recorded_s, simulated_s = _paired_waits(work, replay().starts_s, metric)
         is_relevant = metric.statistic(recorded_s) > max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)

@@ -28,8 +28,8 @@ def pattern_share(work: Workload) -> float:
     """
     first_s = work.submit_s[0]
     totals, squares = [0.0] * int((work.submit_s[-1] - first_s) // DAY_S), 0.0
-    for submit_s, need, run_s in zip(work.submit_s, work.needs, work.run_s, strict=True):
-        if (day := int((submit_s - first_s) // DAY_S)) < len(totals):
+    for job, (submit_s, need, run_s) in enumerate(zip(work.submit_s, work.needs, work.run_s, strict=True)):
+        if (day := int((submit_s - first_s) // DAY_S)) < len(totals) and not work.details_of(job).carried:
             totals[day] += need * run_s
             squares += (need * run_s) ** 2
     spread = variance(totals) if len(totals) >= PATTERN_DAYS_MIN else 0.0
@@ -59,8 +59,9 @@ def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: 
         copies = int(factor + (0.5 + ranks[account] * GOLDEN_RATIO) % 1)
         ranks[account] += 1
         offset_s = work.submit_s[job] - first_s
-        jobs += [(work.submit_s[job], job)] * min(1, copies)
-        for copy in range(1, copies):
+        unmoved = copies if work.details_of(job).carried else min(1, copies)
+        jobs += [(work.submit_s[job], job)] * unmoved
+        for copy in range(max(1, unmoved), copies):
             rng = Random((seed << 64) + copy * len(work) + job)
             moved_s = offset_s % DAY_S + rng.randrange(days) * DAY_S
             if moved_s > span_s:  # The last day is incomplete. Draw again, so that no day receives a double share.

@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
+from itertools import accumulate, takewhile
 from math import ceil, floor, sqrt
 from random import Random
 from statistics import fmean, variance
@@ -25,6 +26,7 @@ WEEK_BLOCKS_MIN = 8
 """A history of this many weeks is drawn by week, which preserves runs of busy days."""
 PAIRS_MIN = 3
 WEEKLY_RESIDUE = 0.25
+QUIET_DEMAND, QUIET_SPAN = 0.01, 0.2
 ROUNDING = 1e-9
 SLOT_S, SLOTS = 900.0, 9
 
@@ -38,7 +40,7 @@ class Periods(NamedTuple):
     """The length of a drawn period. It is 0 if the history is too short to draw from."""
     parts: int
     """The number of equal parts of the history, each of which has about that length."""
-    blocks: Sequence[range] = ()
+    blocks: Sequence[Sequence[int]] = ()
     """The jobs of each whole day or week."""
     block_days: int = 1
     noise: float = 0.0
@@ -68,8 +70,8 @@ class Periods(NamedTuple):
             rng.choices(each, k=len(each)) for each in (range(first, count, self.cycle) for first in range(self.cycle))
         ]
         warm_up = ceil(min(self.days, WEEK_DAYS * 2) / 2 / self.block_days)
-        jobs: list[int] = []
-        times_s: list[float] = []
+        jobs = list(takewhile(lambda job: work.details_of(job).carried, range(len(work))))
+        times_s = [0.0] * len(jobs)
         for index in range(warm_up + self.days // self.block_days):
             block = rng.choice(pools[(index - warm_up) % self.cycle])
             factor, phase = rng.lognormvariate(-(self.noise**2) / 2, self.noise), rng.random()
@@ -84,13 +86,17 @@ class Periods(NamedTuple):
 
 def periods_of(work: Workload) -> Periods:
     """Return periods of one to four weeks. A history of less than two weeks is a single period."""
+    if skipped := _quiet_start(work):
+        periods = periods_of(work.select(range(skipped, len(work))))
+        return periods._replace(blocks=[[job + skipped for job in block] for block in periods.blocks])
     span_s = covered_s(work)
     first_s, days = work.submit_s[0] if len(work) else 0.0, floor(span_s / DAY_S + ROUNDING)
     if days < 2:
         return Periods(first_s, span_s, 0, 1)
     block_days = WEEK_DAYS if days >= WEEK_BLOCKS_MIN * WEEK_DAYS else 1
     lead_s = _lead_s(work)
-    blocks = split(work, [first_s - lead_s + each * block_days * DAY_S for each in range(days // block_days + 1)])[:-1]
+    edges_s = [first_s - lead_s + each * block_days * DAY_S for each in range(days // block_days + 1)]
+    blocks = [[job for job in block if not work.details_of(job).carried] for block in split(work, edges_s)[:-1]]
     parts, weeks = 1, span_s / DAY_S / WEEK_DAYS
     if days >= 2 * WEEK_DAYS - 1:
         length = max(1, min(WEEKS_MAX, floor(weeks / PERIODS_WANTED), floor(weeks * PERIOD_JOBS_MAX / len(work))))
@@ -98,6 +104,16 @@ def periods_of(work: Workload) -> Periods:
     demands = [sum(work.needs[job] * work.run_s[job] for job in block) for block in blocks]
     cycle = WEEK_DAYS if block_days == 1 and _is_weekly(demands) else 1
     return Periods(first_s, span_s, days, parts, blocks, block_days, _noise(demands), lead_s, cycle)
+
+
+def _quiet_start(work: Workload) -> int:
+    """Return the number of leading jobs that have almost no demand but cover weeks, such as tests before production."""
+    demands = list(accumulate(need * run_s for need, run_s in zip(work.needs, work.run_s, strict=True)))
+    if not demands:
+        return 0
+    count = bisect_left(demands, QUIET_DEMAND * demands[-1])
+    quiet_s, span_s = work.submit_s[count] - work.submit_s[0], work.submit_s[-1] - work.submit_s[0]
+    return count if quiet_s > max(2 * WEEK_DAYS * DAY_S, QUIET_SPAN * span_s) else 0
 
 
 def _is_weekly(demands: Sequence[float]) -> bool:

@@ -53,6 +53,8 @@ class Details(NamedTuple):
     requeued: bool = False
     """Whether this run was interrupted, and the trace has another row for the job's next run."""
     qos: str = ""
+    carried: bool = False
+    """Whether the job was already running or pending when the trace began. Such jobs are not arrivals of that day."""
 
 
 class Workload:

@@ -7,7 +7,7 @@ from random import Random
 
 from sim.purchase.growth import grow, pattern_share
 from sim.purchase.periods import periods_of
-from sim.replay.workload import DAY_S, Job, Workload
+from sim.replay.workload import DAY_S, Details, Job, Workload
 
 
 def history(peak_factor: int) -> Workload:
@@ -38,3 +38,18 @@ def test_drawn_week_has_one_peak():
 def test_independent_arrivals_have_no_pattern():
     assert pattern_share(history(1)) < 0.4
     assert periods_of(history(1)).cycle == 1
+
+
+def test_jobs_that_were_already_running_are_not_drawn_as_arrivals():
+    work = history(1)
+    work.submit_s[:20] = [0.0] * 20
+    work.details = [Details("ana", carried=job < 20) for job in range(len(work))]
+    for seed in range(10):
+        drawn = grow(periods_of(work).draw(work, seed)[0], {"": 1.0})
+        assert [at_s for at_s, each in zip(drawn.submit_s, drawn.details, strict=True) if each.carried] == [0.0] * 40
+
+
+def test_test_jobs_long_before_production_belong_to_no_period():
+    work = history(1)
+    work.submit_s[:3] = [-60.0 * DAY_S, -40.0 * DAY_S, -20.0 * DAY_S]
+    assert periods_of(work).first_s >= 0
