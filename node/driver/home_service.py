@@ -423,6 +423,9 @@ class HomeService:
 
         Raises InvalidSpec, UnknownJob, OperationNotAllowed or OperatorRequired without changing anything.
         """
+        home = self.machine.parts.home
+        if not change.operator and (job := home.jobs.get(change.job_id)) is not None:
+            await self._check_unfinished([home.quotas.move_growth(job, change.spec)])
         job_id, revision = change.job_id, await self.request(change)
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
             await self._wait_for_change(job_id)

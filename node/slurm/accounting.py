@@ -137,10 +137,10 @@ def _state(record: AccountingRecord) -> str:
 
 
 def _canceller_uid(line: JobRow) -> int:
-    if not (name := line.job.get("cancelled_by")):
-        return int(line.asked.get("uid") or 0)
+    if not (name := line.job.get("cancelled_by")) and line.asked.get("uid"):
+        return int(line.asked["uid"])
     try:
-        return pwd.getpwnam(name).pw_uid
+        return pwd.getpwnam(name or line.job["owner"]).pw_uid
     except KeyError:
         return 0  # an operator who has only a token is shown as root
 

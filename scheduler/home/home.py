@@ -375,6 +375,7 @@ class Home(Component):
             event = msgspec.structs.replace(event, spec=spec)
             self._job_policy.check_update(job.record.owner, job.spec, event.spec)
             self.quotas.check_growth(job, event.spec)
+            self.quotas.check_unfinished(self.quotas.move_growth(job, event.spec))
         try:
             revision = self.updates.on_update_job(fx, job, event)
         except JobBusy:

@@ -139,6 +139,17 @@ class QuotaReporter(Component):
         if not units:
             raise submission_refusal(self._settings, quota, dimension)
 
+    def move_growth(self, job: Job, spec: JobSpec) -> Draws:
+        """Return what a job adds to the limits on unfinished jobs if its account, partition or QOS changes."""
+        if not limits_submissions(self._settings) or spec.queueing == job.spec.queueing or job.finished:
+            return ()
+        owner, unfinished = job.record.owner, job.waiting + len(job.live)
+        before, after = (
+            quota_usage(self._settings, owner, self._job_policy.with_default_account(owner, each), 0, unfinished)
+            for each in (job.spec, spec)
+        )
+        return tuple(each for each in _growth(before, after) if each[1] != NOTHING)
+
     def check_growth(self, job: Job, spec: JobSpec) -> None:
         """Raise LimitExceeded if an update would let a job's running tasks exceed a limit."""
         owner, settings = job.record.owner, self._settings

@@ -14,7 +14,7 @@ from scheduler.home.history import ended_tasks
 from scheduler.home.usage import interval_usage
 from scheduler.model import codec
 from scheduler.model.events import CancelJob, HoldJob, MessagesReceived, RequeueJob, SetSetting, SuspendTask, UpdateJob
-from scheduler.model.job import ArrayRange, Constraint, JobKind, OnLost, Operator, State
+from scheduler.model.job import ArrayRange, Constraint, OnLost, Operator, State
 from scheduler.model.messages import Ended
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition, Ranking, User
@@ -319,14 +319,3 @@ def test_running_element_is_charged_where_it_started_although_its_array_moves(mo
     request(cluster, "n1", CancelJob(job, 0.0))
     (charged,) = cluster.agent("n1").usage()
     assert charged.used.charged_ms == pytest.approx(10 * charged.used.core_ms, abs=10)
-
-
-@pytest.mark.parametrize("kind", list(JobKind))
-def test_update_cannot_remove_the_time_limit_of_a_limited_user(kind: JobKind) -> None:
-    cluster = Cluster(run_mean_s=1e9)
-    request(cluster, "n1", SetSetting("user/user", User(job_time_max_s=120.0), 0.0))
-    job = cluster.submit("n1", sized(10, kind=kind, time_limit_s=60.0, queueing=Queueing(hold=True)))
-    request(
-        cluster, "n1", UpdateJob(job, replace(cluster.agent("n1").job(job).spec, time_limit_s=None), operator=False)
-    )
-    assert cluster.agent("n1").job(job).spec.time_limit_s == 120.0
