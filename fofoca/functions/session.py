@@ -61,6 +61,10 @@ class Session:
             large = {name: opened.enter_context(spool(worker.receive(self._read))) for name in names}
             return decode_results(data, large)[0]
 
+    @property
+    def has_responded(self) -> bool:
+        return self._read_bytes > 0
+
     def keep_alive(self) -> None:
         """Reset the session's timeout. Raises ClientError if the worker has exited."""
         self._poll(0.0)

@@ -233,7 +233,10 @@ class WarmPool:
             call.receiver.fail(error)
 
     def _serve(self, worker: _Worker, session: Session) -> bool:
-        """Run calls until the worker is no longer needed. Return False if it was lost."""
+        """Run calls until the worker is no longer needed. Return whether it exits by itself.
+
+        A worker that has run no call may not have accepted its session yet, so it would not notice the end.
+        """
         try:
             while call := self._next_call(worker, session):
                 self._execute(worker, call, session)
@@ -242,7 +245,7 @@ class WarmPool:
             return False
         self._remove(worker)
         session.close()
-        return True
+        return session.has_responded
 
     def _next_call(self, worker: _Worker, session: Session) -> WarmCall | None:
         idle_since = touched_at = time.monotonic()
