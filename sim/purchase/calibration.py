@@ -47,7 +47,7 @@ class WaitModel(NamedTuple):
     def starts(self, scenario: Scenario) -> list[float | None]:
         """Replay a scenario with the corrections, and return the start time of each job."""
         if self.capacity == 1 and not self.delays_s:
-            return scenario.replay().starts_s
+            return _starts(scenario)
         work, rng, factor = scenario.source.workload, Random("delays"), self.capacity
         ready_s = work.submit_s
         if self.delays_s:
@@ -57,11 +57,20 @@ class WaitModel(NamedTuple):
         adjusted = work.select(order)
         adjusted.submit_s = [ready_s[job] * factor for job in order]
         outages = [each._replace(down_s=each.down_s * factor, up_s=each.up_s * factor) for each in scenario.outages]
-        schedule = scenario.with_workload(adjusted)._replace(outages=outages).replay()
+        replayed = _starts(scenario.with_workload(adjusted)._replace(outages=outages))
         starts: list[float | None] = [None] * len(work)
-        for job, start_s in zip(order, schedule.starts_s, strict=True):
+        for job, start_s in zip(order, replayed, strict=True):
             starts[job] = None if start_s is None else max(ready_s[job], start_s / factor)
         return starts
+
+
+def _starts(scenario: Scenario) -> list[float | None]:
+    """Return the start times. The run time that a failure wastes is no wait, because no purchase could shorten it."""
+    schedule = scenario.replay()
+    if not scenario.outages:
+        return schedule.starts_s
+    first = schedule.first_starts_s
+    return [None if at_s is None else first.get(job, at_s) for job, at_s in enumerate(schedule.starts_s)]
 
 
 class Calibration(NamedTuple):

@@ -60,7 +60,9 @@ def replay_failing(
     run = _Run(workload, processors, outages, policy, clairvoyant)
     complete = run.play(watch or (lambda _done, _now: True))
     name = f"{policy}, {run.failures} failure{'s'[: run.failures != 1]}"
-    return Schedule(workload, processors, name, clairvoyant, run.starts, run.now_s, complete, run.events, run.ran)
+    return Schedule(
+        workload, processors, name, clairvoyant, run.starts, run.now_s, complete, run.events, run.ran, run.first_starts
+    )
 
 
 class _Run:
@@ -84,6 +86,7 @@ class _Run:
         heapify(self._changes)
         self._submitted = self._started = 0
         self.starts: list[float | None] = [None] * len(workload)
+        self.first_starts: dict[int, float] = {}
         self.ran: list[RunInterval] = []
         self.now_s = 0.0
         self.events = self.failures = 0
@@ -129,6 +132,7 @@ class _Run:
             nodes = self._nodes.take(self._work.needs[job])
             self._running[job] = _Start(job, self._started, self.now_s, self.now_s + self._planned_s[job], nodes)
             self.starts[job] = self.now_s
+            self.first_starts.setdefault(job, self.now_s)
             heappush(self._ends, (self.now_s + self._work.run_s[job], self._started, job))
 
     def _next_end_s(self) -> float:

@@ -7,7 +7,7 @@ then job ends in start order, and then planner wake-ups.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple
@@ -50,6 +50,8 @@ class Schedule(NamedTuple):
     events: int
     ran: Sequence[RunInterval] = ()
     """The nodes on which jobs ran, if nodes were simulated."""
+    first_starts_s: Mapping[int, float] = {}
+    """The first start of each job that was interrupted, and possibly of others."""
 
 
 def replay_jobs(
@@ -71,12 +73,13 @@ def replay_jobs(
         check_workload(workload, processors, policy)
     starts: list[float | None] = [None] * len(workload)
     planner = planner or (agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors))
-    now_s, events, complete = _play(workload, planner, clairvoyant, starts, watch or (lambda _done, _now: True))
+    first: dict[int, float] = {}
+    now_s, events, complete = _play(workload, planner, clairvoyant, starts, first, watch or (lambda _done, _now: True))
     if isinstance(planner, AgentsQueue):
         for job in planner.waiting_jobs():  # Any earlier runs were interrupted.
             starts[job] = None
         policy = planner.name
-    return Schedule(workload, processors, policy, clairvoyant, starts, now_s, complete, events)
+    return Schedule(workload, processors, policy, clairvoyant, starts, now_s, complete, events, (), first)
 
 
 def agents_queue(workload: Workload, processors: int) -> AgentsQueue:
@@ -103,7 +106,12 @@ def check_policy(policy: str) -> None:
 
 
 def _play(
-    workload: Workload, planner: Planner, clairvoyant: bool, starts: list[float | None], watch: Watch
+    workload: Workload,
+    planner: Planner,
+    clairvoyant: bool,
+    starts: list[float | None],
+    first: dict[int, float],
+    watch: Watch,
 ) -> tuple[float, int, bool]:
     """Run the event loop. It is a single function for speed, because it handles millions of events."""
     submit_s, run_s, needs = workload.submit_s, workload.run_s, workload.needs
@@ -129,6 +137,8 @@ def _play(
             started = planner.woken(now_s)
         if started:
             for job in started:
+                if (earlier_s := starts[job]) is not None:
+                    first.setdefault(job, earlier_s)
                 starts[job] = now_s
                 heappush(ends, (now_s + run_s[job], started_count, job))
                 started_count += 1

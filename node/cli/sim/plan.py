@@ -133,7 +133,7 @@ def plan(
     else:
         print("\n\n".join(f"{heading}\n{_indent(text)}" for heading, text in summary(result)))
     if not result.is_feasible:
-        remedy = "Raise --budget" if budget is not None else "Offer other node types, change the settings"
+        remedy = "Raise --budget" if budget is not None else "Change the settings, offer other node types"
         raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
     for number, line in enumerate(summary(result)[0][1].splitlines() if as_json else ()):
         if line.startswith("Caution: ") or not (number or result.meets_targets):

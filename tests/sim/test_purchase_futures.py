@@ -1,13 +1,21 @@
-"""Growth and drawn periods preserve a weekly peak, and do not turn random busy days into one."""
+"""The futures of a purchase plan preserve the patterns of its history, and add no artefacts."""
 
 from __future__ import annotations
 
 from collections import Counter
 from random import Random
 
+import pytest
+
+from sim.planning.scenario import Scenario
+from sim.purchase.calibration import WaitModel
 from sim.purchase.growth import grow, pattern_share
 from sim.purchase.periods import periods_of
+from sim.replay.jobs import AGENTS
+from sim.replay.outages import Outage
 from sim.replay.workload import DAY_S, Details, Job, Workload
+from sim.text_files import Findings
+from sim.traces.batch_trace import BatchTrace
 
 
 def history(peak_factor: int) -> Workload:
@@ -53,3 +61,14 @@ def test_test_jobs_long_before_production_belong_to_no_period():
     work = history(1)
     work.submit_s[:3] = [-60.0 * DAY_S, -40.0 * DAY_S, -20.0 * DAY_S]
     assert periods_of(work).first_s >= 0
+
+
+@pytest.mark.parametrize("policy", ["easy", AGENTS])
+def test_run_time_that_a_failure_wastes_is_not_a_wait(policy):
+    work = Workload("one job")
+    work.append(Job(0, 0.0, 3600.0, 3600.0, 1, 0))
+    scenario = Scenario(
+        BatchTrace(work, 1, Findings("trace"), {}), policy=policy, outages=[Outage(node=0, down_s=100.0, up_s=200.0)]
+    )
+    assert scenario.replay().starts_s[0] >= 200
+    assert WaitModel().starts(scenario) == [0.0]
