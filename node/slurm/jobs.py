@@ -330,6 +330,8 @@ class JobRow:
         if not self.start_unix_s or (self.state == "NODE_FAIL" and not self.end_unix_s):
             return 0.0
         until_s = self.end_unix_s or (now_unix_s if now_unix_s is not None else time.time())
+        if self.end_unix_s:  # As in Slurm, this is End minus Start, so the rounding errors of many jobs cancel.
+            return max(0, int(until_s) - int(self.start_unix_s) - round(self.suspended_s(until_s)))
         return max(0.0, until_s - self.start_unix_s - self.suspended_s(until_s))
 
     def truncated(self, since_unix_s: float, until_unix_s: float) -> JobRow:
@@ -375,7 +377,8 @@ class JobRow:
         if not self.is_exclusive and any("mean_request" in each for _, each in members):
             return round(self.core_s)
         weights = [each or 1 for each in self._member_cpus_milli()]
-        unused = (int(max(0.0, run_s - held_s(each))) for _, each in members)
+        exact_s = self.end_unix_s - self.start_unix_s - self.suspended_s()
+        unused = (min(run_s, int(max(0.0, exact_s - held_s(each)))) for _, each in members)
         unused_s = sum(map(mul, weights, unused)) / sum(weights) if len(members) > 1 else 0
         return round((run_s - unused_s) * self.cpus)
 
