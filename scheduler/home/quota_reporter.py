@@ -190,10 +190,12 @@ class QuotaReporter(Component):
     def _budget_draws(self, key: UsageKey, used: UsageTotals) -> Draws:
         settings, draws = self._settings, list[tuple[str, Resources]]()
         decay = key.decay(self._wall.unix_s(self._wall.now), settings.ranking.half_life_s)
-        reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, key.account))
-        for name, limits in quotas_of(settings, key.user, key.account, key.qos).items():
-            value = quota_setting(settings, name)
-            if value is None or not value.minutes_max or (is_of_account(name) and key.has_lost_account(settings)):
+        is_lost = key.has_lost_account(settings)
+        heir = key.heir(settings) if is_lost else ""
+        reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, heir or key.account))
+        for name, limits in quotas_of(settings, key.user, heir or key.account, key.qos).items():
+            value, is_inherited = quota_setting(settings, name), bool(heir) and name.startswith("account/")
+            if value is None or not value.minutes_max or (is_lost and is_of_account(name) and not is_inherited):
                 continue
             if key.start_unix_s >= (value.usage_reset_unix_s if name.startswith("qos/") else reset_s):
                 weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)

@@ -29,7 +29,7 @@ from scheduler.model.settings import Account
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result
 from scheduler.model.usage import UsageTotals as UsageTotals
-from scheduler.settings.associations import charged_account, qos_setting, usage_reset_unix_s
+from scheduler.settings.associations import account_path, charged_account, qos_setting, usage_reset_unix_s
 from scheduler.settings.billing import rate_milli
 from scheduler.settings.quotas import usage_factor
 from scheduler.settings.store import ClusterSettings
@@ -52,6 +52,12 @@ class UsageKey(NamedTuple):
     """The time of a usage reset on that day, which starts a new row. It is 0 for the day's first row."""
     was_defined: bool = False
     """Whether an operator had defined the account. Any other name is a label for the user's default account."""
+    parents: tuple[str, ...] = ()
+    """The accounts above it at that time, nearest first. They keep its usage if it is deleted."""
+
+    def heir(self, settings: ClusterSettings) -> str:
+        """Return the nearest account above a deleted one that still exists, or ""."""
+        return next((each for each in self.parents if settings.get(Account, each) is not None), "")
 
     def has_lost_account(self, settings: ClusterSettings) -> bool:
         """Return whether the account was deleted, or the user has one now but had none. It must not inherit this."""
@@ -68,16 +74,19 @@ class UsageKey(NamedTuple):
         return float(0.5 ** (max(0.0, unix_s - (self.day + 0.5) * DAY_S) / half_life_s))
 
     def encode(self) -> str:
-        more = (self.qos, self.since_unix_s, *(_DEFINED,) * self.was_defined)
+        more = (self.qos, self.since_unix_s, *(",".join((_DEFINED, *self.parents)),) * self.was_defined)
         return f"{self.day}/{self.account}/{self.user}" + "".join(f"\t{each}" for each in more if any(more))
 
     @classmethod
     def decode(cls, text: str) -> UsageKey:
         day, _, rest = text.partition("/")
         account, _, rest = rest.partition("/")
-        was_defined, rest = rest.endswith(f"\t{_DEFINED}"), rest.removesuffix(f"\t{_DEFINED}")
+        before, _, last = rest.rpartition("\t")
+        marker, *parents = last.split(",")
+        was_defined = rest.count("\t") >= 3 and marker == _DEFINED
+        rest = before if was_defined else rest
         user, qos, since = rest.rsplit("\t", 2) if rest.count("\t") >= 2 else (rest, "", "0")
-        return cls(int(day), account, user, qos, int(since), was_defined)
+        return cls(int(day), account, user, qos, int(since), was_defined, tuple(parents) if was_defined else ())
 
 
 class UsageRow(msgspec.Struct, frozen=True):
@@ -87,6 +96,7 @@ class UsageRow(msgspec.Struct, frozen=True):
     account: str
     user: str
     used: UsageTotals
+    parents: tuple[str, ...] = ()
 
 
 class JobUsage(msgspec.Struct, frozen=True):
@@ -166,7 +176,8 @@ class UsageCounters:
             reset_s = max(reset_s, qos.usage_reset_unix_s if qos is not None else 0)
         is_defined = self._version.allows(CURRENT) and settings.get(Account, payer.account) is not None
         since_s = reset_s if reset_s // DAY_S == day else 0
-        return UsageKey(day, payer.account, owner, payer.qos, since_s, is_defined)
+        parents = tuple(account_path(settings, payer.account))[1:] if is_defined else ()
+        return UsageKey(day, payer.account, owner, payer.qos, since_s, is_defined, parents)
 
     def add(self, fx: Effects, job: Job, payer: Payer, used: UsageTotals) -> None:
         key = self._key(fx.now, job, payer)
@@ -189,9 +200,11 @@ class UsageCounters:
 def daily_rows(totals: Iterable[tuple[UsageKey, UsageTotals]]) -> list[UsageRow]:
     """Sum daily totals by day, account and user."""
     sums: dict[tuple[int, str, str], UsageTotals] = {}
+    parents: dict[str, tuple[str, ...]] = {}
     for key, used in totals:
+        parents[key.account] = key.parents or parents.get(key.account, ())
         sums[key[:3]] = sums[key[:3]] + used if key[:3] in sums else used
-    return [UsageRow(*key, used) for key, used in sorted(sums.items())]
+    return [UsageRow(*key, used, parents[key[1]]) for key, used in sorted(sums.items())]
 
 
 def charges_s(
@@ -200,9 +213,10 @@ def charges_s(
     """Return the decayed fair-share usage in billing seconds, by the charged account and the user."""
     charges: dict[tuple[str, str], float] = {}
     for key, used in totals:
-        if key.has_lost_account(settings):
+        account = key.heir(settings) if (is_lost := key.has_lost_account(settings)) else key.account
+        if is_lost and not account:
             continue
-        owner = charged_account(settings, key.user, key.account), key.user
+        owner = charged_account(settings, key.user, account), key.user
         counts = key.start_unix_s >= usage_reset_unix_s(settings, key.user, owner[0])
         charge_s = used.charged_ms / 1000 * key.decay(unix_s, settings.ranking.half_life_s) if counts else 0.0
         charges[owner] = charges.get(owner, 0.0) + charge_s * usage_factor(settings, key.qos)

@@ -29,11 +29,13 @@ class UsageDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The recorded usage of attempts, by day, account and user, or by job.
 
     All counters are integers, so they sum exactly. `extra_ms` has the reserved time of GPUs and other custom resources.
+    `parents` is present in a row by day if the account was a sub-account then, and starts with the nearest.
     """
 
     day: str = ""
     account: str = ""
     user: str = ""
+    parents: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     job: int | None = None
     name: str = ""
     attempts: int = 0
@@ -99,6 +101,7 @@ def _rows_by_day(context: RequestContext, rows: list[UsageRow], first: int, last
             day=(EPOCH + timedelta(days=row.day)).isoformat(),
             account=row.account,
             user=row.user,
+            parents=row.parents or msgspec.UNSET,
             **_counters(row.used),
         )
         for row in rows

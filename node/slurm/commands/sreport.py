@@ -7,6 +7,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from node.base.errors import InvalidValue
@@ -107,7 +108,7 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
     agent = AgentClient()
     usage = agent.get("/v1/usage", first=_day(start_s), last=_day(end_s - 1))
-    tree = AccountTree(agent.get("/v1/settings"))
+    tree = AccountTree([*_former_accounts(usage), *agent.get("/v1/settings")])
     used = {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
     rows = _totals(agent, used, min(end_s, now_s) - start_s) if is_total else _rows(report, tree, used)
     default_format = report.columns.replace("used,energy", "tresname,used") if "tres" in parsed else report.columns
@@ -123,6 +124,13 @@ def main(arguments: Sequence[str]) -> int:
     for text in record_table(by_widths(given.get("format") or default_format, columns), rows, parsed):
         print(text)
     return 0
+
+
+def _former_accounts(usage: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, str]]:
+    """Yield the accounts as the usage has recorded them, so that deleted ones stay in their parents' totals."""
+    for row in usage:
+        for name, parent in pairwise((row["account"], *row.get("parents", ()))):
+            yield {"kind": "account", "name": name, "parent": parent}
 
 
 def _report(words: Sequence[str]) -> ReportDefinition:

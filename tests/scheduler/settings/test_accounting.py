@@ -186,6 +186,21 @@ def test_only_a_qos_in_a_preempt_list_gets_a_lower_tier(lists: dict, tiers: dict
     assert {name: qos_tier(store, name) for name in tiers} == tiers
 
 
+def test_usage_of_a_deleted_account_stays_in_its_parents_budget() -> None:
+    budget = Account(minutes_max={"cpu": 100}, budget_decays=False)
+    cluster = RuleCluster({"account/lab": budget, "account/grant": Account(users=("user",), parent="lab")})
+    cluster.submit("n1", queued(replace(TASK, time_limit_s=120.0), account="grant"))
+    cluster.run(200)
+    (before,) = cluster.agent("n1").shares(None).quotas
+    cluster.set({"account/grant": None})
+    cluster.run(70)
+    (after,) = cluster.agent("n1").shares(None).quotas
+    assert after.used == before.used > 0
+    assert [row.parents for row in cluster.agent("n1").parts.home.usage.rows()] == [("lab",)]
+    key = UsageKey(7, "grant", "ana", was_defined=True, parents=("lab", "faculty"))
+    assert UsageKey.decode(key.encode()) == key
+
+
 def test_usage_of_a_deleted_account_does_not_spend_the_default_account() -> None:
     budget = Account(minutes_max={"cpu": 100}, budget_decays=False)
     settings = {"account/lab": budget, "user/user": User(account="lab"), "account/grant": Account(users=("user",))}
