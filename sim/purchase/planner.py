@@ -444,7 +444,7 @@ class _Planner:
             len(self._recorded.source.workload), work.submit_s[-1] - work.submit_s[0] if len(work) else 0.0,
             len(nodes), self._today.processors, sum(each.gpus for each in hosts), left_out, self._failures,
             len(work) - len(self._recorded.source.workload), unknown_jobs(self._recorded.source), len(services),
-            len(retired_nodes(self._today, self._request.retire)),
+            len(retired_nodes(self._today, self._request.retire)), self._today.source.knows_memory,
         )  # fmt: skip
 
     def _all_warnings(self) -> list[str]:

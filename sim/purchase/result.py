@@ -80,6 +80,7 @@ class Basis(NamedTuple):
     """The number of jobs that never started and that the forecasts omit, because their requests are unknown."""
     replicas: int = 0
     nodes_retired: int = 0
+    knows_memory: bool = True
 
 
 @dataclass(frozen=True, slots=True)

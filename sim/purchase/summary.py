@@ -31,6 +31,7 @@ MAIN_CAUSES = {
     OVERLOAD: "The load is high, so jobs queue for cores even if they arrive evenly.",
     BURSTS: "The cores suffice on average, but not at busy times.",
 }
+LARGE_MARGIN, LONG_HISTORY_S = 1.5, 90 * 86_400.0
 RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
 
 
@@ -107,6 +108,10 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
             "Depending on the period of the history and the model of waiting, meeting the targets costs "
             f"{money(low)} to {money(high)}."
         )
+        if best.cost > LARGE_MARGIN * low and plan.basis.span_s < LONG_HISTORY_S:
+            lines.append(
+                "The purchase has a margin for what this history cannot show. A longer one may lower the cost."
+            )
     if plan.is_feasible and (unsolved := plan.models_without_solution):
         lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
@@ -207,6 +212,11 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
     if basis.jobs_unserved and not any(each.kind == BATCH for each in plan.loads[0]):
         lines.append("Caution: jobs were left waiting, and a history of less than a day cannot show the load.")
+    if basis.jobs and not basis.knows_memory and (any(plan.request.growth.values()) or plan.request.retire):
+        lines.append(
+            "Caution: this result ignores memory, because the jobs have no memory requests. If the cluster allocates "
+            "memory, it can be too optimistic. Export AllocTRES."
+        )
     if risen := [each.share for each in plan.loads[0] if each.has_risen and each.share >= HIGH_LOAD]:
         lines.append(
             f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
@@ -362,6 +372,8 @@ def _causes(plan: PurchasePlan) -> list[str]:
     shares = [f"{share:.0%}: {label}" for label, share in ranked_causes(plan) if share >= NOTABLE_SHARE]
     is_for_cores = bool(plan.loads[0]) and plan.causes[CPU] >= plan.causes[FRAGMENTATION]
     main = [MAIN_CAUSES[plan.main_cause]] if is_for_cores and plan.main_cause in MAIN_CAUSES else []
+    if plan.verdict == CANNOT_TELL:
+        main = ["These shares are unreliable too. For example, the backlog after an outage counts as a shortage."]
     return [describe_causes(plan), *shares, *main] if shares else []
 
 

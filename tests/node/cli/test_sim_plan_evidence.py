@@ -249,3 +249,12 @@ def test_plan_declines_if_a_minor_hidden_limit_would_outlast_the_purchase(fofoca
     assert result["verdict"] == "cannot_tell"
     assert "user ana never ran more than 1 jobs" in result["doubts"][-1]["reason"]
     assert plan(fofoca, own + others, "--target", "p50_wait<2h", "--confidence", "0")["doubts"] == []
+
+
+def test_growth_without_memory_requests_has_a_caution(fofoca):
+    Path("dump").write_text(
+        HEADER + "".join(ran(job, job * 10 * HOUR, 0, HOUR) for job in range(12)).replace(",mem=1G", "")
+    )
+    words = ("sim", "plan", "dump", "--slurm-conf", "slurm.conf", "--node-type", NODE, "--target", "p95_wait<1h")
+    assert "Caution: this result ignores memory" in fofoca(*words, "--growth", "100%").out
+    assert "ignores memory" not in fofoca(*words).out
