@@ -110,7 +110,7 @@ def _time_limit_s(value: str, spec: Mapping[str, Any]) -> float | None:
 
 def rejection_message(problem: ApiProblem, state: str) -> str:
     """Return Slurm's message for a rejected change to a job in `state`."""
-    if limit_reason(str(problem)):
+    if limit_reason(str(problem)) or problem.code == "limit-exceeded":
         return VIOLATES_POLICY
     if problem.status == 403:
         return DENIED

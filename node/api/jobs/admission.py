@@ -249,7 +249,8 @@ async def _apply_policy(
             raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
     size = attrgetter("request", "limit", "limits")
     has_same_size = previous is not None and size(spec) == size(previous)
-    if previous is None or spec.queueing.account != previous.queueing.account:
+    payer = attrgetter("queueing.account", "queueing.qos", "queueing.partition")
+    if previous is None or payer(spec) != payer(previous):
         user_bounds.check_new_work(rules, policy, owner, spec)
     elif has_same_size:
         return spec, []

@@ -81,6 +81,14 @@ def test_changes_of_existing_work_follow_the_policy_and_report_warnings(ana: Use
 
 
 @pytest.mark.usefixtures("site")
+def test_service_cannot_move_into_a_qos_with_a_maximum_time(ana: User) -> None:
+    ana.fofoca.ok("settings", "set", "qos/short", "job_time_max=1m")
+    ana.fofoca.ok("settings", "set", "account/one", "qos=normal,short")
+    job = ana.shell("fofoca submit --image busybox --kind service --account one --hold -- sleep 60").out.strip()
+    assert "it has no end" in ana.shell(f"fofoca update {job} --qos short").err
+
+
+@pytest.mark.usefixtures("site")
 def test_only_an_operator_suspends_a_job_and_that_stops_its_clock(ana: User) -> None:
     job = ana.shell("sbatch --parsable -t9 -o /dev/null --wrap 'until [ -e resumed ]; do sleep 0.1; done'").out.strip()
     eventually("it runs", lambda: ana.shell(f"squeue -h -j {job} -o %T").out == "RUNNING\n")
