@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from math import sqrt
 from random import Random
 from statistics import variance
 
@@ -11,7 +12,7 @@ from sim.replay.workload import DAY_S, Workload
 
 EVERY_ACCOUNT = ""
 GOLDEN_RATIO = 0.6180339887498949
-PATTERN_DAYS_MIN = 4
+PATTERN_DAYS_MIN, SIGNIFICANT_SIGMAS = 4, 4.0
 SHIFT_S = 3_600.0
 """How far a copy on the same day can be from its original. Simultaneous copies would be an artificial burst."""
 
@@ -24,7 +25,8 @@ def growth_factor(growth: Mapping[str, float], account: str, share: float) -> fl
 def pattern_share(work: Workload) -> float:
     """Return the share of the differences between days that chance does not explain, such as a weekly peak.
 
-    If jobs arrive independently, the variance of a day's demand equals the mean sum of its jobs' squared demands.
+    If jobs arrive independently, the variance of a day's demand equals the mean sum of its jobs' squared demands. An
+    excess that is not significant counts as none, because growth would multiply days that were busy by chance.
     """
     first_s = work.submit_s[0]
     totals, squares = [0.0] * int((work.submit_s[-1] - first_s) // DAY_S), 0.0
@@ -33,23 +35,26 @@ def pattern_share(work: Workload) -> float:
             totals[day] += need * run_s
             squares += (need * run_s) ** 2
     spread = variance(totals) if len(totals) >= PATTERN_DAYS_MIN else 0.0
-    return max(0.0, 1 - squares / len(totals) / spread) if spread else 0.0
+    ratio = spread * len(totals) / squares if spread else 0.0
+    return 1 - 1 / ratio if ratio and ratio > 1 + SIGNIFICANT_SIGMAS * sqrt(2 / (len(totals) - 1)) else 0.0
 
 
-def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: int = 0) -> Workload:
+def grow(
+    work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: int = 0, history: Workload | None = None
+) -> Workload:
     """Return the workload after growth, such as 0.3 for 30% more jobs, by account. The key "" applies to all others.
 
     `share` is the part of the growth period that has passed, and growth compounds. An added job is a copy of a real
     job at the same time of day. It stays on its day with the probability `pattern_share`, so that peaks grow too, and
     otherwise moves to a random day. Jobs are chosen evenly from small to large, so that the demand grows by the same
     factor as the number of jobs. A higher growth includes all jobs that a lower growth adds. `seed` selects the days
-    of the added jobs.
+    of the added jobs. If `work` was drawn from a `history`, that determines the pattern, because a draw repeats days.
     """
     if not (share and any(growth.values()) and len(work)):
         return work
     first_s = work.submit_s[0]
     span_s = work.submit_s[-1] - first_s
-    days, same_day_share = int(span_s // DAY_S) + 1, pattern_share(work)
+    days, same_day_share = int(span_s // DAY_S) + 1, pattern_share(work if history is None else history)
     ranks: Counter[str] = Counter()
     jobs: list[tuple[float, int]] = []
     for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):

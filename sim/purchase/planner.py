@@ -22,7 +22,7 @@ from sim.purchase.doubts import Doubt, size_doubts, unrunnable_doubts, unserved_
 from sim.purchase.evidence import weigh_evidence
 from sim.purchase.forecasts import Forecast, Forecaster, Progress, Trial, can_replay
 from sim.purchase.future import Future, future_of, place_services, retired_nodes
-from sim.purchase.growth import grow
+from sim.purchase.growth import grow, pattern_share
 from sim.purchase.hidden_limits import limit_doubts
 from sim.purchase.offers import Expansion
 from sim.purchase.periods import periods_of
@@ -181,7 +181,9 @@ class _Planner:
         for index, rank in enumerate(ranks, first_seed):
             seed, model = request.seed * 1000 + index + 1, models[index % len(models)]
             period, begin_s = self._periods.draw(work, seed)
-            future = self._future._replace(scenario=scenario.with_workload(grow(period, request.growth, seed=seed)))
+            future = self._future._replace(
+                scenario=scenario.with_workload(grow(period, request.growth, 1.0, seed, work))
+            )
             errors = [each.errors[model.name] for each in self._evidence.backtests] * has_errors
             trials.append(Trial(f"drawn period {index + 1}", future, model, begin_s, errors, (rank + 0.5) / count))
         return trials
@@ -470,6 +472,8 @@ class _Planner:
         )
         if any(request.growth.values()):
             notes.append("Growth adds copies of real jobs. The copies count toward their owners' limits.")
+            if pattern_share(self._today.source.workload):
+                notes.append("The history's days differ by more than chance, so its busy days grow in proportion.")
         notes += [
             f"New {each.node.name} nodes join the partition{'s'[: len(each.partitions) > 1]} "
             f"{', '.join(each.partitions)}."

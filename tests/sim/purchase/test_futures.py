@@ -44,7 +44,7 @@ def test_drawn_week_has_one_peak():
 
 
 def test_independent_arrivals_have_no_pattern():
-    assert pattern_share(history(1)) < 0.4
+    assert pattern_share(history(1)) == 0
     assert periods_of(history(1)).cycle == 1
 
 
