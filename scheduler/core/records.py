@@ -14,6 +14,7 @@ schedules    OWNER/NAME         ScheduleEntry. Replicated to every node.
 sites        KEY                SiteRecord. Written when a site is created, woken, frozen, thawed or stopped.
 usage        DAY/ACCOUNT/USER   The usage of this home's attempts on that day.
 usage        job/JOB            The usage of one job.
+usage        job/JOB/ACCOUNT    The usage of a job in an account that it has left.
 meta         sequence           The highest sequence number of any dropped job, so that IDs are never reused.
 meta         epoch              The highest epoch in which this node was the queue leader.
 meta         home.NUMBER        KnownHome. The node that has, or had, this node number.

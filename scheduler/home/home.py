@@ -390,6 +390,8 @@ class Home(Component):
 
     def _replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> None:
         """Replace the spec for future attempts, and queue the waiting tasks again with it."""
+        if spec.queueing.account != job.spec.queueing.account:
+            self.usage.leave_account(fx, job)
         self.queue_client.remove(job.id)
         job.queue_status.wanted = -1
         self._on_reviewed(fx, self.eligibility.replace_spec(fx, job, spec))

@@ -100,7 +100,7 @@ class UsageRow(msgspec.Struct, frozen=True):
 
 
 class JobUsage(msgspec.Struct, frozen=True):
-    """The total usage of a job. It is available for as long as the home retains the job."""
+    """The usage of a job in one account. It is available for as long as the home retains the job."""
 
     job: int
     name: str
@@ -112,6 +112,10 @@ class JobUsage(msgspec.Struct, frozen=True):
 _encode = msgspec.msgpack.Encoder().encode
 
 
+def _job_key(job_id: int, former_account: str | None) -> str:
+    return f"{_JOB}/{job_id}" + ("" if former_account is None else f"/{former_account}")
+
+
 class UsageCounters:
     def __init__(self, clock: WallClock, settings: ClusterSettings, version: ActiveVersion) -> None:
         self._clock = clock
@@ -120,7 +124,8 @@ class UsageCounters:
         self.on_counted: Callable[[UsageKey, UsageTotals], None] = lambda _key, _used: None
         """Called with each increment of the daily totals."""
         self._days: dict[UsageKey, UsageTotals] = {}
-        self._jobs: dict[int, UsageTotals] = {}
+        self._jobs: dict[int, dict[str | None, UsageTotals]] = {}
+        """Each job's usage by account. None stands for its current account."""
         self.open_intervals: Callable[[], Iterable[tuple[Job, Payer, UsageTotals]]] = tuple
         self.changes = 0
         self.changed_days: set[int] = set()
@@ -130,18 +135,30 @@ class UsageCounters:
         """Load the counters from the ledger. Delete those of unknown jobs, which a repaired ledger may have lost."""
         for key, used in read_table(rows, USAGE, UsageTotals).items():
             first, _, rest = key.partition("/")
-            if first == _JOB and int(rest) not in jobs:
+            job_id, is_former, account = rest.partition("/")
+            if first == _JOB and int(job_id) not in jobs:
                 fx.delete(USAGE, key)
             elif first == _JOB:
-                self._jobs[int(rest)] = used
+                self._jobs.setdefault(int(job_id), {})[account if is_former else None] = used
             else:
                 self._days[UsageKey.decode(key)] = used
         self.changed_days = {key.day for key in self._days}
 
     def drop(self, fx: Effects, job_id: int) -> None:
         """Delete the totals of a dropped job. The daily totals remain."""
-        if self._jobs.pop(job_id, None) is not None:
-            fx.delete(USAGE, f"{_JOB}/{job_id}")
+        for account in self._jobs.pop(job_id, ()):
+            fx.delete(USAGE, _job_key(job_id, account))
+
+    def leave_account(self, fx: Effects, job: Job) -> None:
+        """Keep a job's usage so far under its present account. Call this before that account changes."""
+        if (used := self._jobs.get(job.id, {}).pop(None, None)) is not None:
+            fx.delete(USAGE, _job_key(job.id, None))
+            self._add_to_job(fx, job.id, job.spec.queueing.account, used)
+
+    def _add_to_job(self, fx: Effects, job_id: int, account: str | None, used: UsageTotals) -> None:
+        totals = self._jobs.setdefault(job_id, {})
+        totals[account] = totals.get(account, UsageTotals()) + used
+        fx.put(USAGE, _job_key(job_id, account), _encode(totals[account]))
 
     def rows(self) -> list[UsageRow]:
         return daily_rows(self._days.items())
@@ -154,9 +171,10 @@ class UsageCounters:
         yield from ((self._key(self._clock.now, job, payer), used) for job, payer, used in self.open_intervals())
 
     def of_jobs(self, jobs: dict[int, Job]) -> Iterator[JobUsage]:
-        for job_id, used in self._jobs.items():
-            record = jobs[job_id].record
-            yield JobUsage(job_id, record.spec.name, record.spec.queueing.account, record.owner, used)
+        for job_id, totals in self._jobs.items():
+            spec, owner = jobs[job_id].spec, jobs[job_id].record.owner
+            for account, used in totals.items():
+                yield JobUsage(job_id, spec.name, spec.queueing.account if account is None else account, owner, used)
 
     def charges_s(self, now: float) -> dict[tuple[str, str], float]:
         return charges_s(self._settings, self._with_open_intervals(), self._clock.unix_s(now))
@@ -184,9 +202,8 @@ class UsageCounters:
         if key not in self._days:
             self._drop_days_before(fx, key.day - RETENTION_DAYS)
         self._days[key] = self._days.get(key, UsageTotals()) + used
-        self._jobs[job.id] = self._jobs.get(job.id, UsageTotals()) + used
         fx.put(USAGE, key.encode(), _encode(self._days[key]))
-        fx.put(USAGE, f"{_JOB}/{job.id}", _encode(self._jobs[job.id]))
+        self._add_to_job(fx, job.id, None if payer.account == job.spec.queueing.account else payer.account, used)
         self.changes += 1
         self.changed_days.add(key.day)
         self.on_counted(key, used)

@@ -13,7 +13,7 @@ from node.base.notation.task_ranges import parse_job
 from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.job_selection import matches_selector, resolve_element_ids
-from node.slurm.jobs import JobRow, lines
+from node.slurm.jobs import UNFINISHED, JobRow, lines
 from node.slurm.option_parser import OptionError, table_of
 from scheduler.model.ranges import Ranges, ranges_contain
 
@@ -65,7 +65,9 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
         return [
             *report,
             f"State: {line.state}",
-            "Efficiency is available after the job has finished. Use sstat for running jobs.",
+            "Efficiency is available after the job has finished. Use sstat for running jobs."
+            if line.state in UNFINISHED
+            else "The last attempt did not run. Use sacct --duplicates for earlier ones.",
         ]
     report.append(f"State: {line.state} (exit code {code})")
     return [

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from scheduler.model.events import SetSetting, UpdateJob
+from scheduler.model.events import CancelJob, HoldJob, ReleaseJob, RequeueJob, SetSetting, UpdateJob
 from scheduler.model.job import JobKind
-from scheduler.model.settings import Partition, Qos, User
+from scheduler.model.settings import Account, Partition, Qos, User
 from scheduler.model.spec.queueing import Queueing
 from tests.scheduler.home.test_meters import request, sized
 from tests.scheduler.test_whole_cluster import Cluster
@@ -35,3 +35,24 @@ def test_update_cannot_move_a_job_past_a_limit_on_unfinished_jobs() -> None:
         moved = replace(spec, queueing=replace(spec.queueing, partition="debug"))
         request(cluster, "n1", UpdateJob(job, moved, operator=False))
     assert [cluster.agent("n1").job(job).spec.queueing.partition for job in jobs] == ["debug", "batch"]
+
+
+def test_usage_by_job_stays_with_the_account_that_the_job_has_left() -> None:
+    cluster = Cluster(run_mean_s=1e9)
+    for name in "ab":
+        request(cluster, "n1", SetSetting(f"account/{name}", Account(), 0.0))
+    job = cluster.submit("n1", sized(1000, queueing=Queueing(account="a")))
+    cluster.run(20)
+    request(cluster, "n1", HoldJob(job))
+    request(cluster, "n1", RequeueJob(job))
+    spec = cluster.agent("n1").job(job).spec
+    request(cluster, "n1", UpdateJob(job, replace(spec, queueing=replace(spec.queueing, account="b"))))
+    request(cluster, "n1", ReleaseJob(job))
+    cluster.run(50)
+    request(cluster, "n1", CancelJob(job, 0.0))
+    cluster.world.hosts["n1"].crash()
+    cluster.world.hosts["n1"].start()
+    home = cluster.agent("n1").parts.home
+    by_job = {each.account: each.used.core_ms for each in home.usage.of_jobs(home.jobs)}
+    assert by_job == {each.account: each.used.core_ms for each in home.usage.rows()}
+    assert 0 < by_job["a"] < by_job["b"]
