@@ -447,6 +447,7 @@ class _Planner:
             len(nodes), self._today.processors, sum(each.gpus for each in hosts), left_out, self._failures,
             len(work) - len(self._recorded.source.workload), unknown_jobs(self._recorded.source), len(services),
             len(retired_nodes(self._today, self._request.retire)), self._today.source.knows_memory,
+            describe_oversized(bought.source, bought.cluster.types) if left_out and bought.cluster else "",
         )  # fmt: skip
 
     def _all_warnings(self) -> list[str]:

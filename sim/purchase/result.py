@@ -81,6 +81,7 @@ class Basis(NamedTuple):
     replicas: int = 0
     nodes_retired: int = 0
     knows_memory: bool = True
+    left_out_example: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,9 +109,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
             f"{money(low)} to {money(high)}."
         )
         if best.cost > LARGE_MARGIN * low and plan.basis.span_s < LONG_HISTORY_S:
-            lines.append(
-                "The purchase has a margin for what this history cannot show. A longer one may lower the cost."
-            )
+            lines.append("This history is short for such a choice. A longer one may lower or raise the cost.")
     if plan.is_feasible and (unsolved := plan.models_without_solution):
         lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
@@ -206,7 +204,7 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     if basis.jobs_left_out:
         lines.append(
             f"Caution: this result omits {basis.jobs_left_out:,} of {_count(basis.jobs + basis.jobs_unserved, 'job')}, "
-            "which the described nodes and settings cannot run."
+            f"which the described nodes and settings cannot run. {basis.left_out_example}".rstrip()
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
         lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
