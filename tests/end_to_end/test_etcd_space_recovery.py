@@ -98,6 +98,7 @@ async def test_homes_are_listed_and_a_damaged_log_is_diagnosed(member: EtcdProce
     await transact(etcd, [], [put(b"/f/main2/homes/other/a", b"")])
     assert sorted(await list_homes(etcd, "/f", "main")) == names
     assert sorted(await list_homes(etcd, "/f", "main", skip=["n1", "n2", "n3"])) == ["n1-a", "n10"]
+    assert await list_homes(etcd, "/f", "main", skip=[f"n{number}" for number in range(2, 300)]) == ["n1", "n1-a"]
     await etcd.close()
     assert not member.has_moved()
     member.stop()
@@ -128,7 +129,7 @@ async def test_last_copy_is_recovered_without_a_usable_membership_file(tmp_path:
             file.unlink() if content is None else file.write_bytes(content)
             assert process.membership() is None
             await own.recover()
-            assert (await etcd.call("/v3/kv/range", {"key": "cm93"}))["kvs"][0]["value"] == "dmFsdWU="
+            assert (await etcd.call("/v3/kv/range", {"key": b"row"}))["kvs"][0]["value"] == b"value"
             await etcd.close()
     finally:
         process.stop()

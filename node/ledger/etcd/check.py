@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from cluster.replication.model import VERSION_MIN
 from node.base.host.preflight.checks import Finding, Severity, finding
-from node.ledger.etcd.client import EtcdClient, EtcdError, text
+from node.ledger.etcd.client import EtcdClient, EtcdError
 
 MEMBERS_MIN = 3
 SPACE_BYTES = 1 << 30
@@ -24,7 +24,7 @@ async def check_etcd(etcd: EtcdClient, url: str, prefix: str) -> AsyncIterator[F
 
     `prefix` is a key prefix that the etcd user may read.
     """
-    key = text(f"{prefix.rstrip('/')}/".encode())
+    key = f"{prefix.rstrip('/')}/".encode()
     try:
         status = await etcd.call("/v3/maintenance/status", {})
     except EtcdError as error:

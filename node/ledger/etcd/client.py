@@ -1,7 +1,8 @@
 """A client for etcd's JSON gateway (3.4.17 and newer), with the operations that the ledger needs.
 
-The client manages connections, failover between members, TLS and the user's session. It has no ledger logic. Keys and
-values are sent as base64 (etcd.io/docs/v3.4/dev-guide/api_grpc_gateway).
+The client manages connections, failover between members, TLS and the user's session. It has no ledger logic. Requests
+have the gateway's form (etcd.io/docs/v3.4/dev-guide/api_grpc_gateway), with keys and values as bytes. The frequent
+calls to a managed etcd use gRPC instead.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import trio
 
 from fofoca.transport.trust import client_tls_context
 from node.ledger.etcd.connection import EtcdConnectionPool, GrpcError
+from node.ledger.etcd.messages import CALLS
 from node.ledger.protocol import LedgerError
 
 if TYPE_CHECKING:
@@ -29,8 +31,6 @@ UNAUTHENTICATED = 16
 AUTH_ERROR_TEXTS = ("auth", "user name is empty")
 """Substrings of etcd's authentication errors, many of which have the code for a bad request."""
 
-TRANSACTION = "/v3/kv/txn"
-HASH_KEYS = "/v3/maintenance/hashkv"
 AUTH_DISABLED_TEXT = "authentication is not enabled"
 LOGINS_MAX = 3
 """Maximum number of logins per call. A change to any etcd user invalidates all sessions."""
@@ -80,10 +80,7 @@ class EtcdClient:
         self._tls = _tls(access), _tls(access)
         self._connections = EtcdConnectionPool(self._tls[0])
         self._grpc: GrpcConnections | None = None
-        """Used for transactions, which are frequent and large.
-
-        An external etcd may be reachable only through its gateway.
-        """
+        """An external etcd may be reachable only through its gateway."""
         if access.cluster:
             from node.ledger.etcd.grpc import GrpcConnections
 
@@ -153,10 +150,8 @@ class EtcdClient:
         fields = {"authorization": self._token} if self._token else {}
         try:
             with trio.fail_after(timeout_s):
-                if self._grpc is not None and path == TRANSACTION:
-                    return await self._grpc.transact(url, body)
-                if self._grpc is not None and path == HASH_KEYS:
-                    return await self._grpc.hash_keys(url, int(body["revision"]))
+                if self._grpc is not None and path in CALLS:
+                    return await self._grpc.call(url, CALLS[path], body)
                 status, response = await self._connections.post(url, path, _encode(body), fields)
             document = msgspec.json.decode(response)
         except GrpcError as error:
@@ -198,36 +193,32 @@ def _load_certificates(context: ssl.SSLContext, access: EtcdAccess) -> None:
 # --- Request and response helpers
 
 
-def text(data: bytes) -> str:
-    """Encode bytes as base64 for the gateway."""
-    return base64.b64encode(data).decode("ascii")
-
-
 def data(response: Body, name: str) -> bytes:
-    """Decode a bytes field of a response. The gateway omits empty fields."""
-    return base64.b64decode(response.get(name, ""))
+    """Return a bytes field of a response. The gateway uses base64, and etcd omits empty fields."""
+    value: bytes | str = response.get(name, b"")
+    return value if isinstance(value, bytes) else base64.b64decode(value)
 
 
 def put(key: bytes, value: bytes, lease: str = "") -> Body:
     """Return an operation that sets a key, attached to `lease` if one is given."""
-    return {"requestPut": {"key": text(key), "value": text(value), **({"lease": lease} if lease else {})}}
+    return {"requestPut": {"key": key, "value": value, **({"lease": lease} if lease else {})}}
 
 
 def delete(key: bytes, end: bytes = b"") -> Body:
     """Return an operation that deletes a key, or the range from it up to but excluding `end`."""
-    return {"requestDeleteRange": {"key": text(key), **({"range_end": text(end)} if end else {})}}
+    return {"requestDeleteRange": {"key": key, **({"range_end": end} if end else {})}}
 
 
 def get(key: bytes) -> Body:
     """Return an operation that reads a key."""
-    return {"requestRange": {"key": text(key)}}
+    return {"requestRange": {"key": key}}
 
 
 def is_value(key: bytes, value: bytes | None) -> Body:
     """Return the condition that a key has `value`, or does not exist if `value` is None."""
     if value is None:
-        return {"key": text(key), "result": "EQUAL", "target": "CREATE", "create_revision": "0"}
-    return {"key": text(key), "result": "EQUAL", "target": "VALUE", "value": text(value)}
+        return {"key": key, "result": "EQUAL", "target": "CREATE", "create_revision": "0"}
+    return {"key": key, "result": "EQUAL", "target": "VALUE", "value": value}
 
 
 async def transact(
@@ -242,7 +233,7 @@ async def transact(
     Return whether the conditions held, and the value of each read (None for a missing key).
     """
     body = {"compare": list(conditions), "success": list(then), "failure": list(otherwise)}
-    response = await etcd.call(TRANSACTION, body, member_timeout_s)
+    response = await etcd.call("/v3/kv/txn", body, member_timeout_s)
     values: list[bytes | None] = []
     for each in response.get("responses", ()):
         if "response_range" in each:

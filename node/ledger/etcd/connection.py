@@ -15,7 +15,7 @@ from node.base.lazy_module import lazy_module
 if TYPE_CHECKING:
     import httpx
 else:
-    httpx = lazy_module("httpx")  # agents without etcd should start quickly
+    httpx = lazy_module("httpx")
 
 PORTS = {"http": 80, "https": 443}
 KEEP_ALIVE_S = 60.0
@@ -51,11 +51,15 @@ class EtcdConnectionPool:
     """
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
-        limits = httpx.Limits(max_connections=None, keepalive_expiry=KEEP_ALIVE_S)
-        self._transport = httpx.AsyncHTTPTransport(verify=tls or client_tls_context(), limits=limits)
+        self._tls = tls
+        self._transport: httpx.AsyncHTTPTransport | None = None
+        """Created on first use. Most agents with a managed etcd never need it, and importing httpx is slow."""
 
     async def post(self, url: str, path: str, body: bytes, fields: dict[str, str]) -> tuple[int, bytes]:
         """Send a body to the member at `url`, and return the response's status and body. Raises OSError on failure."""
+        if self._transport is None:
+            limits = httpx.Limits(max_connections=None, keepalive_expiry=KEEP_ALIVE_S)
+            self._transport = httpx.AsyncHTTPTransport(verify=self._tls or client_tls_context(), limits=limits)
         try:
             request = httpx.Request("POST", url + path, content=body, headers=fields)
             response = await self._transport.handle_async_request(request)
@@ -65,4 +69,5 @@ class EtcdConnectionPool:
 
     async def close(self) -> None:
         """Close all connections. The pool opens new ones if it is used again."""
-        await self._transport.aclose()
+        if self._transport is not None:
+            await self._transport.aclose()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from node.ledger.etcd.client import EtcdClient, data, get, text, transact
+from node.ledger.etcd.client import EtcdClient, data, get, transact
 from node.ledger.etcd.ledger import home_prefix
+from node.ledger.etcd.transactions import OPERATIONS_MAX
 
 
 async def list_homes(etcd: EtcdClient, prefix: str, cluster: str, skip: Iterable[str] = ()) -> list[str]:
@@ -15,19 +16,19 @@ async def list_homes(etcd: EtcdClient, prefix: str, cluster: str, skip: Iterable
     ranges.
     """
     root = home_prefix(prefix, cluster, "")[:-1].encode()
+    known = sorted(root + f"{name}/".encode() for name in skip)
+    gaps = list(zip([root, *map(_after, known)], [*known, _after(root)], strict=True))
     homes = []
-    start = root
-    for end in [*sorted(root + f"{name}/".encode() for name in skip), _after(root)]:
-        while start < end:
-            request = {"key": text(start), "range_end": text(end), "limit": "1", "keys_only": True}
-            rows = (await etcd.call("/v3/kv/range", request)).get("kvs")
-            if not rows:
-                break
-            name = data(rows[0], "key").removeprefix(root).partition(b"/")[0]
-            homes.append(name.decode(errors="replace"))
-            start = _after(root + name + b"/")
-        start = _after(end)
-    return homes
+    while gaps := [(start, end) for start, end in gaps if start < end]:
+        batch, gaps = gaps[:OPERATIONS_MAX], gaps[OPERATIONS_MAX:]
+        reads = [{"requestRange": {"key": a, "range_end": b, "limit": "1", "keys_only": True}} for a, b in batch]
+        responses = (await etcd.call("/v3/kv/txn", {"success": reads}))["responses"]
+        for (_, end), response in zip(batch, responses, strict=True):
+            for row in response["response_range"].get("kvs", ()):
+                name = data(row, "key").removeprefix(root).partition(b"/")[0]
+                homes.append(name.decode(errors="replace"))
+                gaps.append((_after(root + name + b"/"), end))
+    return sorted(homes)
 
 
 async def has_holder(etcd: EtcdClient, home: str) -> bool:

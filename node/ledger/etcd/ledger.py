@@ -37,6 +37,8 @@ from node.ledger.etcd.client import (
 from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S, LEASE_S, AgentLockFile, LockHolder, RecordLock, taken_error
 from node.ledger.etcd.reading import Tail, read_rows, read_tail, scan
 from node.ledger.etcd.transactions import (
+    GROUP_WRITES,
+    OPERATIONS_MAX,
     Write,
     last_changes,
     pack,
@@ -202,7 +204,11 @@ class EtcdLedger:
         """Execute one transaction exactly once and in order."""
         before = self._tail
         after = Tail(before.sequence + 1, pending, before.copy if copy is None else copy)
-        then = [put(self._tail_key, after.encoded()), *(self._operation(write) for write in writes)]
+        operations = list(map(self._operation, writes))
+        if len(operations) > OPERATIONS_MAX:
+            starts = range(0, len(operations), GROUP_WRITES)
+            operations = [{"requestTxn": {"success": operations[start : start + GROUP_WRITES]}} for start in starts]
+        then = [put(self._tail_key, after.encoded()), *operations]
         conditions = [self._lock.condition, is_value(self._tail_key, before.encoded())]
         reads = [self._lock.read_operation, get(self._tail_key)]
         done, values = await self._retry(lambda: transact(self._etcd, conditions, then, reads))

@@ -5,20 +5,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Container, Iterable, Sequence
+from os.path import commonprefix
 
 import msgspec
 
-from node.ledger.etcd.client import EtcdClient, data, get, text, transact
+from node.ledger.etcd.client import EtcdClient, data, get, transact
 from node.ledger.etcd.transactions import SPLIT, WHOLE, read_part_key, read_row_key
 from node.ledger.protocol import Content, LedgerCorrupt
 
-PAGE_ROWS_MAX = 1_024
-TASK_PAGE_ROWS = 8_192
-"""For each page, etcd visits all remaining keys of the range. Task rows are numerous, but small."""
+PAGE_ROWS_MIN, PAGE_ROWS_MAX = 8, 1_024
 PAGE_BYTES = 4 << 20
-_TASK_KEY = re.compile(rb"(.*?/rows/tasks)/\d+\.\d+\0", re.DOTALL)
 _COPY = b" copy"
 
 
@@ -79,27 +76,36 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
     """Return the keys and values under `directory`, or from it through the directory `last`, at a single revision.
 
     The prefix `home` is removed from the keys. May raise EtcdError.
+
+    etcd visits all keys in a request's range, whatever its limit. Reading each page from the whole remaining range
+    would take quadratic time. A page is therefore read from the keys that start like those of the previous page.
     """
     prefix = home.encode()
     key, end = prefix + directory.encode(), prefix + (last or directory)[:-1].encode() + b"0"
     pairs: list[tuple[bytes, bytes]] = []
-    revision, rows = "0", 8
-    while True:
-        in_tasks = _TASK_KEY.fullmatch(key)
-        page_end, limit = (min(end, in_tasks[1] + b"0"), TASK_PAGE_ROWS) if in_tasks else (end, rows)
-        response = await etcd.call(
-            "/v3/kv/range", {"key": text(key), "range_end": text(page_end), "limit": str(limit), "revision": revision}
-        )
-        page = [(data(each, "key"), data(each, "value")) for each in response.get("kvs", ())]
-        pairs += [(name.removeprefix(prefix), value) for name, value in page]
-        has_more = response.get("more", False)
-        if not has_more and page_end == end:
-            return pairs
-        if revision == "0":  # A later page's header has the newest revision, not the one that was read.
-            revision = response["header"]["revision"]
-        key = page[-1][0] + b"\0" if has_more else page_end
-        size_bytes = sum(len(value) for _, value in page)
-        rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
+    revision, rows, shared = "0", PAGE_ROWS_MIN, b""
+    while key < end:
+        page_end = min(end, _after_prefix(shared) or end)
+        if key < page_end:
+            request = {"key": key, "range_end": page_end, "limit": str(rows), "revision": revision}
+            response = await etcd.call("/v3/kv/range", request)
+            if revision == "0":  # A later page's header has the newest revision, not the one that was read.
+                revision = response["header"]["revision"]
+            page = [(data(each, "key"), data(each, "value")) for each in response.get("kvs", ())]
+            pairs += [(name.removeprefix(prefix), value) for name, value in page]
+            if response.get("more"):
+                key, shared = page[-1][0] + b"\0", commonprefix([page[0][0], page[-1][0]])  # noqa: RUF071
+                size_bytes = sum(len(value) for _, value in page)
+                rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
+                continue
+        key, shared = max(key, page_end), shared[:-1]
+    return pairs
+
+
+def _after_prefix(prefix: bytes) -> bytes:
+    """Return the first key after all keys that start with `prefix`, or b"" if there is none."""
+    prefix = prefix.rstrip(b"\xff")
+    return prefix and prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def _assemble_value(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:

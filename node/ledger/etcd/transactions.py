@@ -17,6 +17,9 @@ from scheduler.model.actions import Change, Delete, Put
 
 OPERATIONS_MAX = 100
 """etcd's default limit is 128 (--max-txn-ops), which also has to cover the conditions and the tail."""
+GROUP_WRITES = 64
+WRITES_MAX = 16 * GROUP_WRITES
+"""The writes of a transaction are nested in groups. etcd adds the number of groups to the size of one group."""
 BYTES_MAX = 1 << 20
 """etcd's default limit is 1.5 MiB (--max-request-bytes)."""
 PART_BYTES = 512 << 10
@@ -83,7 +86,7 @@ def plan_transactions(changes: Sequence[Change], split_rows: set[tuple[str, str]
     for change in changes:
         for together in _writes(change, split_rows):
             more = sum(write.size_bytes for write in together)
-            if batches[-1] and (size_bytes + more > BYTES_MAX or len(batches[-1]) + len(together) > OPERATIONS_MAX):
+            if batches[-1] and (size_bytes + more > BYTES_MAX or len(batches[-1]) + len(together) > WRITES_MAX):
                 batches.append([])
                 size_bytes = 0
             batches[-1] += together

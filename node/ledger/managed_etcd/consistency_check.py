@@ -14,7 +14,7 @@ import trio
 from cluster.replication.consistency import DataHash, Verdict, compare_hashes
 from cluster.replication.model import ListedMember, MemberProbe
 from node.base import logs
-from node.ledger.etcd.client import HASH_KEYS, Body, EtcdClient, EtcdError
+from node.ledger.etcd.client import Body, EtcdClient, EtcdError
 from node.ledger.managed_etcd import member_calls
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.peers.events.log import EventSink
@@ -73,9 +73,9 @@ class ConsistencyCheck:
             etcd.timeout_s = HASH_TIMEOUT_S
             try:
                 with suppress(EtcdError):
-                    response = await etcd.call(HASH_KEYS, {"revision": str(revision)})
+                    response = await etcd.call("/v3/maintenance/hashkv", {"revision": str(revision)})
                     hashes[member.id] = DataHash(
-                        response["hash"], response["compact_revision"], probes[member.id].version
+                        response.get("hash", 0), response.get("compact_revision", 0), probes[member.id].version
                     )
             finally:
                 await etcd.close()

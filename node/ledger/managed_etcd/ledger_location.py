@@ -117,7 +117,7 @@ class ManagedLocator:
         try:
             while True:
                 with suppress(EtcdError):
-                    await etcd.call("/v3/kv/range", {"key": "AA=="})
+                    await etcd.call("/v3/kv/range", {"key": b"\0"})
                     return
                 await trio.sleep(POLL_S)
         finally:

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from cluster.replication.model import ListedMember, MemberProbe
-from node.ledger.etcd.client import EtcdClient, EtcdError, data, text
+from node.ledger.etcd.client import EtcdClient, EtcdError, data
 from node.ledger.etcd.connection import open_stream
 from node.ledger.managed_etcd.etcd_program import parse_version
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
@@ -93,7 +93,7 @@ async def unreachable(urls: Mapping[str, str]) -> list[str]:
 
 async def require_quorum(etcd: EtcdClient) -> None:
     """Raise EtcdError unless the member has a quorum and has applied all committed changes."""
-    await etcd.call("/v3/kv/range", {"key": "AA=="})
+    await etcd.call("/v3/kv/range", {"key": b"\0"})
 
 
 async def list_members(etcd: EtcdClient) -> list[ListedMember]:
@@ -114,10 +114,10 @@ async def transfer_leadership(locator: ManagedLocator, leader: ListedMember, tar
 async def mark_retiring(etcd: EtcdClient, member_id: str) -> None:
     """Request the replacement of a member. The request expires unless it is repeated. May raise EtcdError."""
     lease = (await etcd.call("/v3/lease/grant", {"TTL": str(RETIRING_TTL_S)}))["ID"]
-    await etcd.call("/v3/kv/put", {"key": text(RETIRING + member_id.encode()), "lease": lease})
+    await etcd.call("/v3/kv/put", {"key": RETIRING + member_id.encode(), "lease": lease})
 
 
 async def retiring_members(etcd: EtcdClient) -> set[str]:
     """Return the IDs of the members that are marked as retiring. May raise EtcdError."""
-    response = await etcd.call("/v3/kv/range", {"key": text(RETIRING), "range_end": text(RETIRING[:-1] + b"0")})
+    response = await etcd.call("/v3/kv/range", {"key": RETIRING, "range_end": RETIRING[:-1] + b"0"})
     return {data(each, "key").removeprefix(RETIRING).decode() for each in response.get("kvs", ())}

@@ -107,6 +107,15 @@ async def test_last_change_in_commit_wins(store: Store) -> None:
     assert await ledger.load() == {"t": {"1": b"y"}}
 
 
+@pytest.mark.parametrize("count", [100, 101, 1_024, 1_025])
+async def test_batches_at_the_limits_of_a_transaction_round_trip(store: Store, count: int) -> None:
+    rows = {str(number): b"%d" % number for number in range(count)}
+    await (await store.open()).commit([Put("t", key, value) for key, value in rows.items()])
+    assert await (await store.reopen()).load() == {"t": rows}
+    await store.ledger.commit([Delete("t", key) for key in rows])
+    assert await store.ledger.load() == {}
+
+
 @pytest.mark.slow
 async def test_large_batches_and_values_round_trip(store: Store) -> None:
     ledger = await store.open()

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ START_TIMEOUT_S = 30.0
 
 
 def _bytes(body: Mapping[str, Any], name: str) -> bytes:
-    return base64.b64decode(body.get(name, ""))
+    return body.get(name, b"")
 
 
 def _text(data: bytes) -> str:
@@ -75,12 +76,13 @@ class FakeEtcd:
 
     def _txn(self, body: Mapping[str, Any]) -> dict[str, Any]:
         branches = [body.get(name, []) for name in ("compare", "success", "failure")]
-        if max(map(len, branches)) > OPERATIONS_MAX:
+        groups = [each["requestTxn"]["success"] for each in body["success"] if "requestTxn" in each]
+        if max(map(len, branches)) + max(map(len, groups), default=0) > OPERATIONS_MAX:
             raise EtcdError("etcdserver: too many operations in txn request", 3)
-        values = sum(len(_bytes(each["requestPut"], "value")) for each in body["success"] if "requestPut" in each)
-        if values > REQUEST_BYTES_MAX:
+        operations = list(chain(body["success"], *groups))
+        if sum(len(_bytes(each.get("requestPut", {}), "value")) for each in operations) > REQUEST_BYTES_MAX:
             raise EtcdError("etcdserver: request is too large", 3)
-        _reject_duplicate_keys(body["success"])
+        _reject_duplicate_keys(operations)
         succeeded = all(self._holds(each) for each in body.get("compare", []))
         done = [self._operate(each) for each in body["success" if succeeded else "failure"]]
         return {"succeeded": True, "responses": done} if succeeded else {"responses": done}
@@ -92,6 +94,8 @@ class FakeEtcd:
         return row is not None and row[0] == _bytes(condition, "value")
 
     def _operate(self, operation: Mapping[str, Any]) -> dict[str, Any]:
+        if "requestTxn" in operation:
+            return {"response_txn": self._txn(operation["requestTxn"])}
         if "requestPut" in operation:
             body = operation["requestPut"]
             lease = body.get("lease", "")

@@ -17,7 +17,7 @@ from node.ledger.etcd import reading
 from node.ledger.etcd.client import EtcdError
 from node.ledger.etcd.ledger import EtcdLedger
 from node.ledger.etcd.lock import LEASE_S, LockHolder, RecordLock
-from node.ledger.etcd.transactions import BYTES_MAX, OPERATIONS_MAX, last_changes, pack, plan_transactions, unpack
+from node.ledger.etcd.transactions import BYTES_MAX, WRITES_MAX, last_changes, pack, plan_transactions, unpack
 from node.ledger.protocol import LedgerCorrupt, LedgerError, LedgerLocked, LedgerTaken
 from scheduler.model.actions import Change, Delete, Put
 from tests.node.ledger.etcd_stores import FakeEtcd
@@ -353,7 +353,7 @@ def test_every_write_batch_fits_in_etcd_transaction_and_round_trips(seed: int) -
     assert len({change.key for change in latest}) == len(latest)
     split_rows = {("t", str(number)) for number in range(0, 300, 7)}
     for group in plan_transactions(latest, split_rows):
-        assert 0 < len(group) <= OPERATIONS_MAX
+        assert 0 < len(group) <= WRITES_MAX
         assert sum(write.size_bytes for write in group) <= BYTES_MAX
         assert len({write.key for write in group}) == len(group)
     assert unpack(pack(latest)) == latest
@@ -378,12 +378,29 @@ async def test_home_requests_its_ledger_again_after_losing_a_race_with_the_failo
     await home.acquire()
 
 
-async def test_task_rows_are_read_in_their_own_pages(tmp_path: Path, etcd: FakeEtcd, monkeypatch) -> None:
-    monkeypatch.setattr(reading, "TASK_PAGE_ROWS", 20)
+@pytest.mark.parametrize("seed", range(20))
+async def test_scan_returns_exactly_the_keys_of_its_directory(etcd: FakeEtcd, seed: int, monkeypatch) -> None:
+    rng = random.Random(seed)
+    monkeypatch.setattr(reading, "PAGE_ROWS_MIN", 1)
+    monkeypatch.setattr(reading, "PAGE_ROWS_MAX", rng.choice((1, 2, 5)))
+    names = {b"rows/" + bytes(rng.choices(b"\0/a\xfe\xff", k=rng.randrange(6))) for _ in range(150)}
+    etcd.keys = {b"/h/" + name: (name, "") for name in (*names, b"rows", b"rows0", b"pending/1", b"tail")}
+    assert await reading.scan(etcd, "/h/", "rows/") == [(name, name) for name in sorted(names)]
+
+
+async def test_scan_does_not_make_etcd_visit_the_whole_ledger_for_each_page(etcd: FakeEtcd, monkeypatch) -> None:
+    monkeypatch.setattr(reading, "PAGE_ROWS_MAX", 16)
+    etcd.keys = {b"/h/rows/tasks/%d001.%d" % (job, index): (b"", "") for job in range(100, 200) for index in range(40)}
+    assert len(await reading.scan(etcd, "/h/", "rows/")) == 4_000
+    visited = sum(len(etcd._within(body)) for _, body in etcd.calls)
+    assert visited < 20 * 4_000, "without narrower ranges, each key is visited 125 times"
+
+
+async def test_a_thousand_rows_take_one_transaction(tmp_path: Path, etcd: FakeEtcd) -> None:
     ledger = await open_ledger(etcd, tmp_path / "lock")
-    rows = {
-        table: {f"{job}.{index}": b"x" for job in (1001, 2001) for index in range(33)} for table in ("tasks", "usage")
-    }
-    await ledger.commit([Put(table, key, value) for table, each in rows.items() for key, value in each.items()])
-    assert await ledger.load() == rows
+    changes: list[Change] = [Put("t", str(number), b"x") for number in range(1_000)]
+    etcd.calls.clear()
+    await ledger.commit(changes)
+    assert len(etcd.calls) == 1
+    assert await ledger.load() == state(changes)
     await ledger.close()
