@@ -138,7 +138,7 @@ def targets(row: Row) -> Iterator[Goal]:
     source = f"the target for {TARGET_AGENTS} agents"
     yield Goal("tasks per second", row["tasks_per_s"], 500, source, at_least=True)
     yield Goal("lab up, s", row["up_s"], 60, source)
-    yield Goal("fofoca jobs under load, s", row["jobs_s"], 2, source)
+    yield Goal("fofoca jobs under load, s", row["jobs_s"], 1, source)
     yield Goal("gang over all nodes, s", row["gang_s"], 5, source)
 
 

@@ -19,7 +19,7 @@ import signal
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from math import inf
 from pathlib import Path
 
@@ -69,7 +69,7 @@ from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
 from node.peers.events.log import EventSink
-from node.peers.gossip import HOST_ID_KEY, GossipService
+from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
@@ -327,7 +327,7 @@ class Agent:
     async def _run(self, record: HomeRecord, reserve: SpaceReserve) -> None:
         """Start the components in three dependent stages, serve requests, and then leave the cluster."""
         rows = await record.load()
-        check_rows(rows, f"this node's ledger in {record.location_text}")
+        await trio.to_thread.run_sync(check_rows, rows, f"this node's ledger in {record.location_text}")
         other_name = "" if self._failover_host else previous_name_in_use(self._config, rows)
         if other_name and not self._config.node.name:
             log.warning(
@@ -405,7 +405,9 @@ class Agent:
         rows = await reconcile_allocations(
             rows, await runner.find_allocations(), ledger, replaced=identity.directory_replaced
         )
-        driver.enqueue(scheduler.restore(trio.current_time(), time.time(), rows))
+        # A large ledger takes longer than its lease lasts. Unless the lease is renewed meanwhile, the next node takes
+        # over, and so on forever. Nothing else uses the scheduler yet.
+        driver.enqueue(await trio.to_thread.run_sync(scheduler.restore, trio.current_time(), time.time(), rows))
         # Post these first, or a home node could query the ranges and get the response that they are unknown.
         for event in ranges:
             driver.post(event)
@@ -595,13 +597,19 @@ class Agent:
                 config, failover_host=self._name, event_sink=store_events, location=self._location
             ).run_failover()
 
-        def members() -> list[dict[str, object]]:
-            states = {each["name"]: each["state"] for each in base.gossip.document()}
-            waiting = [name for name in states if base.gossip.is_waiting(name)]
-            states = failover_states(states, base.hosts.removed(), waiting)
-            return [{"name": name, "state": state} for name, state in states.items()]
+        @cache  # The manager polls, and the members rarely change.
+        def members() -> tuple[dict[str, str], set[str]]:
+            states = {each.name: STATE_NAMES[each.state] for each in base.gossip.members()}
+            return states, set(filter(base.gossip.is_waiting, states))
 
-        return FailoverManager(self._config, members, lambda: base.gossip.address, run_failover_agent, self._location)
+        def states() -> dict[str, str]:
+            states, waiting = members()
+            return failover_states(states, base.hosts.removed(), waiting)
+
+        base.gossip.subscribe(
+            lambda _: members.cache_clear(), lambda change: members.cache_clear() if change.key == WAITING_KEY else None
+        )
+        return FailoverManager(self._config, states, lambda: base.gossip.address, run_failover_agent, self._location)
 
     def _announce_images(self, base: BaseParts, driver: SchedulerDriver) -> None:
         """Start publishing this node's image list to its peers and to its own scheduler."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import random
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 
 import trio
@@ -42,25 +42,26 @@ POLL_INTERVAL_S = 1.0
 SEARCH_INTERVAL_S = 5.0
 """The average interval between two searches for unowned ledgers in the whole cluster."""
 
-Members = Callable[[], Sequence[Mapping[str, object]]]
-
 log = logs.get("stand-ins")
 
 
 class FailoverManager:
-    """Starts failover agents on this node. `run_agent` runs one agent until its home node returns."""
+    """Starts failover agents on this node. `run_agent` runs one agent until its home node returns.
+
+    `states` returns the gossip state of each node.
+    """
 
     def __init__(
         self,
         config: AgentConfig,
-        members: Members,
+        states: Callable[[], Mapping[str, str]],
         gossip_address: Callable[[], tuple[str, int]],
         run_agent: Callable[[AgentConfig], Awaitable[None]],
         location: RecordLocator,
     ) -> None:
         self._config = config
         self._node_name = config.node_name
-        self._members = members
+        self._states = states
         self._gossip_address = gossip_address
         self._run_agent = run_agent
         self._location = location
@@ -83,9 +84,6 @@ class FailoverManager:
     def due_homes(self, now_s: float) -> list[str]:
         """Return the home nodes that have been failed for long enough that this node should try to take over."""
         return self._planner.due_homes(now_s, self._states(), self._unowned)
-
-    def _states(self) -> dict[str, str]:
-        return {str(member["name"]): str(member["state"]) for member in self._members()}
 
     async def _search_ledgers(self) -> None:
         """Search etcd for ledgers that gossip cannot report, until cancelled."""

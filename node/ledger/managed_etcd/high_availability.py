@@ -16,6 +16,7 @@ from contextlib import suppress
 import msgspec
 import trio
 
+from cluster import StateChanged
 from cluster.hosts import Host
 from cluster.replication.founding import START_TIMEOUT_S, Founding, Phase, Refusal, Undecided, choose_survivor
 from cluster.replication.model import EXTERNAL_ETCD, EtcdMembership, HaNodeStatus, describe_fault, newest_location
@@ -73,6 +74,7 @@ class HighAvailability:
         self._round_due = trio.Event()
         self._rotating = trio.Lock()
         self._status_changed = trio.Event()
+        self._changed_statuses: set[str] = set()
         self._command_lock = trio.Lock()
         self._last_error = ""
         peers.register(START_METHOD, self._on_start_member)
@@ -82,6 +84,7 @@ class HighAvailability:
     async def run(self) -> None:
         """Supervise the local member and follow the ledger location until cancelled."""
         self._gossip.subscribe(lambda _: None, self._on_state)
+        self._changed_statuses.update(self.statuses.all())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_location)
             nursery.start_soon(self._follow_own_location)
@@ -109,18 +112,21 @@ class HighAvailability:
             await self.place.wait_for_change()
             self._round_due.set()
 
-    def _on_state(self, change: object) -> None:
-        if getattr(change, "key", "") == KEY:
+    def _on_state(self, change: StateChanged) -> None:
+        if change.key == KEY:
+            self._changed_statuses.add(change.name)
             self._status_changed.set()
 
     async def _follow_location(self) -> None:
         """Adopt the newest ledger location that any node gossips, until cancelled."""
         while True:
             self._status_changed = trio.Event()
+            names, self._changed_statuses = self._changed_statuses, set()
             try:
-                await self.place.adopt(newest_location(self.statuses.all().values()))
+                await self.place.adopt(newest_location(map(self.statuses.of, names)))
             except OSError as error:
                 log.error("cannot save the ledger location", why=str(error))
+                self._changed_statuses |= names
                 await trio.sleep(RECONCILE_INTERVAL_S)
             else:
                 await self._status_changed.wait()

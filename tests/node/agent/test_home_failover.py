@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from pathlib import Path
 
 import pytest
@@ -51,10 +51,9 @@ class Cluster:
         self.error: Exception | None = None
         config = make_config(directory, name, **ledger)
         location = ConfiguredLocator(config.ledger)
-        self.failovers = FailoverManager(config, self.members, lambda: ("127.0.0.1", 7946), self.take_over, location)
-
-    def members(self) -> Sequence[dict[str, object]]:
-        return [{"name": name, "state": state} for name, state in self.states.items()]
+        self.failovers = FailoverManager(
+            config, lambda: self.states, lambda: ("127.0.0.1", 7946), self.take_over, location
+        )
 
     async def take_over(self, config: AgentConfig) -> None:
         self.taken_over.append(config.node_name)
