@@ -91,6 +91,7 @@ def age(users: int, tasks: int, pending: int) -> str:
     seconds_until(lambda: fofoca("cluster", "enable-ha", check=False))
     for token in tokens:
         Client(0, token).call("POST", "/v1/jobs", [WAITING] * pending)
+    seconds_until(lambda: agents()[0].cpu_percent(2.0) < 10)  # The home empties its former ledger.
     return tokens[0]
 
 

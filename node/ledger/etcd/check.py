@@ -82,7 +82,7 @@ async def _alarms(etcd: EtcdClient) -> Finding:
     return finding("etcd alarms", ", ".join(names) or "none", not names, Severity.ERROR, meaning, fix)
 
 
-async def _history(etcd: EtcdClient, key: str, revision: int, size_bytes: int) -> Finding:
+async def _history(etcd: EtcdClient, key: bytes, revision: int, size_bytes: int) -> Finding:
     """Check whether etcd compacts its history and has enough space."""
     uncompacted = revision > REVISIONS_MAX and await _has_revision(etcd, key, revision - REVISIONS_MAX)
     state = f"revision {revision}, {size_bytes >> 20} MiB" + (", not compacted recently" if uncompacted else "")
@@ -92,7 +92,7 @@ async def _history(etcd: EtcdClient, key: str, revision: int, size_bytes: int) -
     )
 
 
-async def _has_revision(etcd: EtcdClient, key: str, revision: int) -> bool:
+async def _has_revision(etcd: EtcdClient, key: bytes, revision: int) -> bool:
     try:
         await etcd.call("/v3/kv/range", {"key": key, "revision": str(revision), "count_only": True})
     except EtcdError:
@@ -100,7 +100,7 @@ async def _has_revision(etcd: EtcdClient, key: str, revision: int) -> bool:
     return True
 
 
-async def _round_trip(etcd: EtcdClient, key: str) -> Finding:
+async def _round_trip(etcd: EtcdClient, key: bytes) -> Finding:
     """Check the fastest of a few quorum reads, which approximates the cost of a commit without its fsync."""
     best_s = 1e9
     try:

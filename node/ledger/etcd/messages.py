@@ -38,7 +38,7 @@ class Message:
             tag, kind = self._by_name[name]
             for value in values if isinstance(values, list) else (values,):
                 if kind is int:
-                    parts += tag, _varint(int(ENUMS.get(value, value)))
+                    parts += tag, _varint(ENUMS[value] if value in ENUMS else int(value))
                 else:
                     content = kind.encode(value) if isinstance(kind, Message) else value
                     parts += tag, _varint(len(content)), content
