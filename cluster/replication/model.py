@@ -140,6 +140,7 @@ class MemberProbe(msgspec.Struct, frozen=True):
     """The position of the last committed entry in the Raft log."""
     version: tuple[int, ...] = ()
     revision: int = 0
+    used_bytes: int = 0
     unused_bytes: int = 0
 
     @property

@@ -27,7 +27,7 @@ from node.base.errors import NodeError, NotPermitted, Starting
 from node.base.http.streams import BufferedStream
 from node.driver.home_registry import HomeRegistry
 from node.ledger.etcd.client import EtcdError
-from node.ledger.managed_etcd import member_calls
+from node.ledger.managed_etcd import member_calls, space
 from node.ledger.managed_etcd.ha_status import KEY, decode_status
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.peers.gossip import GossipService
@@ -69,6 +69,8 @@ class EtcdWait:
             while self.local.place.now.etcd and not await self._has_quorum():  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
             await self._finish_recovery()
+            if self.local.place.now.etcd and self.local.process.membership() is not None:
+                await space.reclaim_if_full(self.local.place)
             nursery.cancel_scope.cancel()
         self.notify("STATUS=")
 

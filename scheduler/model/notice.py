@@ -49,7 +49,7 @@ class NoticeKind(enum.StrEnum):
     NODE_UNFIT = "node.unfit"  # A fault prevents the node from working.
     NODE_FIT = "node.fit"
     ETCD_CHANGED = "etcd.changed"  # A member of the managed etcd was added, removed or moved.
-    ETCD_BROKEN = "etcd.broken"  # A member cannot run.
+    ETCD_BROKEN = "etcd.broken"  # A member cannot run, or etcd is nearly full.
     SERVICE_CHANGED = "service.changed"  # A new version or instance count was requested.
     SERVICE_STEP = "service.step"  # A rollout made progress.
     SERVICE_HEALTHY = "service.healthy"  # All instances of a version are healthy.

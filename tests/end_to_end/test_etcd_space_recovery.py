@@ -15,13 +15,14 @@ from cluster.replication.model import EtcdMembership, Fault, HaNodeStatus, Ledge
 from node.base.config.agent import from_tables
 from node.ledger.etcd.client import EtcdClient, EtcdError, put, transact
 from node.ledger.etcd.homes import list_homes
-from node.ledger.managed_etcd import etcd_program, member_calls
+from node.ledger.managed_etcd import member_calls
 from node.ledger.managed_etcd.certificates import write_certificates
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.managed_etcd.membership_manager import MembershipManager
+from node.ledger.managed_etcd.space import reclaim_if_full
 
 pytestmark = pytest.mark.skipif(shutil.which("etcd") is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 HOST = "127.0.0.1"
@@ -54,20 +55,18 @@ def free_port_pair() -> int:
 
 
 @pytest.fixture
-def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EtcdProcess]:
-    small = [word if "quota" not in word else "--quota-backend-bytes=16777216" for word in etcd_program.OPTIONS]
-    monkeypatch.setattr(etcd_program, "OPTIONS", small)
+def member(tmp_path: Path) -> Iterator[EtcdProcess]:
     write_certificates(tmp_path, [b"k" * 32], HOST)
-    process = EtcdProcess(tmp_path, "n1", HOST, HOST, free_port_pair())
+    process = EtcdProcess(tmp_path, "n1", HOST, HOST, free_port_pair(), 16 << 20)
     process.join(EtcdMembership("e1", 1, {"n1": process.peer_url}))
     yield process
     process.remove()
     assert not (tmp_path / "data").exists()
 
 
-async def fill(etcd: EtcdClient) -> None:
-    for _ in range(40):
-        await transact(etcd, [], [put(b"row", b"x" * (1 << 20))])
+async def fill(etcd: EtcdClient, rows: int = 1) -> None:
+    for number in range(40):
+        await transact(etcd, [], [put(b"row%d" % (number % rows), b"x" * (1 << 20))])
 
 
 async def test_full_etcd_is_compacted_and_accepts_writes_again(member: EtcdProcess, tmp_path: Path) -> None:
@@ -83,9 +82,30 @@ async def test_full_etcd_is_compacted_and_accepts_writes_again(member: EtcdProce
     async def begin(host: str, membership: EtcdMembership) -> None:
         raise AssertionError("there is no other host")
 
-    manager = MembershipManager(location, statuses, begin, lambda notices: None, 60.0)
+    notices = []
+    manager = MembershipManager(location, statuses, begin, notices.extend, 60.0, member.quota_bytes)
     await manager.reconcile(etcd, await member_calls.probe(location, member.client_url))
     assert (await transact(etcd, [], [put(b"row", b"x" * (1 << 20))]))[0]
+    assert ["ledger.member_quota_bytes" in each.text for each in notices] == [True]
+    await etcd.close()
+
+
+async def test_etcd_that_is_full_of_live_data_works_again_with_a_higher_quota(member: EtcdProcess, tmp_path: Path):
+    location = ManagedLocator(tmp_path)
+    await location.adopt(LedgerLocation().successor("e1", {"n1": member.client_url}))
+    await location.wait_until_serving(member.client_url)
+    etcd = location.client()
+    with pytest.raises(EtcdError, match="space"):
+        await fill(etcd, rows=40)
+    member.quota_bytes *= 8
+    assert member.is_outdated()
+    member.restart()
+    assert not member.is_outdated()
+    await location.wait_until_serving(member.client_url)
+    with pytest.raises(EtcdError, match="space"):
+        await fill(etcd)
+    await reclaim_if_full(location)
+    await fill(etcd, rows=40)
     await etcd.close()
 
 
@@ -100,7 +120,7 @@ async def test_homes_are_listed_and_a_damaged_log_is_diagnosed(member: EtcdProce
     assert sorted(await list_homes(etcd, "/f", "main", skip=["n1", "n2", "n3"])) == ["n1-a", "n10"]
     assert await list_homes(etcd, "/f", "main", skip=[f"n{number}" for number in range(2, 300)]) == ["n1", "n1-a"]
     await etcd.close()
-    assert not member.has_moved()
+    assert not member.is_outdated()
     member.stop()
     with next(tmp_path.glob("data/member/wal/*.wal")).open("r+b") as file:
         file.seek(16)

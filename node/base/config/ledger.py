@@ -11,6 +11,8 @@ from scheduler.text_encoding import BadText, decode_text
 
 PASSWORD_BYTES_MAX = 4_096
 
+MEMBER_QUOTA_BYTES = 8 << 30
+
 
 @dataclass(frozen=True, kw_only=True)
 class LedgerSection(
@@ -88,6 +90,15 @@ class LedgerSection(
         "under repair.",
         low=5,
         high=30 * 86_400,
+    )
+    member_quota_bytes: int = setting(
+        MEMBER_QUOTA_BYTES,
+        "Largest size of the database of this host's member of the managed etcd. The smallest value of all members "
+        "applies.",
+        trade_off="etcd is designed for up to 8 GiB. A larger database needs more memory, and takes longer to copy to "
+        "a new member.",
+        low=16 << 20,
+        high=1 << 40,
     )
     stand_in: bool = setting(
         True,

@@ -15,10 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+import psutil
 
 from cluster.replication.model import UNKNOWN_ID, EtcdMembership, Fault, LedgerLocation
 from node.base import logs
 from node.base.config.addresses import join_address
+from node.base.config.ledger import MEMBER_QUOTA_BYTES
 from node.base.errors import NodeError
 from node.base.host.durable_file import write_durably
 from node.base.host.process_tree import find_by_command_prefix
@@ -39,13 +41,16 @@ log = logs.get("protection")
 class EtcdProcess:
     """The etcd member on this host, if there is one. All methods block."""
 
-    def __init__(self, directory: Path, node: str, address: str, listen: str, port: int) -> None:
+    def __init__(
+        self, directory: Path, node: str, address: str, listen: str, port: int, quota_bytes: int = MEMBER_QUOTA_BYTES
+    ) -> None:
         """Set up the member. Other nodes reach this host at `address`. Clients use `port`, and peers use `port + 1`."""
         self._directory = directory
         self._data = directory / "data"
         self._membership_file = directory / "member"
         self._log = directory / "log"
         self._node = node
+        self.quota_bytes = quota_bytes
         self._listen, self._port = listen, port
         self._lock = threading.RLock()
         self._process: subprocess.Popen[bytes] | None = None
@@ -131,12 +136,14 @@ class EtcdProcess:
                 self._exit = etcd_program.diagnose(-1, str(error).lower()), str(error)
                 raise
 
-    def has_moved(self) -> bool:
-        """Return whether the running process listens at an earlier address or port."""
-        program, membership = etcd_program.find_program(), self.membership()
-        if program is None or membership is None or not self._pids():
+    def is_outdated(self) -> bool:
+        """Return whether the running process has an earlier address, port or quota."""
+        if (membership := self.membership()) is None:
             return False
-        return not any(find_by_command_prefix([program, *self._arguments(membership)[:4]]))
+        wanted = {*self._arguments(membership)[:4], self._quota_argument}
+        with suppress(psutil.NoSuchProcess):
+            return any(not wanted.issubset(psutil.Process(pid).cmdline()) for pid in self._pids())
+        return False
 
     def restart(self) -> None:
         """Restart etcd, which reads its trusted authorities only at startup. Raises OSError or NodeError."""
@@ -199,7 +206,12 @@ class EtcdProcess:
             f"--initial-cluster-token={membership.etcd}",
             f"--initial-cluster-state={'existing' if membership.id or membership.started_as else 'new'}",
             *certificates,
+            self._quota_argument,
         ]
+
+    @property
+    def _quota_argument(self) -> str:
+        return f"--quota-backend-bytes={self.quota_bytes}"
 
     @property
     def _data_dir_argument(self) -> str:

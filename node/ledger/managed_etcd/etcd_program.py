@@ -12,8 +12,6 @@ from collections.abc import Iterable
 from cluster.replication.model import VERSION_MIN, Fault, format_version
 
 VERSION_TIMEOUT_S = 20.0
-SPACE_BYTES = 8 << 30
-"""The maximum database size that etcd is designed for."""
 LOG_ENTRIES = 1_000
 """The number of Raft entries between snapshots. etcd holds them in memory, and its default is up to 100,000."""
 ENVIRONMENT = {
@@ -32,7 +30,6 @@ OPTIONS = (
     "--election-timeout=2000",
     "--auto-compaction-mode=periodic",
     "--auto-compaction-retention=10m",
-    f"--quota-backend-bytes={SPACE_BYTES}",
     f"--snapshot-count={LOG_ENTRIES}",
     "--logger=zap",
     "--log-level=error",  # etcd logs a warning for each gateway write

@@ -69,7 +69,7 @@ class HighAvailability:
         self.statuses = HaStatusTable(gossip, removed)
         self._emit = emit
         self._manager = MembershipManager(
-            local.place, self.statuses, self._start_member_on, emit, local.replace_after_s
+            local.place, self.statuses, self._start_member_on, emit, local.replace_after_s, local.process.quota_bytes
         )
         self._round_due = trio.Event()
         self._rotating = trio.Lock()

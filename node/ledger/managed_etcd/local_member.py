@@ -39,7 +39,12 @@ class LocalMember:
         self._directory = root / DIRECTORY
         self._address = config.node.address or config.gossip.host
         self.process = EtcdProcess(
-            self._directory, config.node_name, self._address, config.gossip.host, config.ledger.member_port
+            self._directory,
+            config.node_name,
+            self._address,
+            config.gossip.host,
+            config.ledger.member_port,
+            config.ledger.member_quota_bytes,
         )
         self.place = ManagedLocator(
             self._directory, self.update_certificates, {config.node_name: self.process.client_url}
@@ -75,7 +80,7 @@ class LocalMember:
             self.repair()
             if self.process.membership() is None and not self.place.now.etcd:
                 return
-            if self.update_certificates() or self.process.has_moved():
+            if self.update_certificates() or self.process.is_outdated():
                 self.process.restart()
             else:
                 self.process.ensure_running()

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from cluster.replication.model import ListedMember, MemberProbe
-from node.ledger.etcd.client import EtcdClient, EtcdError, data
+from node.ledger.etcd.client import Body, EtcdClient, EtcdError, data
 from node.ledger.etcd.connection import open_stream
 from node.ledger.managed_etcd.etcd_program import parse_version
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
@@ -37,6 +37,7 @@ async def probe(locator: ManagedLocator, url: str) -> MemberProbe | None:
         index=int(status.get("raftIndex", 0)),
         version=parse_version(status.get("version", "")),
         revision=int(status["header"].get("revision", 0)),
+        used_bytes=int(status.get("dbSizeInUse", 0)),
         unused_bytes=int(status.get("dbSize", 0)) - int(status.get("dbSizeInUse", 0)),
     )
 
@@ -100,6 +101,11 @@ async def list_members(etcd: EtcdClient) -> list[ListedMember]:
     """Return the current member list. Raises EtcdError if there is no quorum."""
     await require_quorum(etcd)  # etcd 3.4 lists members without checking that it is up to date.
     return read_members(await etcd.call("/v3/cluster/member/list", {}))
+
+
+async def list_alarms(etcd: EtcdClient) -> list[Body]:
+    """Return the active alarms. May raise EtcdError."""
+    return list((await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", ()))
 
 
 async def transfer_leadership(locator: ManagedLocator, leader: ListedMember, target_id: str) -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeAlias
 
 import trio
 
-from cluster.replication.model import EtcdMembership, HostView, ListedMember, MemberProbe
+from cluster.replication.model import EtcdMembership, HostView, MemberProbe
 from cluster.replication.planner import Add, Promote, Remove
 from cluster.replication.reconciler import (
     Change,
@@ -23,20 +22,13 @@ from cluster.replication.reconciler import (
     updated_location,
 )
 from node.base import logs
-from node.ledger.etcd.client import Body, EtcdClient, EtcdError
-from node.ledger.managed_etcd import etcd_program, member_calls
+from node.ledger.etcd.client import Body, EtcdClient
+from node.ledger.managed_etcd import etcd_program, member_calls, space
 from node.ledger.managed_etcd.consistency_check import ConsistencyCheck
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.peers.events.log import EventSink
 from scheduler.model.notice import Notice, NoticeKind
-
-WASTE_BYTES = 256 << 20
-"""A member is defragmented once its file has this much unused space."""
-MAINTENANCE_TIMEOUT_S = 300.0
-"""etcd continues a defragmentation after its caller has left, so a short timeout would stall several members at
-once."""
-NO_SPACE_ALARM = "NOSPACE"
 
 StartMember: TypeAlias = "Callable[[str, EtcdMembership], Awaitable[None]]"
 
@@ -53,11 +45,14 @@ class MembershipManager:
         start_member: StartMember,
         emit: EventSink,
         replace_after_s: float,
+        quota_bytes: int,
     ) -> None:
         self._locator = locator
         self._statuses = statuses
         self._start_member = start_member
         self._emit = emit
+        self._quota_bytes = quota_bytes
+        self._lacks_space = False
         self._reconciler = Reconciler(replace_after_s)
         self._consistency = ConsistencyCheck(locator, emit)
 
@@ -67,7 +62,7 @@ class MembershipManager:
         `etcd` is a client for the local member, and `leader` is that member's status. May raise NodeError.
         """
         etcd_id = self._locator.now.etcd
-        alarms = (await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", [])
+        alarms = await member_calls.list_alarms(etcd)
         if await self._consistency.run_if_due(etcd, leader, alarms):
             return True
         members = await member_calls.list_members(etcd)
@@ -92,43 +87,15 @@ class MembershipManager:
         for host, membership in learners_to_start(self._locator.now, members, hosts).items():
             await self._start_member(host, membership)
         if change is None:
-            await self._reclaim_space(etcd, members, probes, alarms)
+            self._report_space(space.space_warning(probes, self._quota_bytes))
+            await space.reclaim_space(self._locator, etcd, members, probes, alarms)
         return change is not None
 
-    async def _reclaim_space(
-        self,
-        etcd: EtcdClient,
-        members: Sequence[ListedMember],
-        probes: Mapping[str, MemberProbe],
-        alarms: Sequence[Body],
-    ) -> None:
-        """Defragment one member at a time, because a member is unresponsive meanwhile.
-
-        If etcd ran out of space, compact its history, defragment the members and clear the alarm. Writes have stopped
-        anyway in that case. Otherwise, defragmentation waits until all members are healthy.
-        """
-        full = [alarm for alarm in alarms if alarm.get("alarm") == NO_SPACE_ALARM]
-        healthy = [each for each in members if each.id in probes]
-        if full and healthy:
-            log.error("etcd ran out of space; compacting and defragmenting it")
-            compaction = {"revision": str(max(each.revision for each in probes.values())), "physical": True}
-            with suppress(EtcdError):  # it may already be compacted
-                await self._maintain(healthy[0], "/v3/kv/compaction", compaction)
-        wasteful = [
-            each for each in healthy if len(healthy) == len(members) and probes[each.id].unused_bytes > WASTE_BYTES
-        ]
-        for each in healthy if full else wasteful[:1]:
-            await self._maintain(each, "/v3/maintenance/defragment", {})
-        for alarm in full:
-            await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})
-
-    async def _maintain(self, member: ListedMember, path: str, body: Body) -> None:
-        etcd = self._locator.member_client(member.client_url)
-        etcd.timeout_s = MAINTENANCE_TIMEOUT_S
-        try:
-            await etcd.call(path, body)
-        finally:
-            await etcd.close()
+    def _report_space(self, warning: str) -> None:
+        if warning and not self._lacks_space:
+            log.warning(warning)
+            self._emit([Notice(NoticeKind.ETCD_BROKEN, warning)])
+        self._lacks_space = bool(warning)
 
 
 def _request(change: Change, hosts: Mapping[str, HostView]) -> tuple[str, Body]:

@@ -1,0 +1,81 @@
+"""Keep the managed etcd below its quota, and report when the stored data itself approaches it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from cluster.replication.model import ListedMember, MemberProbe
+from node.base import logs
+from node.ledger.etcd.client import Body, EtcdClient, EtcdError
+from node.ledger.managed_etcd import member_calls
+from node.ledger.managed_etcd.ledger_location import ManagedLocator
+
+WASTE_BYTES = 256 << 20
+"""A member is defragmented once its file has this much unused space."""
+MAINTENANCE_TIMEOUT_S = 300.0
+"""etcd continues a defragmentation after its caller has left, so a short timeout would stall several members at
+once."""
+NO_SPACE_ALARM = "NOSPACE"
+NEARLY_FULL = 0.8
+
+log = logs.get("protection")
+
+
+def space_warning(probes: Mapping[str, MemberProbe], quota_bytes: int) -> str:
+    """Return a warning if the data nearly fills the quota, or ""."""
+    if max((each.used_bytes for each in probes.values()), default=0) < NEARLY_FULL * quota_bytes:
+        return ""
+    return (
+        f"etcd uses more than {NEARLY_FULL:.0%} of its quota of {quota_bytes >> 20} MiB, and no job starts once it is "
+        "full. Raise ledger.member_quota_bytes on its members and restart their agents"
+    )
+
+
+async def reclaim_space(
+    locator: ManagedLocator,
+    etcd: EtcdClient,
+    members: Sequence[ListedMember],
+    probes: Mapping[str, MemberProbe],
+    alarms: Sequence[Body],
+) -> None:
+    """Defragment one member at a time, because a member is unresponsive meanwhile. May raise EtcdError.
+
+    If etcd ran out of space, compact its history, defragment the members and clear the alarm. Writes have stopped
+    anyway in that case. Otherwise, defragmentation waits until all members are healthy.
+    """
+    full = [alarm for alarm in alarms if alarm.get("alarm") == NO_SPACE_ALARM]
+    healthy = [each for each in members if each.id in probes]
+    if full and healthy:
+        log.error("etcd ran out of space; compacting and defragmenting it")
+        compaction = {"revision": str(max(each.revision for each in probes.values())), "physical": True}
+        with suppress(EtcdError):  # it may already be compacted
+            await _maintain(locator, healthy[0], "/v3/kv/compaction", compaction)
+    wasteful = [each for each in healthy if len(healthy) == len(members) and probes[each.id].unused_bytes > WASTE_BYTES]
+    for each in healthy if full else wasteful[:1]:
+        await _maintain(locator, each, "/v3/maintenance/defragment", {})
+    for alarm in full:
+        await etcd.call("/v3/maintenance/alarm", {**alarm, "action": "DEACTIVATE"})
+
+
+async def reclaim_if_full(locator: ManagedLocator) -> None:
+    """Let a full etcd accept writes again, for an agent that starts. Without them, no agent can open its ledger."""
+    etcd = locator.member_client()
+    try:
+        alarms = await member_calls.list_alarms(etcd)
+        if any(alarm.get("alarm") == NO_SPACE_ALARM for alarm in alarms):
+            members = await member_calls.list_members(etcd)
+            await reclaim_space(locator, etcd, members, await member_calls.probe_members(locator, members), alarms)
+    except EtcdError as error:
+        log.warning("cannot check whether etcd has space", why=str(error))
+    finally:
+        await etcd.close()
+
+
+async def _maintain(locator: ManagedLocator, member: ListedMember, path: str, body: Body) -> None:
+    etcd = locator.member_client(member.client_url)
+    etcd.timeout_s = MAINTENANCE_TIMEOUT_S
+    try:
+        await etcd.call(path, body)
+    finally:
+        await etcd.close()
