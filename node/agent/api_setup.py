@@ -74,6 +74,7 @@ def services(
         operations=base.operations,
         peers=base.peers,
         address=address,
+        pids_max=config.runtime.pids_max,
         host_network=config.host.allows_network,
         strict_defaults=bool(config.limits.strict_defaults),
         admin_account=account_of(config.host.admin_uid) if config.host.admin_uid else None,

@@ -153,6 +153,8 @@ class Services:
     address: str = ""
     host_network: bool = False
     """Whether jobs of this host's users may use the host network."""
+    pids_max: int = 512
+    """The number of processes that this node allows a task (`runtime.pids_max`)."""
     strict_defaults: bool = False
     admin_account: HostUser | None = None
     """The account for administrators' commands on the host's file system (`host.admin_uid`)."""

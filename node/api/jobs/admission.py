@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from node.api.framework.request import RequestContext
 from node.api.jobs.home_directories import check_home_directories
 from node.api.jobs.plain_processes import image_warnings
-from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, warnings_of
+from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
 from node.base.errors import InvalidValue, NotPermitted, WouldWait
@@ -104,6 +104,7 @@ async def admit(
         with _as_invalid_value(f"[{index}]." if kind is Work.JOB and not isinstance(work, JobSpec) else ""):
             specs[index], policy_warnings = await _apply_policy(context, kind, owner, spec, previous)
         warnings |= dict.fromkeys((*group_warnings, *priority_warnings, *policy_warnings))
+        warnings |= dict.fromkeys(ineffective_options(services, spec) if kind is not Work.SITE else ())
     for spec in specs:
         require_version(spec, services.cluster_version)
     waits: list[str] = []

@@ -5,14 +5,16 @@ This node can detect most causes itself. For a dependency on a job of another ho
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from node.api.framework.forward import home_of, job_may_exist
 from node.api.framework.request import RequestContext
+from node.api.framework.services import Services
 from node.base.errors import WouldWait
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
+from scheduler.model.spec.life import Restart
 from scheduler.model.spec.queueing import Dependency
 
 WARNINGS_MAX = 20
@@ -41,6 +43,16 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
     if warnings and context.declares("strict") and context.flag("strict"):
         raise WouldWait(warnings[:WARNINGS_MAX])
     return warnings[:WARNINGS_MAX]
+
+
+def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarning]:
+    """Yield a warning for each option that is valid, but will not do what it says."""
+    if spec.kind is JobKind.BATCH and spec.life.restart is Restart.ON_FAILURE:
+        yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
+    # Local accounts have a higher limit, and 512 is the option's default.
+    if spec.user is None and spec.script is None and spec.pids_max > max(512, services.pids_max):
+        limit = f"this node allows {services.pids_max} processes per task"
+        yield JobWarning(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max", "")
 
 
 async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[str]:

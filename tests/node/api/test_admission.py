@@ -165,3 +165,20 @@ def test_rerun_gets_the_effects_of_its_partition_only_once():
     stored = policy.apply("ana", spec, 1.0)
     assert stored.priority == 37
     assert as_submitted(settings, stored) == spec
+
+
+@pytest.mark.parametrize(
+    ("fields", "warned"),
+    [
+        ({}, []),
+        ({"pids_max": 100}, []),
+        ({"pids_max": 5000}, ["--pids"]),
+        ({"life": {"restart": "on-failure"}}, ["--restart"]),
+        ({"life": {"restart": "on-failure"}, "kind": "service"}, []),
+    ],
+)
+async def test_option_without_effect_gets_a_warning(cluster, fields, warned):
+    async with cluster["n1"].client() as client:
+        accepted = (await client.post("/v1/jobs?strict=1", json={"argv": ["true"], **fields})).json()
+    assert accepted["id"]
+    assert [each.split()[0] for each in accepted.get("warnings", [])] == warned
