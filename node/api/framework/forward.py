@@ -374,6 +374,8 @@ async def serve_from_record(services: Services, home: str, request: ForwardedReq
     jobs = await services.recorded.jobs_of(home) if services.recorded is not None and is_job_query else None
     if jobs is None:
         return None
-    home_services = replace(services, node=home, number=lambda: None, jobs=jobs, recorded=None)
+    # The caller has established that `home` issued the ID. Gossip may have no record of that node.
+    number = home_number(int(match[1])) if (match := re.match(rf"{PREFIX}jobs/([0-9]{{1,19}})", request.path)) else None
+    home_services = replace(services, node=home, number=lambda: number, jobs=jobs, recorded=None)
     routes = [Route(path, Resource(home_services, ROUTES[path])) for path in RECORD_ROUTES]
     return await run_forwarded(Router(routes, redirect_slashes=False), request)
