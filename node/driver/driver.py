@@ -57,6 +57,12 @@ EXPECTED_MAX = 4
 GATHER_S = 0.02
 """The interval over which container events are batched when there are many. An isolated event is passed on at once."""
 
+WITHDRAWN = (
+    "The submission is withdrawn. If this agent stops before it can store that, the job may still run, so check the "
+    "job list before you submit it again."
+)
+"""etcd may have executed a write that it did not confirm."""
+
 log = logs.get("effects")
 
 
@@ -155,8 +161,8 @@ class SchedulerDriver:
         if self.change_object is not None and (key := object_key(event)):
             return await self.change_object(key, lambda: event)
         is_submission = isinstance(event, SubmitJob | SubmitJobs)
-        if not is_submission and isinstance(blocker := self._write_error(), LedgerUnreachable):
-            raise LedgerUnreachable(f"{blocker} Nothing was changed.")
+        if isinstance(blocker := self._write_error(), LedgerUnreachable):
+            raise LedgerUnreachable(f"{blocker} Nothing was {'submitted' if is_submission else 'changed'}.")
         pending = self.enqueue(self._handle(event), done=trio.Event())
         if not is_submission:
             if (blocker := await self._wait_durable(pending)) is not None:
@@ -168,7 +174,8 @@ class SchedulerDriver:
         self._submissions[id(pending)] = pending
         try:
             if (blocker := await self._wait_durable(pending)) is not None:
-                self._withdraw(pending, type(blocker)(f"{blocker} Nothing was submitted."))
+                result = WITHDRAWN if isinstance(blocker, LedgerUnreachable) else "Nothing was submitted."
+                self._withdraw(pending, type(blocker)(f"{blocker} {result}"))
         finally:
             del self._submissions[id(pending)]
         if pending.refusal is not None:

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from node.base.errors import LedgerUnreachable, OutcomeUnknown
-from node.driver.driver import BACKLOG_MAX, CHANGES_PER_COMMIT_MAX, SchedulerDriver
+from node.driver.driver import BACKLOG_MAX, CHANGES_PER_COMMIT_MAX, WITHDRAWN, SchedulerDriver
 from node.ledger.protocol import LedgerError, LedgerFull
 from scheduler import Scheduler
 from scheduler.model.actions import JobChanged, Outcome, Publish, Put, Send, StartContainer
@@ -112,8 +112,15 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
         ledger._commit_delay_s = 60.0  # etcd is unreachable.
         outage_s = trio.current_time() + 1
         node.effects._write_error = lambda: LedgerUnreachable("No etcd.") if trio.current_time() > outage_s else None
-        with pytest.raises(OutcomeUnknown, match="carried out as soon as it can be written"):
-            await node.effects.request(CancelJob(existing_job, 0.0))
+
+        async def submit_before_the_outage_is_known() -> None:
+            with pytest.raises(LedgerUnreachable, match="withdrawn"):
+                await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(submit_before_the_outage_is_known)
+            with pytest.raises(OutcomeUnknown, match="carried out as soon as it can be written"):
+                await node.effects.request(CancelJob(existing_job, 0.0))
         for _ in range(2):  # The client retries.
             with pytest.raises(LedgerUnreachable, match="Nothing was submitted"):
                 await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
@@ -127,7 +134,7 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
         await trio.sleep(10)
         assert [each.allocation.id.job for each in node.of(StartContainer)] == [taken]  # type: ignore[union-attr]
         refused = [job for job in node.effects.machine.jobs() if job.id not in (existing_job, taken)]
-        assert [job.state for job in refused] == ["cancelled", "cancelled"]
+        assert [job.state for job in refused] == ["cancelled"]
 
 
 async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejected(
@@ -139,7 +146,7 @@ async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejecte
         await node.effects.flush()
         ledger._commit_delay_s = 3.0
         node.effects._write_error = lambda: (
-            LedgerUnreachable("etcd is unreachable.") if trio.current_time() < until_s else None
+            LedgerUnreachable("etcd is unreachable.") if until_s - 1 < trio.current_time() < until_s else None
         )
         until_s = trio.current_time() + 2.5
 
@@ -153,7 +160,7 @@ async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejecte
         async with trio.open_nursery() as nursery:
             nursery.start_soon(submit, 0.0)
             nursery.start_soon(submit, 1.0)
-        assert responses == ["etcd is unreachable. Nothing was submitted."] * 2
+        assert responses == [f"etcd is unreachable. {WITHDRAWN}"] * 2
         await trio.sleep(60)
         assert node.of(StartContainer) == []
 
