@@ -110,6 +110,8 @@ class HaNodeStatus(msgspec.Struct, frozen=True, array_like=True):
     """The version of the installed etcd."""
     fault: str = ""
     """The `Fault` of a broken member."""
+    lacks_space: bool = False
+    """Whether the member's data has nearly reached its quota."""
 
 
 class HostView(msgspec.Struct, frozen=True):

@@ -22,7 +22,7 @@ from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.managed_etcd.membership_manager import MembershipManager
-from node.ledger.managed_etcd.space import reclaim_if_full
+from node.ledger.managed_etcd.space import lacks_space, reclaim_if_full
 
 pytestmark = pytest.mark.skipif(shutil.which("etcd") is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 HOST = "127.0.0.1"
@@ -82,11 +82,9 @@ async def test_full_etcd_is_compacted_and_accepts_writes_again(member: EtcdProce
     async def begin(host: str, membership: EtcdMembership) -> None:
         raise AssertionError("there is no other host")
 
-    notices = []
-    manager = MembershipManager(location, statuses, begin, notices.extend, 60.0, member.quota_bytes)
+    manager = MembershipManager(location, statuses, begin, lambda notices: None, 60.0)
     await manager.reconcile(etcd, await member_calls.probe(location, member.client_url))
     assert (await transact(etcd, [], [put(b"row", b"x" * (1 << 20))]))[0]
-    assert ["ledger.member_quota_bytes" in each.text for each in notices] == [True]
     await etcd.close()
 
 
@@ -95,8 +93,10 @@ async def test_etcd_that_is_full_of_live_data_works_again_with_a_higher_quota(me
     await location.adopt(LedgerLocation().successor("e1", {"n1": member.client_url}))
     await location.wait_until_serving(member.client_url)
     etcd = location.client()
-    with pytest.raises(EtcdError, match="space"):
+    assert not lacks_space(await member_calls.probe(location, member.client_url), member.quota_bytes)
+    with pytest.raises(EtcdError, match=r"space exceeded.*member_quota_bytes"):
         await fill(etcd, rows=40)
+    assert lacks_space(await member_calls.probe(location, member.client_url), member.quota_bytes)
     member.quota_bytes *= 8
     assert member.is_outdated()
     member.restart()

@@ -218,6 +218,12 @@ def _ha_summary(status: Any) -> list[str]:
     if joining := status.get("joining"):
         lines[3] = f"{', '.join(joining)} {_are(joining)} being added to them."
     lines[3:3] = _member_problems(status)
+    if full := [member["node"] for member in members if member.get("lacks_space")]:
+        lines.insert(
+            1,
+            f"etcd is full or nearly full on {', '.join(full)}. A full etcd lets no job be accepted or started. "
+            f"Raise ledger.member_quota_bytes on {member_names}, and restart their agents.",
+        )
     if len(members) < HOSTS_MIN or unhealthy:
         lines += [f"{name} cannot store job records: it {why}." for name, why in status.get("ineligible", {}).items()]
     if status["unprotected"]:

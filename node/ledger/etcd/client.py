@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 REQUEST_TIMEOUT_S = 5.0
 BAD_REQUEST = 3  # gRPC's INVALID_ARGUMENT; all codes: grpc.io/docs/guides/status-codes
+RESOURCE_EXHAUSTED = 8
 FAILED_PRECONDITION = 9  # FAILED_PRECONDITION, from a learner since etcd 3.6
 UNAVAILABLE = 14
 UNAUTHENTICATED = 16
@@ -32,6 +33,7 @@ AUTH_ERROR_TEXTS = ("auth", "user name is empty")
 """Substrings of etcd's authentication errors, many of which have the code for a bad request."""
 
 AUTH_DISABLED_TEXT = "authentication is not enabled"
+FULL_ADVICE = ". If this lasts, an operator must raise ledger.member_quota_bytes"
 LOGINS_MAX = 3
 """Maximum number of logins per call. A change to any etcd user invalidates all sessions."""
 
@@ -155,7 +157,8 @@ class EtcdClient:
                 status, response = await self._connections.post(url, path, _encode(body), fields)
             document = msgspec.json.decode(response)
         except GrpcError as error:
-            raise EtcdError(f"etcd at {url}: {error}", error.code) from error
+            advice = FULL_ADVICE if "space exceeded" in str(error) else ""
+            raise EtcdError(f"etcd at {url}: {error}{advice}", error.code) from error
         except (OSError, ValueError, trio.TooSlowError) as error:
             reason = "timed out" if isinstance(error, trio.TooSlowError) else str(error) or type(error).__name__
             raise EtcdError(f"etcd at {url}: {reason}") from error

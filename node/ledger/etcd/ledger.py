@@ -25,6 +25,7 @@ import trio
 from node.base import logs
 from node.ledger.etcd.client import (
     BAD_REQUEST,
+    RESOURCE_EXHAUSTED,
     Body,
     EtcdClient,
     EtcdError,
@@ -80,6 +81,7 @@ class EtcdLedger:
         self._deadline_s = trio.current_time() + timeout_s
         self._group = GroupCommit(self._write)
         self._open = True
+        self._waits_for_space = False
         self._running = trio.CancelScope()
         self.write_error = ""
         """The reason why etcd is not accepting writes, or "" if the last attempt succeeded."""
@@ -105,6 +107,7 @@ class EtcdLedger:
         instance = AgentLockFile(path)
         lock = RecordLock(etcd, prefix, LockHolder(token=instance.token, node=node, stand_in=failover), lease_s)
         ledger = cls(etcd, prefix, lock, instance, timeout_s)
+        ledger._waits_for_space = not failover
         try:
             if failover:
                 await ledger._retry(ledger._require_record)
@@ -160,7 +163,7 @@ class EtcdLedger:
 
     async def close(self) -> None:
         """Finish the pending commits if etcd responds soon, and release the lock."""
-        self._deadline_s = trio.current_time() + CLOSE_GRACE_S
+        self._deadline_s, self._waits_for_space = trio.current_time() + CLOSE_GRACE_S, False
         with trio.CancelScope(shield=True):
             await self._group.close()
             if not self._open:
@@ -271,7 +274,9 @@ class EtcdLedger:
             try:
                 result = await work()
             except EtcdError as error:
-                if error.code == BAD_REQUEST or trio.current_time() + backoff_s > self._deadline_s:
+                # A full etcd accepts writes only after all members have restarted, and this agent may be the first.
+                is_patient = error.code == RESOURCE_EXHAUSTED and self._waits_for_space
+                if error.code == BAD_REQUEST or (trio.current_time() + backoff_s > self._deadline_s and not is_patient):
                     raise LedgerError(str(error)) from error
                 self._set_write_error(str(error))
                 await trio.sleep(backoff_s)

@@ -59,6 +59,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     away: bool
     problem: str = ""
     """The reason why the member on a reachable host is broken, as a phrase that follows the host's name."""
+    lacks_space: bool = False
+    """Whether the member's data has nearly reached its quota."""
 
 
 class ProtectionStatus(msgspec.Struct, frozen=True):
@@ -194,4 +196,4 @@ def _member_status(name: str, status: HaNodeStatus | None, *, is_alive: bool) ->
     if not is_alive or status is None:
         return MemberStatus(name, well=False, away=not is_alive)
     problem = describe_fault(status.fault) if status.fault else "" if status.member_of else "has lost its etcd data"
-    return MemberStatus(name, status.serves, away=False, problem=problem)
+    return MemberStatus(name, status.serves, away=False, problem=problem, lacks_space=status.lacks_space)

@@ -29,6 +29,7 @@ from node.ledger.managed_etcd.ha_status import KEY, HaStatusTable, ProtectionSta
 from node.ledger.managed_etcd.ledger_location import POLL_S
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.managed_etcd.membership_manager import MembershipManager
+from node.ledger.managed_etcd.space import SPACE_WARNING
 from node.peers.events.log import EventSink
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
@@ -69,7 +70,7 @@ class HighAvailability:
         self.statuses = HaStatusTable(gossip, removed)
         self._emit = emit
         self._manager = MembershipManager(
-            local.place, self.statuses, self._start_member_on, emit, local.replace_after_s, local.process.quota_bytes
+            local.place, self.statuses, self._start_member_on, emit, local.replace_after_s
         )
         self._round_due = trio.Event()
         self._rotating = trio.Lock()
@@ -167,10 +168,14 @@ class HighAvailability:
             rack=local.rack,
             ineligible_reason=reason,
             etcd_version=version,
+            lacks_space=local.lacks_space,
         )
         status, former = local.supervisor.status(base, self._process.membership()), self.statuses.of(self._me)
         if status != former:
             self.statuses.publish(status)
+        if status.lacks_space and not (former and former.lacks_space):
+            log.warning(SPACE_WARNING)
+            self._emit([Notice(NoticeKind.ETCD_BROKEN, SPACE_WARNING, node=self._me)])
         if status.fault and (former is None or former.fault != status.fault):
             text = f"{describe_fault(status.fault)}: see etcd/log in its data directory"
             self._emit([Notice(NoticeKind.ETCD_BROKEN, text, node=self._me)])

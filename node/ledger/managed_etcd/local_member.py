@@ -20,7 +20,7 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
 from node.base.host.set_aside import is_set_aside
 from node.ledger.etcd.client import EtcdError
-from node.ledger.managed_etcd import etcd_program, member_calls
+from node.ledger.managed_etcd import etcd_program, member_calls, space
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 
@@ -54,6 +54,7 @@ class LocalMember:
         """Held during a round of supervision, so that a round never acts on a member that was replaced meanwhile."""
         self.port = config.ledger.member_port
         self.replace_after_s = config.ledger.member_away_s
+        self.lacks_space = False
         self.rack = config.node.labels.get(RACK, "")
         self.has_external_etcd = config.ledger.kind == "etcd"
 
@@ -105,6 +106,7 @@ class LocalMember:
         location, membership = self.place.now, process.membership()
         exited = await trio.to_thread.run_sync(process.take_exit)
         probe = await member_calls.probe(self.place, process.client_url) if membership else None
+        self.lacks_space = space.lacks_space(probe, process.quota_bytes)
         view = LocalView(
             location=location,
             membership=membership,

@@ -45,14 +45,11 @@ class MembershipManager:
         start_member: StartMember,
         emit: EventSink,
         replace_after_s: float,
-        quota_bytes: int,
     ) -> None:
         self._locator = locator
         self._statuses = statuses
         self._start_member = start_member
         self._emit = emit
-        self._quota_bytes = quota_bytes
-        self._lacks_space = False
         self._reconciler = Reconciler(replace_after_s)
         self._consistency = ConsistencyCheck(locator, emit)
 
@@ -87,15 +84,8 @@ class MembershipManager:
         for host, membership in learners_to_start(self._locator.now, members, hosts).items():
             await self._start_member(host, membership)
         if change is None:
-            self._report_space(space.space_warning(probes, self._quota_bytes))
             await space.reclaim_space(self._locator, etcd, members, probes, alarms)
         return change is not None
-
-    def _report_space(self, warning: str) -> None:
-        if warning and not self._lacks_space:
-            log.warning(warning)
-            self._emit([Notice(NoticeKind.ETCD_BROKEN, warning)])
-        self._lacks_space = bool(warning)
 
 
 def _request(change: Change, hosts: Mapping[str, HostView]) -> tuple[str, Body]:

@@ -18,18 +18,16 @@ MAINTENANCE_TIMEOUT_S = 300.0
 once."""
 NO_SPACE_ALARM = "NOSPACE"
 NEARLY_FULL = 0.8
+SPACE_WARNING = (
+    f"etcd uses more than {NEARLY_FULL:.0%} of its quota. Once it is full, no job is accepted or started. "
+    "Raise ledger.member_quota_bytes on its members and restart their agents"
+)
 
 log = logs.get("protection")
 
 
-def space_warning(probes: Mapping[str, MemberProbe], quota_bytes: int) -> str:
-    """Return a warning if the data nearly fills the quota, or ""."""
-    if max((each.used_bytes for each in probes.values()), default=0) < NEARLY_FULL * quota_bytes:
-        return ""
-    return (
-        f"etcd uses more than {NEARLY_FULL:.0%} of its quota of {quota_bytes >> 20} MiB, and no job starts once it is "
-        "full. Raise ledger.member_quota_bytes on its members and restart their agents"
-    )
+def lacks_space(probe: MemberProbe | None, quota_bytes: int) -> bool:
+    return probe is not None and probe.used_bytes >= NEARLY_FULL * quota_bytes
 
 
 async def reclaim_space(

@@ -404,3 +404,16 @@ async def test_a_thousand_rows_take_one_transaction(tmp_path: Path, etcd: FakeEt
     assert len(etcd.calls) == 1
     assert await ledger.load() == state(changes)
     await ledger.close()
+
+
+async def test_starting_agent_waits_until_a_full_etcd_has_space(tmp_path: Path, etcd: FakeEtcd, autojump_clock) -> None:
+    until_s = trio.current_time() + 600
+
+    def refuse_writes(path: str, body: Mapping[str, Any]) -> None:
+        if trio.current_time() < until_s and path.endswith("grant"):
+            raise EtcdError("etcdserver: mvcc: database space exceeded", 8)
+
+    etcd.before = refuse_writes
+    ledger = await open_ledger(etcd, tmp_path / "lock")
+    assert trio.current_time() >= until_s
+    await ledger.close()
