@@ -153,6 +153,8 @@ def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
     with pytest.raises(urllib.error.HTTPError) as unknown:
         n2.task(waits + 1000)
     assert unknown.value.code == 404
+    restart(n2)  # Its gossip now has no record of n1.
+    assert n2.task(ended)["state"] == "succeeded"
 
 
 @pytest.mark.parametrize("lost_grace_s", [300.0])
