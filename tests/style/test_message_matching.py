@@ -17,6 +17,7 @@ ALLOWED = {
     "node/containers/images/registry/client.py": {"CERTIFICATE_VERIFY_FAILED", "SSL"},
     "node/containers/runtime/lxc/shared_network.py": {"File exists"},
     "node/containers/runtime/smoke_test.py": {"Failed to mount"},
+    "node/ledger/etcd/client.py": {"space exceeded"},
     "node/ledger/sqlite/database_file.py": {"decode to UTF-8"},
     "scheduler/text_encoding.py": {"Invalid enum value "},
     "sim/planning/cluster.py": {"matching"},
