@@ -214,3 +214,16 @@ async def test_task_in_reused_container_survives_agent_restart(
     await restarted_runtime.stop(running.name, 30)
     assert (await restarted_runtime.wait(running.name)).exit_code == 3
     assert restarted_runtime.read_log(running.name, "stdout", 0, 100).data == b"done\n"
+
+
+@pytest.mark.parametrize(("grace_s", "exit_code"), [(0, 137), (30, 143)])
+async def test_task_that_is_stopped_as_it_starts_does_not_succeed(
+    lxc_runtime: LxcRuntime, busybox_image: Path, grace_s: float, exit_code: int
+) -> None:
+    wanted = spec(busybox_image, 0, "exec sleep 60")
+    await lxc_runtime.reserve(wanted)
+    await lxc_runtime.prepare(wanted)
+    # The supervisor finds the request as soon as it has sent the command to the container.
+    lxc_runtime._existing_directory(wanted.name).write("stop", str(grace_s * 1000).encode())
+    await lxc_runtime.start(wanted)
+    assert (await lxc_runtime.wait(wanted.name)).exit_code == exit_code

@@ -176,6 +176,10 @@ void join(void) {
 
 void supervise(void) {
     long long ignored;
+    /* Nothing was started. A guest has no child, and it can already be stopping. */
+    if (self.child <= 0 && self.phase == STARTING) {
+        return;
+    }
     while (!self.ended) {
         struct pollfd fds[] = {{self.signals, POLLIN, 0},
                                {self.timer, POLLIN, 0},
@@ -344,9 +348,7 @@ int main(int count, char **arguments) {
     if (self.error[0] && self.child > 0) {
         kill_all();
     }
-    if (self.child > 0 || self.phase == RUNNING) {
-        supervise();
-    }
+    supervise();
     finish();
     return 0;
 }

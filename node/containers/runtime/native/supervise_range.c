@@ -156,9 +156,7 @@ static void run_tasks(void) {
         if (self.error[0] && self.child > 0) {
             kill_all();
         }
-        if (self.child > 0 || self.phase == RUNNING) {
-            supervise();
-        }
+        supervise();
         if (!finish() || self.error[0] || self.is_last) {
             break;
         }
