@@ -42,10 +42,8 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 def current_user() -> str:
-    """Return the name of the user who runs this command."""
-    import pwd
-
-    return pwd.getpwuid(os.geteuid()).pw_name
+    """Return the caller's user name in the cluster. With a token, it can differ from the local account's name."""
+    return str(AgentClient().get("/v1/version")["user"])
 
 
 def unknown_users(names: Iterable[str], jobs: Iterable[Mapping[str, Any]]) -> Iterator[str]:

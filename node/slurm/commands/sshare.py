@@ -78,7 +78,8 @@ def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     agent, default_format = AgentClient(), LONG if "long" in parsed else DEFAULT
     tree = AccountTree(agent.get("/v1/settings"))
-    shares = [row for row in _rows(tree, agent.get("/v1/shares")) if _passes_filters(parsed, row)]
+    caller = current_user()
+    shares = [row for row in _rows(tree, agent.get("/v1/shares")) if _passes_filters(parsed, row, caller)]
     for text in record_table(by_widths(parsed.get("format") or default_format, COLUMNS), shares, parsed):
         print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0
@@ -132,10 +133,10 @@ def _hidden(parents: Mapping[tuple[str, str], str], used: Mapping[tuple[str, str
     return hidden
 
 
-def _passes_filters(parsed: ParsedOptions, row: Share) -> bool:
+def _passes_filters(parsed: ParsedOptions, row: Share, caller: str) -> bool:
     users, accounts = parsed.each("users"), parsed.each("accounts")
     if "Users" in parsed:  # omit account rows and users without an account
-        return bool(row.account) and row.user in (users or [current_user()])
+        return bool(row.account) and row.user in (users or [caller])
     if not users and "all" not in parsed and not accounts:
-        users = [current_user()]
+        users = [caller]
     return (not accounts or row.account in accounts) and (not row.user or not users or row.user in users)

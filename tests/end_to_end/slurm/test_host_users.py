@@ -170,3 +170,15 @@ def test_host_files_are_read_only_and_host_network_is_visible(ana: User, profile
     assert node in ("n1", "n2", "n3")
     assert rest == ["root 644", "root 755", "br0", "lo", "up0", "no"]
     assert ana.run("ls /sys/class/net", "--network", "bridge", *profile).out == "eth0\nlo\n"
+
+
+def test_me_is_the_user_of_the_token(ana: User, ben: User) -> None:
+    ben.write("job.sh", "#!/bin/sh\ntrue\n")
+    job = ben.shell("sbatch --parsable --hold job.sh").out.strip()
+    try:
+        token = ana.fofoca.ok("token", "create", ben.name).out.split()[0]
+        as_ben = ("lab", "exec", "n1", "--", "env", f"FOFOCA_TOKEN={token}", f"{ana.commands}/squeue")
+        assert job in ana.fofoca.ok(*as_ben, "--me", "-h", "-o", "%i").out.split()
+        assert job not in ana.shell("squeue --me -h -o %i").out.split()
+    finally:
+        ben("cancel", job)
