@@ -1,6 +1,6 @@
 """Store the task records of a large array, compressing those of succeeded tasks in blocks.
 
-The record of a succeeded task never changes, and is rarely read.
+The record of a succeeded task is rarely read. It changes only if the result of an earlier attempt arrives late.
 """
 
 from __future__ import annotations
@@ -51,12 +51,13 @@ class PackedRecords(Mapping[int, TaskRecord]):
         self._count = 0
 
     def __setitem__(self, index: int, record: TaskRecord) -> None:
-        assert not self._has_packed(index), "the record of a succeeded task must not change"
+        was_packed = self._has_packed(index)
         if record.state is not State.SUCCEEDED or record.result is None:
+            assert not was_packed, "a succeeded task must stay succeeded"
             self.others[index] = record
             return
         self._pack(self._indices.index(index), _encoded(record, record.result))
-        self._count += 1
+        self._count += not was_packed
         self.others.pop(index, None)
 
     def load(self, succeeded: Mapping[int, tuple[TaskRecord, Result]]) -> None:

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from scheduler.home.task_ranges import HomeRanges
-from scheduler.home.task_records import PackedRecords
+from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.model.events import CancelJob, Drain, HoldJob, ReleaseJob, SetSetting
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.resources import Resources
@@ -270,7 +270,8 @@ def run_with_faults(seed: int):
 
 @pytest.mark.parametrize("batch", range(2))
 @pytest.mark.slow
-def test_task_ranges_keep_invariants_under_fault_injection(batch):
+def test_task_ranges_keep_invariants_under_fault_injection(batch, monkeypatch):
+    monkeypatch.setattr("scheduler.home.jobs.PACKED_TASKS_MIN", 2)  # simulated arrays are too small otherwise
     results = [run_with_faults(seed) for seed in range(batch * 8, batch * 8 + 8)]
     assert not [format_world(result) for result in results if not result.passed]
     assert sum(result.figures["in ranges"] for result in results) > 500
@@ -321,3 +322,18 @@ def test_task_range_sent_to_crashed_agent_is_completed_elsewhere():
     assert "n3" in {each.node for each in cluster.agent("n1").parts.home.job(job).ranges.values()}
     cluster.run(90)
     assert cluster.counts(job) == {State.SUCCEEDED: 600}
+
+
+def test_late_result_of_returning_node_is_added_to_succeeded_task_of_large_array():
+    cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
+    cluster.set_run_time(20.0, "n2")
+    job = cluster.submit("n1", array(PACKED_TASKS_MIN))
+    cluster.run(5)
+    cluster.world.network.partition(["n1"], ["n2"])
+    cluster.run(120)
+    assert cluster.counts(job) == {State.SUCCEEDED: PACKED_TASKS_MIN}
+    cluster.world.network.heal()
+    cluster.run(60)
+    assert cluster.counts(job) == {State.SUCCEEDED: PACKED_TASKS_MIN}
+    assert len(cluster.tasks(job)) == PACKED_TASKS_MIN
+    assert any(each.node == "n2" and each.result for task in cluster.tasks(job).values() for each in task.previous)
