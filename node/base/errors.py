@@ -208,14 +208,15 @@ class PeerUnreachable(PeerError):
 
 
 class HomeUnreachable(PeerUnreachable):
-    """A job's home node, which holds the only record of the job, did not respond.
+    """A job's home node did not respond.
 
     `task_summary` describes the job's tasks as other nodes report them.
     """
 
     def __init__(self, node: str, job: int, reason: str, task_summary: str = "") -> None:
         text = (
-            f"{reason}. Job {job}, if it exists, is stored only on that node and is unavailable until the node is back"
+            f"{reason.rstrip('.')}. Job {job}, if it exists, belongs to that node. It is unavailable until the node is "
+            "back, or until a failover in a highly available cluster"
         )
         super().__init__(node, f"{text} ({task_summary})" if task_summary else text)
         self._arguments = node, job, reason

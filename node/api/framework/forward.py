@@ -49,6 +49,9 @@ METHOD = "http"
 WAITING_METHOD = "http.wait"  # for long polls, so that they cannot exhaust the limit for other calls
 FORWARD_TIMEOUT_S = 10.0
 FAN_OUT_TIMEOUT_S = 2.0
+BUSY_TIMEOUT_S = 30.0
+"""How long a node may take for a response that the caller cannot do without. Clients wait for twice as long."""
+STATE_POLL_S = 0.2
 GONE = ("failed", "left")
 """Member states in which a node is still called, in case gossip is stale, but with a short timeout."""
 CONTROLLER_TIMEOUT_S = 45.0
@@ -298,6 +301,29 @@ async def fan_out(
         node: response for node, response in results.items() if response is not None and response.status == 200
     }
     return responses, sorted(set(nodes) - set(responses))
+
+
+async def wait_for_busy(context: RequestContext, nodes: Sequence[str]) -> dict[str, ForwardedResponse]:
+    """Repeat a request to nodes that missed the deadline of `fan_out`, and return the successful responses.
+
+    A large response can take that long every time. The wait for a node ends when gossip finds that it has failed.
+    """
+    responses: dict[str, ForwardedResponse] = {}
+
+    async def call(node: str, scope: trio.CancelScope) -> None:
+        if (response := await _try_forward(context, node, BUSY_TIMEOUT_S, None)) and response.status == 200:
+            responses[node] = response
+        scope.cancel()
+
+    async def call_while_reachable(node: str) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call, node, nursery.cancel_scope)
+            while node_documents.is_reachable(context.services, node):  # noqa: ASYNC110
+                await trio.sleep(STATE_POLL_S)
+            nursery.cancel_scope.cancel()
+
+    await call_all(nodes, call_while_reachable)
+    return responses
 
 
 async def collect_from_all(

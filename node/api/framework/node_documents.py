@@ -42,6 +42,10 @@ class NodeFacts(NamedTuple):
     is_removed: bool
 
 
+def is_reachable(services: Services, node: str) -> bool:
+    return states(services).get(node) in REACHABLE_STATES
+
+
 def states(services: Services) -> dict[str, str]:
     """Return the state of every node that requests must reach, from gossip or otherwise from the scheduler.
 

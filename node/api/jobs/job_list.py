@@ -18,7 +18,7 @@ import trio
 from starlette.responses import Response
 
 from node.api.framework import node_documents
-from node.api.framework.forward import fan_out, from_records, issuing_home
+from node.api.framework.forward import fan_out, from_records, issuing_home, wait_for_busy
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.node_documents import REACHABLE_STATES
 from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
@@ -110,7 +110,16 @@ async def list_jobs(context: RequestContext) -> Response:
     )
     unresponsive = [*missing, *unreachable]
     if context.text("whole") == "1":
-        known, unresponsive = await _fallback_lists(context, job_filter, lists, missing, unreachable)
+        try:
+            known, unresponsive = await _fallback_lists(context, job_filter, lists, missing, unreachable)
+        except PeerUnreachable:
+            if not missing:
+                raise
+            lists |= {name: reply.body for name, reply in (await wait_for_busy(context, missing)).items()}
+            silent = [name for name in missing if name not in lists]
+            missing = [name for name in silent if node_documents.is_reachable(services, name)]
+            unreachable += [name for name in silent if name not in missing]
+            known, unresponsive = await _fallback_lists(context, job_filter, lists, missing, unreachable)
         lists |= known
     for body in lists.values():
         summaries += (job for job in _decode_summaries(body) if _matches(job, job_filter))
@@ -158,8 +167,7 @@ async def _fallback_lists(
     are reconstructed from the nodes that run their tasks.
 
     Raises HomeUnreachable if a requested job may exist but is missing. Raises PeerUnreachable if a home node that
-    should be
-    reachable does not respond.
+    should be reachable does not respond.
     """
     if job_filter.limit is not None or job_filter.after is not None:
         raise InvalidValue("whole", "1", "Do not combine `whole` with `limit` or `after`.")

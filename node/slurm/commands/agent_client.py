@@ -118,22 +118,28 @@ class AgentClient(Api[Any]):
         Slurm's clients assume that an unlisted job has finished, so this requests either a complete list or an error.
         """
         listed = self._list_whole(query)
-        missing = self.missing
-        if missing:
-            print(f"{os.path.basename(sys.argv[0])}: {missing_jobs_warning(missing)}", file=sys.stderr)
+        missing = set(filter(None, self.missing.split(",")))
         if any(job["asked"].get("whole_node") for job in listed):
             sizes = self._node_sizes()
             listed = [{**job, **sizes} if job["asked"].get("whole_node") else job for job in listed]
         for job in listed:
-            if len(job["listed"]) >= TASKS_PER_PAGE:
-                last = job["listed"][-1]["index"]
-                others = tasks_from(TASKS_PER_PAGE, partial(self._job_from, job["id"]))
-                states = (*UNFINISHED, *(FINAL if query["tasks"] == "all" else ()))
-                job["listed"] += [
-                    task for task in others if task["index"] > last and task["attempt"] and task["state"] in states
-                ]
-        self.missing = missing
+            if len(job["listed"]) >= TASKS_PER_PAGE and job["home"] not in missing:
+                try:
+                    job["listed"] += self._further_tasks(job, FINAL if query["tasks"] == "all" else ())
+                except ClusterUnreachable:
+                    if "ids" in query:
+                        raise
+                    missing.add(job["home"])
+        self.missing = ",".join(sorted(missing))
+        if missing:
+            print(f"{os.path.basename(sys.argv[0])}: {missing_jobs_warning(self.missing)}", file=sys.stderr)
         return listed
+
+    def _further_tasks(self, job: Mapping[str, Any], final_states: Iterable[str]) -> list[dict[str, Any]]:
+        """Return the tasks after a job's first page that have had an attempt, and are unfinished or in these states."""
+        last, states = job["listed"][-1]["index"], (*UNFINISHED, *final_states)
+        others = tasks_from(TASKS_PER_PAGE, partial(self._job_from, job["id"]))
+        return [task for task in others if task["index"] > last and task["attempt"] and task["state"] in states]
 
     def _list_whole(self, query: Mapping[str, object]) -> list[dict[str, Any]]:
         """Return the jobs that match a query. A long list of `ids` takes several requests."""

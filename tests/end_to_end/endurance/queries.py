@@ -33,7 +33,7 @@ ENDS = {"succeeded": True, "failed": False, "cancelled": False, "lost": False}
 SLURM_ENDS = {"COMPLETED": True, "FAILED": False, "CANCELLED": False, "NODE_FAIL": False, "TIMEOUT": False}
 DENIAL = re.compile(r"job \S+ not found|no job \d|no such job|unknown job|invalid job id", re.IGNORECASE)
 UNREACHABLE = re.compile(
-    r"stored only on that node|unreachable|cannot reach|no response|not respond|timed out"
+    r"belongs to that node|unreachable|cannot reach|no response|not respond|timed out"
     # Released nodes use the following wording.
     r"|it alone knows|can't be reached|no answer|does not answer|unable to contact|is away",
     re.IGNORECASE,

@@ -275,6 +275,28 @@ async def test_job_of_unreachable_home_is_listed_from_executing_nodes(cluster):
         assert (await client.get("/v1/jobs?held=n2&owner=ana")).json() == []
 
 
+@pytest.mark.parametrize("fails", [False, True])
+async def test_whole_list_waits_for_busy_home_until_it_fails(cluster, autojump_clock, monkeypatch, fails):
+    async def slow_post(address, *rest, post=cluster.wire.post):
+        if address == "n2:8642":
+            await trio.sleep(5)
+            if fails:
+                cluster["n1"].states["n2"] = "failed"
+                await trio.sleep_forever()
+        return await post(address, *rest)
+
+    async with cluster["n2"].client() as client:
+        await client.post("/v1/jobs", json=JOB)
+    monkeypatch.setattr(cluster.wire, "post", slow_post)
+    async with cluster["n1"].client() as client:
+        assert (await client.get("/v1/jobs")).headers["x-fofoca-missing"] == "n2"
+        assert trio.current_time() < 3
+        listed = await client.get("/v1/jobs?whole=1")
+    assert [each["id"] for each in listed.json()] == ([] if fails else [1002])
+    assert listed.headers.get("x-fofoca-missing") == ("n2" if fails else None)
+    assert trio.current_time() < 15
+
+
 def test_response_cache_evicts_oldest_entry_of_heaviest_user():
     known = JobListCache(queries_bytes_max=100_000)
     known.store("n1", JobFilter(ids=frozenset({7})), b"[]", "ben")

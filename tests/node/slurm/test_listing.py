@@ -14,6 +14,7 @@ from node.base.notation.task_ranges import element_number, parse_job
 from node.slurm import show
 from node.slurm.accounting import COLUMNS, AccountingRecord, fields, in_unit, records
 from node.slurm.columns import by_letters, by_names, sort_items, table
+from node.slurm.commands import agent_client
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.scontrol import main as scontrol_main
 from node.slurm.commands.seff import main as seff_main
@@ -429,3 +430,17 @@ def test_core_time_follows_each_member_and_the_terms_of_each_attempt() -> None:
     assert (running.cpus, int(running.run_s()) * 4 - running.cpu_time_s) == (4, pytest.approx(45, abs=4))
     earlier = row([ran(0, 10, asked={"cpu_milli": 3000, "account": "old"})], account="new")
     assert (earlier.cpu_time_s, earlier.asked["account"]) == (30, "old")
+
+
+def test_home_that_fails_between_pages_does_not_hide_other_jobs(monkeypatch, capsys) -> None:
+    def unreachable(*_):
+        raise agent_client.ClusterUnreachable("node n1: timed out")
+
+    array = job("running", id=1001, home="n1", listed=[task(0, "running"), task(1, "running")])
+    monkeypatch.setattr(agent_client, "TASKS_PER_PAGE", 2)
+    monkeypatch.setattr(AgentClient, "_list_whole", lambda *_: [array, job("pending", id=1002, home="n2", listed=[])])
+    monkeypatch.setattr(AgentClient, "_job_from", unreachable)
+    assert [each["id"] for each in AgentClient().jobs(tasks="all")] == [1001, 1002]
+    assert "no response from n1" in capsys.readouterr().err
+    with pytest.raises(agent_client.ClusterUnreachable):
+        AgentClient().jobs(tasks="all", ids="1001")
