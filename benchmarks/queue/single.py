@@ -4,8 +4,8 @@
 
 The cluster has three nodes. Jobs are submitted to n1 over a keep-alive connection and run wherever n1 places them. A
 plain process prints its start time with `date`, also under Slurm. In a container, a static program prints
-CLOCK_MONOTONIC. Containers use the image and limits of benchmarks/runtime/submit_to_running.py without a network, and
-are compared with `lxc-execute` of the same configuration.
+CLOCK_MONOTONIC. Containers use the image and limits of benchmarks/runtime/submit_to_running.py with the default
+network, and are compared with `lxc-execute` of the same configuration, including a veth pair on a bridge.
 
 The systems alternate where possible, so that background load affects them equally. Requires root.
 """
@@ -30,9 +30,10 @@ from lab import Client, job, lab, percentile
 
 sys.path.append(str(Path(__file__).parents[1] / "runtime"))
 from other_runtimes import make_stamp_image, timed
-from start_overhead import raw_lxc_runtime, spec
+from start_overhead import BRIDGE, raw_lxc_runtime, spec
 
 from node.base.host.cgroups import remove_tree
+from node.containers.network.bridges import ensure_bridge, remove_interface
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.supervisor import build
 
@@ -99,6 +100,8 @@ def containers(rounds: int) -> Times:
         client = stack.enter_context(lab(3, 16, "lxc"))
         command = shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
         subprocess.run([command, "image", "import", "stamp", image], check=True, stdout=subprocess.DEVNULL)
+        ensure_bridge(BRIDGE, "10.213.7.1/24")
+        stack.callback(remove_interface, BRIDGE)
         runtime = raw_lxc_runtime(top / "run", build(top / "bin"), f"fofoca-bench-{top.name[-8:]}")
         stack.callback(lambda: trio.run(runtime.purge))
         numbers = iter(range(10**6))
@@ -110,7 +113,7 @@ def containers(rounds: int) -> Times:
 
 
 def time_container_start(client: Client) -> float:
-    body = job(["/bin/stamp"], 250, 64 << 20, image="stamp", network="none")
+    body = job(["/bin/stamp"], 250, 64 << 20, image="stamp")
     begin = time.monotonic_ns()
     job_id = client.submit(body)
     client.wait(job_id)
@@ -119,7 +122,7 @@ def time_container_start(client: Client) -> float:
 
 async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
     """Time `lxc-execute` alone. The control groups and the container's layer are prepared beforehand."""
-    container = spec(f"r.{number}", image, network=False, argv=("/bin/stamp",))
+    container = spec(f"r.{number}", image, network=True, argv=("/bin/stamp",))
     await runtime.prepare(container)
     directory = runtime._directory(container.name)
     command, env = runtime._command(container, directory)
