@@ -88,6 +88,10 @@ def missing_jobs_warning(homes: str) -> str:
     return f"no response from {homes}: jobs submitted there may be missing"
 
 
+def _warn(text: str) -> None:
+    print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
+
+
 class AgentClient(Api[Any]):
     def __init__(self) -> None:
         self._choose_socket()
@@ -118,21 +122,24 @@ class AgentClient(Api[Any]):
         Slurm's clients assume that an unlisted job has finished, so this requests either a complete list or an error.
         """
         listed = self._list_whole(query)
-        missing = set(filter(None, self.missing.split(",")))
+        missing = self.missing
+        if missing:
+            _warn(missing_jobs_warning(missing))
         if any(job["asked"].get("whole_node") for job in listed):
             sizes = self._node_sizes()
             listed = [{**job, **sizes} if job["asked"].get("whole_node") else job for job in listed]
-        for job in listed:
-            if len(job["listed"]) >= TASKS_PER_PAGE and job["home"] not in missing:
-                try:
+        failed: set[str] = set()  # each of them has already cost all retries
+        for job in (each for each in listed if len(each["listed"]) >= TASKS_PER_PAGE):
+            try:
+                if job["home"] not in failed:
                     job["listed"] += self._further_tasks(job, FINAL if query["tasks"] == "all" else ())
-                except ClusterUnreachable:
-                    if "ids" in query:
-                        raise
-                    missing.add(job["home"])
-        self.missing = ",".join(sorted(missing))
-        if missing:
-            print(f"{os.path.basename(sys.argv[0])}: {missing_jobs_warning(self.missing)}", file=sys.stderr)
+                    continue
+            except ClusterUnreachable:
+                if "ids" in query:
+                    raise
+                failed.add(job["home"])
+            _warn(f"no response from {job['home']}: only {TASKS_PER_PAGE:,} tasks of job {job['id']} are listed")
+        self.missing = ",".join(sorted({*filter(None, missing.split(",")), *failed}))
         return listed
 
     def _further_tasks(self, job: Mapping[str, Any], final_states: Iterable[str]) -> list[dict[str, Any]]:

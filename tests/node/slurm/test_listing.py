@@ -441,6 +441,6 @@ def test_home_that_fails_between_pages_does_not_hide_other_jobs(monkeypatch, cap
     monkeypatch.setattr(AgentClient, "_list_whole", lambda *_: [array, job("pending", id=1002, home="n2", listed=[])])
     monkeypatch.setattr(AgentClient, "_job_from", unreachable)
     assert [each["id"] for each in AgentClient().jobs(tasks="all")] == [1001, 1002]
-    assert "no response from n1" in capsys.readouterr().err
+    assert "no response from n1: only 2 tasks of job 1001 are listed" in capsys.readouterr().err
     with pytest.raises(agent_client.ClusterUnreachable):
         AgentClient().jobs(tasks="all", ids="1001")
