@@ -21,7 +21,7 @@ from scheduler.settings import store
 
 CONFIG = AgentConfig()
 NUMBERS = {
-    "Nodes in a cluster": [job_id.NODE_NUMBER_MAX],
+    "Node numbers": [job_id.NODE_NUMBER_MAX],
     "Entries in the cluster settings": [store.ENTRIES_MAX],
     "Size of an API request body": [CONFIG.api.body_bytes_max >> 20],
     "Size of an image upload": [CONFIG.api.image_bytes_max >> 30],
