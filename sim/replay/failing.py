@@ -20,7 +20,7 @@ from sortedcontainers import SortedList
 
 from sim.errors import BadValue
 from sim.replay.backfill import PLANNERS, Planner
-from sim.replay.jobs import WATCH_EVERY_EVENTS, RunInterval, Schedule, Watch, check_workload
+from sim.replay.jobs import WATCH_EVERY_EVENTS, RunInterval, Schedule, StartTimes, Watch, check_workload
 from sim.replay.outages import Outage
 from sim.replay.workload import Workload
 
@@ -60,9 +60,8 @@ def replay_failing(
     run = _Run(workload, processors, outages, policy, clairvoyant)
     complete = run.play(watch or (lambda _done, _now: True))
     name = f"{policy}, {run.failures} failure{'s'[: run.failures != 1]}"
-    return Schedule(
-        workload, processors, name, clairvoyant, run.starts, run.now_s, complete, run.events, run.ran, run.first_starts
-    )
+    starts = StartTimes(run.starts, run.first_starts)
+    return Schedule(workload, processors, name, clairvoyant, starts, run.now_s, complete, run.events, run.ran)
 
 
 class _Run:

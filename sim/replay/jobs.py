@@ -7,7 +7,7 @@ then job ends in start order, and then planner wake-ups.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple
@@ -34,6 +34,14 @@ class RunInterval(NamedTuple):
     node: int
 
 
+class StartTimes(list[float | None]):
+    """Start times, with the first starts of interrupted jobs. Programs unpack `Schedule`, so it cannot gain a field."""
+
+    def __init__(self, last: Iterable[float | None], first: Mapping[int, float]) -> None:
+        super().__init__(last)
+        self.first = first
+
+
 class Schedule(NamedTuple):
     """The result of replaying a batch workload."""
 
@@ -50,8 +58,11 @@ class Schedule(NamedTuple):
     events: int
     ran: Sequence[RunInterval] = ()
     """The nodes on which jobs ran, if nodes were simulated."""
-    first_starts_s: Mapping[int, float] = {}
-    """The first start of each job that was interrupted, and possibly of others."""
+
+    @property
+    def first_starts_s(self) -> Mapping[int, float]:
+        """The first start of each job that was interrupted, and possibly of others."""
+        return self.starts_s.first if isinstance(self.starts_s, StartTimes) else {}
 
 
 def replay_jobs(
@@ -79,7 +90,7 @@ def replay_jobs(
         for job in planner.waiting_jobs():  # Any earlier runs were interrupted.
             starts[job] = None
         policy = planner.name
-    return Schedule(workload, processors, policy, clairvoyant, starts, now_s, complete, events, (), first)
+    return Schedule(workload, processors, policy, clairvoyant, StartTimes(starts, first), now_s, complete, events)
 
 
 def agents_queue(workload: Workload, processors: int) -> AgentsQueue:
