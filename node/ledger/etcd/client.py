@@ -202,6 +202,12 @@ def data(response: Body, name: str) -> bytes:
     return value if isinstance(value, bytes) else base64.b64decode(value)
 
 
+def after_prefix(prefix: bytes) -> bytes:
+    """Return the first key after all keys that start with `prefix`, or b"" if there is none."""
+    prefix = prefix.rstrip(b"\xff")
+    return prefix and prefix[:-1] + bytes([prefix[-1] + 1])
+
+
 def put(key: bytes, value: bytes, lease: str = "") -> Body:
     """Return an operation that sets a key, attached to `lease` if one is given."""
     return {"requestPut": {"key": key, "value": value, **({"lease": lease} if lease else {})}}

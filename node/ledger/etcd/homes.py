@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from node.ledger.etcd.client import EtcdClient, data, get, transact
+from node.ledger.etcd.client import EtcdClient, after_prefix, data, get, transact
 from node.ledger.etcd.ledger import home_prefix
 from node.ledger.etcd.transactions import OPERATIONS_MAX
 
@@ -17,7 +17,7 @@ async def list_homes(etcd: EtcdClient, prefix: str, cluster: str, skip: Iterable
     """
     root = home_prefix(prefix, cluster, "")[:-1].encode()
     known = sorted(root + f"{name}/".encode() for name in skip)
-    gaps = list(zip([root, *map(_after, known)], [*known, _after(root)], strict=True))
+    gaps = list(zip([root, *map(after_prefix, known)], [*known, after_prefix(root)], strict=True))
     homes = []
     while gaps := [(start, end) for start, end in gaps if start < end]:
         batch, gaps = gaps[:OPERATIONS_MAX], gaps[OPERATIONS_MAX:]
@@ -27,7 +27,7 @@ async def list_homes(etcd: EtcdClient, prefix: str, cluster: str, skip: Iterable
             for row in response["response_range"].get("kvs", ()):
                 name = data(row, "key").removeprefix(root).partition(b"/")[0]
                 homes.append(name.decode(errors="replace"))
-                gaps.append((_after(root + name + b"/"), end))
+                gaps.append((after_prefix(root + name + b"/"), end))
     return sorted(homes)
 
 
@@ -35,8 +35,3 @@ async def has_holder(etcd: EtcdClient, home: str) -> bool:
     """Return whether a running agent holds the ledger with the key prefix `home`. May raise EtcdError."""
     _, (alive,) = await transact(etcd, [], [get(f"{home}alive".encode())])
     return alive is not None
-
-
-def _after(directory: bytes) -> bytes:
-    """Return the first key after all keys that start with `directory`, which ends with a slash."""
-    return directory[:-1] + b"0"

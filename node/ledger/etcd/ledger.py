@@ -267,7 +267,7 @@ class EtcdLedger:
     async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
         """Retry `work` with exponential backoff until etcd responds.
 
-        Raises LedgerError on a bad request or at the deadline.
+        Raises LedgerError on a bad request or at the deadline. A node's own agent waits for a full etcd without one.
         """
         backoff_s = BACKOFF_MIN_S
         while True:

@@ -10,7 +10,7 @@ import trio
 from cluster.store.quorum import Read, Result, Swap
 from cluster.store.replica import Record, decode_record, encode
 from node.base import logs
-from node.ledger.etcd.client import EtcdAccess, EtcdClient, data, delete, get, is_value, put, transact
+from node.ledger.etcd.client import EtcdAccess, EtcdClient, after_prefix, data, delete, get, is_value, put, transact
 from node.ledger.home_record import RecordLocator, is_same_location
 from node.ledger.protocol import LedgerError
 
@@ -99,7 +99,7 @@ class EtcdObjects:
     async def _read_changes(self, etcd: EtcdClient) -> None:
         since = 0 if trio.current_time() >= self._full_read_due_s else self._revision
         stored, revision = dict(self._stored) if since else {}, 0
-        start, end = self._prefix, self._prefix[:-1] + b"0"
+        start, end = self._prefix, after_prefix(self._prefix)
         while True:
             request = {"key": start, "range_end": end, "limit": str(PAGE_RECORDS), "min_mod_revision": str(since)}
             response = await etcd.call("/v3/kv/range", request)

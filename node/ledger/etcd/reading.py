@@ -10,7 +10,7 @@ from os.path import commonprefix
 
 import msgspec
 
-from node.ledger.etcd.client import EtcdClient, data, get, transact
+from node.ledger.etcd.client import EtcdClient, after_prefix, data, get, transact
 from node.ledger.etcd.transactions import SPLIT, WHOLE, read_part_key, read_row_key
 from node.ledger.protocol import Content, LedgerCorrupt
 
@@ -81,11 +81,11 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
     would take quadratic time. A page is therefore read from the keys that start like those of the previous page.
     """
     prefix = home.encode()
-    key, end = prefix + directory.encode(), prefix + (last or directory)[:-1].encode() + b"0"
+    key, end = prefix + directory.encode(), after_prefix(prefix + (last or directory).encode())
     pairs: list[tuple[bytes, bytes]] = []
     revision, rows, shared = "0", PAGE_ROWS_MIN, b""
     while key < end:
-        page_end = min(end, _after_prefix(shared) or end)
+        page_end = min(end, after_prefix(shared) or end)
         if key < page_end:
             request = {"key": key, "range_end": page_end, "limit": str(rows), "revision": revision}
             response = await etcd.call("/v3/kv/range", request)
@@ -100,12 +100,6 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
                 continue
         key, shared = max(key, page_end), shared[:-1]
     return pairs
-
-
-def _after_prefix(prefix: bytes) -> bytes:
-    """Return the first key after all keys that start with `prefix`, or b"" if there is none."""
-    prefix = prefix.rstrip(b"\xff")
-    return prefix and prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def _assemble_value(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:

@@ -137,7 +137,7 @@ class EtcdProcess:
                 raise
 
     def is_outdated(self) -> bool:
-        """Return whether the running process has an earlier address, port or quota."""
+        """Return whether the address, port or quota has changed since the running process was started."""
         if (membership := self.membership()) is None:
             return False
         wanted = {*self._arguments(membership)[:4], self._quota_argument}

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from cluster.replication.model import ListedMember, MemberProbe
-from node.ledger.etcd.client import Body, EtcdClient, EtcdError, data
+from node.ledger.etcd.client import Body, EtcdClient, EtcdError, after_prefix, data
 from node.ledger.etcd.connection import open_stream
 from node.ledger.managed_etcd.etcd_program import parse_version
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
@@ -125,5 +125,5 @@ async def mark_retiring(etcd: EtcdClient, member_id: str) -> None:
 
 async def retiring_members(etcd: EtcdClient) -> set[str]:
     """Return the IDs of the members that are marked as retiring. May raise EtcdError."""
-    response = await etcd.call("/v3/kv/range", {"key": RETIRING, "range_end": RETIRING[:-1] + b"0"})
+    response = await etcd.call("/v3/kv/range", {"key": RETIRING, "range_end": after_prefix(RETIRING)})
     return {data(each, "key").removeprefix(RETIRING).decode() for each in response.get("kvs", ())}
