@@ -31,6 +31,7 @@ from scheduler.model.spec.security import Security
 from scheduler.model.spec.service import ServiceMember
 from scheduler.model.spec.user import HOST_IMAGE, HostUser
 
+DEFAULT_PIDS_MAX = 512
 MAX_TASKS_PER_JOB = 1_000_000
 
 
@@ -163,7 +164,7 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     stop_grace_s: float = 5.0
     attempts_max: int = 3
     on_lost: OnLost = OnLost.REQUEUE
-    pids_max: int = 512
+    pids_max: int = DEFAULT_PIDS_MAX
     network: str = "bridge"
     limits: Limits = Limits()
     networking: Networking = Networking()

@@ -12,7 +12,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.services import Services
 from node.base.errors import WouldWait
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
-from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.job import DEFAULT_PIDS_MAX, JobKind, JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.queueing import Dependency
@@ -49,8 +49,8 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
     """Yield a warning for each option that is valid, but will not do what it says."""
     if spec.kind is JobKind.BATCH and spec.life.restart is Restart.ON_FAILURE:
         yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
-    # Local accounts have a higher limit, and 512 is the option's default.
-    if spec.user is None and spec.script is None and spec.pids_max > max(512, services.pids_max):
+    # Local accounts have a higher limit, and a default is not the user's choice.
+    if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.pids_max):
         limit = f"this node allows {services.pids_max} processes per task"
         yield JobWarning(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max", "")
 
