@@ -465,11 +465,16 @@ def test_outdated_attempt_is_stopped_when_partition_heals(fofoca: CommandLine, l
 
 
 def processes_of(fofoca: CommandLine, name: str, shell_script: str = COUNT) -> list[int]:
-    """Return the host PIDs of the shells that run `shell_script` on a node."""
+    """Return the host PIDs of the shells that run `shell_script` on a node.
+
+    A shell's child has the same command line until it executes its program, so only the parents count.
+    """
     script = (
-        "import sys; from node.lab import cleanup, status; node = status.node_of(status.running(), sys.argv[1]);"
-        "print(*sorted(pid for pid in cleanup.descendants(node.keeper_pid)"
-        " if sys.argv[2].encode() in cleanup.command_line(pid)[2:3]))"
+        "import sys, psutil; from node.lab import cleanup, status;"
+        "below = cleanup.descendants(status.node_of(status.running(), sys.argv[1]).keeper_pid);"
+        "parents = {each.pid: each.info['ppid'] for each in psutil.process_iter(['ppid', 'cmdline'])"
+        " if each.pid in below and sys.argv[2] in (each.info['cmdline'] or [])[2:3]};"
+        "print(*sorted(pid for pid, parent in parents.items() if parent not in parents))"
     )
     done = subprocess.run(
         [sys.executable, "-c", script, name, shell_script],
