@@ -122,6 +122,20 @@ def test_array_elements_share_containers_without_sharing_files(ana: User) -> Non
     assert len(set(lines)) < 15
 
 
+def test_mounts_on_the_host_do_not_end_the_reuse_of_a_container(ana: User) -> None:
+    """The setup of every container mounts on the host, so the containers of one array would replace each other."""
+    script = (
+        "stat -c %w /run/job; touch started$SLURM_ARRAY_TASK_ID; until rm proceed 2>/dev/null; do sleep 0.05; done; "
+        "touch ended$SLURM_ARRAY_TASK_ID"
+    )
+    ana.shell(f"sbatch --mem=50M -w n1 -a 1-6%1 --open-mode=append -o created.out --wrap '{script}'")
+    for index in range(1, 7):
+        eventually("the element runs", (ana.home / f"started{index}").exists)
+        on_node(ana, f"mount -t tmpfs tmpfs /mnt; umount /mnt; touch {ana.home}/proceed")
+    eventually("the last element ends", (ana.home / "ended6").exists)
+    assert len(set((ana.home / "created.out").read_text().splitlines())) <= 3
+
+
 @pytest.mark.skipif(not shutil.which("bindfs") or not os.path.exists("/dev/fuse"), reason="needs bindfs and FUSE")
 def test_fuse_mount_ends_with_its_array_element(ana: User) -> None:
     """Only n1 gets a /dev/fuse with the usual mode, because the machine's may be restricted to root."""

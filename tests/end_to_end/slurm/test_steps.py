@@ -267,7 +267,7 @@ def test_array_element_has_own_job_id(ana: User) -> None:
 
 ELEMENT = """#!/bin/sh
 #SBATCH --mem=50M -o e%a --array=0-11%2
-readlink /proc/self/ns/mnt; id -u; pwd; ls -A /tmp /dev/shm | grep -v :$ | wc -w
+stat -c %w /run/job; id -u; pwd; ls -A /tmp /dev/shm | grep -v :$ | wc -w
 ps -u $(id -u) -o comm= | grep -c sleep
 mkdir -p /tmp/a/b; echo x >/tmp/a/b/c; chmod 500 /tmp/a/b; touch /dev/shm/x
 [ $SLURM_ARRAY_TASK_ID != 5 ] || srun -Q -n1 true

@@ -45,7 +45,8 @@ static char texts[TEXTS_MAX], *found[WORDS_MAX + 2], start_directory[PATH_MAX];
 static struct {
     uid_t uid;
     const char *file;
-    int file_fd, mounts_fd, removed;
+    int file_fd, removed;
+    FILE *mounts;
 } host_user;
 
 int listen_at(const char *path, char **command) {
@@ -141,10 +142,30 @@ static int reset_container(char **directories) {
     return ok && remove_ipc_objects(MEMORY) && remove_ipc_objects(SEMAPHORES) && remove_ipc_objects(QUEUES);
 }
 
-/* Return whether the mount table has changed since the last call. A host user's command can leave a FUSE mount. */
-static int mounts_have_changed(void) {
-    struct pollfd table = {host_user.mounts_fd, POLLPRI, 0};
-    return host_user.uid && poll(&table, 1, 0) > 0;
+/* Return whether a host user's command has left a FUSE mount, which has now lost its server.
+ *
+ * A change of the mount table alone does not tell: the host's mounts propagate here, including those for the setup of
+ * other containers. They are marked with `master:`. */
+static int has_leftover_mount(void) {
+    static char *line;
+    static size_t size;
+    char owner[32];
+    int left = 0;
+    if (!host_user.uid) {
+        return 0;
+    }
+    if (!host_user.mounts) {
+        return 1;
+    }
+    if (poll(&(struct pollfd){fileno(host_user.mounts), POLLPRI, 0}, 1, 0) == 0) {
+        return 0;
+    }
+    snprintf(owner, sizeof owner, "user_id=%u,", host_user.uid);
+    rewind(host_user.mounts);
+    while (getline(&line, &size, host_user.mounts) > 0) {
+        left |= strstr(line, owner) && !strstr(line, " master:");
+    }
+    return left || ferror(host_user.mounts);
 }
 
 /* The container's root cannot access the user's files. */
@@ -213,7 +234,6 @@ static int serve_request(int link, int children, char **directories) {
     if (host_user.uid && !write_session_file(files[SESSION])) {
         return 0;
     }
-    mounts_have_changed();
     pid_t child = fork();
     if (child == 0) {
         execute_request(files);
@@ -239,7 +259,7 @@ static int serve_request(int link, int children, char **directories) {
     }
     code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
     /* Clean up first, because the next command follows the reply immediately. */
-    next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !mounts_have_changed();
+    next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !has_leftover_mount();
     close(files[OUTPUT]); /* Only now may a writer that follows the command's file finish. */
     if (!next) {
         code |= NOT_REUSABLE;
@@ -264,7 +284,7 @@ int serve(char **arguments) {
     if (host_user.uid) {
         unlink(host_user.file);
         host_user.file_fd = open(host_user.file, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0400);
-        host_user.mounts_fd = open("/proc/self/mounts", O_RDONLY | O_CLOEXEC);
+        host_user.mounts = fopen("/proc/self/mountinfo", "re");
     }
     if (!getcwd(start_directory, sizeof start_directory)) {
         return NOT_EXECUTED;
