@@ -161,15 +161,22 @@ def _are(names: Sized) -> str:
     return "is" if len(names) == 1 else "are"
 
 
-def _has_quorum(status: Any) -> bool:
+def _is_majority_well(status: Any) -> bool:
     return 2 * sum(bool(member["well"]) for member in status["members"]) > len(status["members"])
+
+
+def _has_leader(status: Any) -> bool:
+    """Return whether a member still follows a leader. Members outlive their agents, which alone report on them."""
+    return any(member["well"] for member in status["members"])
 
 
 def describe_fault_tolerance(status: Any) -> str:
     """Describe how many more host failures a highly available cluster tolerates."""
     count = status["hosts_that_may_be_lost"]
-    if not _has_quorum(status):
+    if not _has_leader(status):
         return "etcd has no quorum, so the cluster is paused"
+    if not _is_majority_well(status):
+        return "the state of most etcd members is unknown"
     if not count and not status.get("unprotected"):
         return "the failure of one more etcd member would pause the cluster"
     return f"{count or 'no'} more host{'s' * (count != 1)} can fail without losing a job"
@@ -181,13 +188,21 @@ def _ha_summary(status: Any) -> list[str]:
     unreachable = ", ".join(member["node"] for member in members if member["away"])
     unhealthy = [member["node"] for member in members if not member["well"]]
     quorum = len(members) // 2 + 1
-    if not _has_quorum(status):
+    if not _has_leader(status):
         return [
             f"Cluster {status['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
             f"Job records are stored on {member_names}. Unreachable: {unreachable or 'none'}.",
             *_member_problems(status),
             "The cluster resumes automatically when these hosts return.",
             "If they are permanently gone, run: fofoca cluster recover",
+        ]
+    if not _is_majority_well(status):
+        return [
+            f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",
+            f"Job records are stored on {member_names}. Not reported as healthy: {', '.join(unhealthy)}.",
+            *_member_problems(status),
+            "If only their agents are stopped, etcd keeps its quorum and jobs continue. Start those agents.",
+            "If the hosts have failed, this command reports the loss of the quorum within seconds.",
         ]
     lines = [
         f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",

@@ -39,6 +39,7 @@ HEALTHY = cluster_status(True, True, True)
             cluster_status(False, False, False, away=("n1", "n3"), to_lose=0),
             "If they are permanently gone, run: fofoca cluster recover",
         ),
+        (cluster_status(True, False, False, away=("n2", "n3"), to_lose=0), "etcd keeps its quorum and jobs continue"),
         (cluster_status(True, True, True, to_lose=0, unprotected=["n7"]), "Jobs submitted through n7"),
         (cluster_status(protected=False, to_lose=0, own_etcd=["n1"]), "depends on that etcd"),
         (cluster_status(protected=False, to_lose=0), "To enable this, run: fofoca cluster protect"),
@@ -100,4 +101,5 @@ def test_recover_names_lost_hosts_and_requires_confirmation(agent, fofoca):
 
 
 def test_fault_tolerance_reports_a_missing_quorum():
-    assert "no quorum" in protection.describe_fault_tolerance(cluster_status(True, False, False, to_lose=0))
+    assert "no quorum" in protection.describe_fault_tolerance(cluster_status(False, False, False, to_lose=0))
+    assert "unknown" in protection.describe_fault_tolerance(cluster_status(True, False, False, to_lose=0))
