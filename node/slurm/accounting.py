@@ -142,7 +142,7 @@ def _canceller_uid(line: JobRow) -> int:
     try:
         return pwd.getpwnam(name or line.job["owner"]).pw_uid
     except KeyError:
-        return 0  # an operator who has only a token is shown as root
+        return 0  # a user who has only a token is shown as root
 
 
 def _cpu(seconds: float) -> str:
