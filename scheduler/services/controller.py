@@ -513,19 +513,18 @@ class ServiceController(Component):
         return [Constraint("node", Operator.IN, tuple(nodes), soft=True)] if nodes else []
 
     def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance], reason: str = "") -> None:
-        announced = {each.id.job: (node, each.id) for node, each in self.table.of_service(service.key)}
         progress = self.progress(service.key)
-        local = progress.jobs
+        remote = {each.job for each in chosen} - progress.jobs.keys()
         for each in chosen:
             if each.node:
                 progress.vacated_nodes.append(each.node)
-            if each.job in local:
+            if each.job not in remote:
                 self._jobs.cancel_unfinished(fx, each.job)
-            elif each.job in announced:
-                node, id_ = announced[each.job]
-                fx.send(
-                    node, StopInstance(service.key, id_, reason or f"its service now runs version {service.version}")
-                )
+        reason = reason or f"its service now runs version {service.version}"
+        # A job has two containers while it migrates, and keeps both if its home node fails meanwhile.
+        for node, instance in self.table.of_service(service.key) if remote else ():
+            if instance.id.job in remote:
+                fx.send(node, StopInstance(service.key, instance.id, reason))
 
     def _on_job_finished(self, progress: ServiceProgress, job: Job) -> None:
         """Record that an instance's job has finished.

@@ -685,6 +685,19 @@ def test_instance_migrates_to_occupied_node_without_downtime_if_necessary(why: s
     assert min(seen) == 2
 
 
+def test_rollout_stops_an_instance_whose_home_crashed_while_migrating_it():
+    cluster = ServiceCluster(2, lost_grace_s=3.0)
+    cluster.deploy(1, replicas=2)
+    cluster.until(lambda: cluster.healthy(1))
+    drained, table = cluster.world.hosts["n2"], cluster.agent("n2").parts.services.table
+    drained.post(Drain(None, drained.unix()))
+    cluster.until(lambda: any(each.id.attempt == 2 for _, each in table.of_service(KEY)))
+    cluster.world.hosts["n1"].crash()
+    cluster.until(lambda: cluster.show("n2").service.keeper == "n2")
+    cluster.request(ScaleService(KEY, 0), "n2")
+    cluster.until(lambda: not any(each.running and each.result is None for each in drained.containers.values()), 30)
+
+
 def test_old_instance_on_unreachable_agent_gets_no_requests_and_stops_on_return():
     cluster = ServiceCluster(lost_grace_s=3.0)
     cluster.deploy(1, replicas=3)
