@@ -72,6 +72,19 @@ class CommandLine:
         assert ran.code == 0, f"{' '.join(map(str, words))}: {ran.code} {ran.err} {ran.out}"
         return ran
 
+    def describe(self) -> str:
+        """Return the lab's latest events and log lines. This never raises, because the lab may be broken or gone."""
+
+        def output(*words: str) -> str:
+            command = ["timeout", "20", FOFOCA, *words]
+            return subprocess.run(
+                command, capture_output=True, text=True, env=self.full_environment(), check=False
+            ).stdout
+
+        names = [each["name"] for each in json.loads(output("lab", "status", "--json") or "{}").get("nodes", ())]
+        logs = [f"--- {name}\n{output('lab', 'log', name, '--lines', '20')}" for name in names[:5]]
+        return "".join([*logs, "--- events\n", output("events", "--limit", "30")]) if logs else ""
+
     def submit(self, *words: object) -> int:
         ran = self.ok("submit", *words)
         assert ran.out.strip().isdigit(), ran.out

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,11 +66,14 @@ def _check_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Iterator[None]:
-    """Attach each agent's state and log to a failure report, because the failure may be rare and hard to reproduce."""
+    """Attach the agents' states and logs to a failure report, because the failure may be rare and hard to reproduce."""
     report = yield
-    agents = getattr(item, "funcargs", {}).get("agents")
-    if report.failed and report.when == "call" and isinstance(agents, Agents):
-        report.sections.append(("the agents", agents.describe()))
+    if report.failed and report.when == "call":
+        if isinstance(agents := getattr(item, "funcargs", {}).get("agents"), Agents):
+            report.sections.append(("the agents", agents.describe()))
+        if call.excinfo and isinstance(error := call.excinfo.value, subprocess.TimeoutExpired):
+            report.sections.append(("stderr of the command", os.fsdecode(error.stderr or b"")))
+        report.sections += [(f"lab {lab}", CommandLine(lab).describe()) for lab in sorted(HOST_CHECK.labs)]
     return report
 
 

@@ -13,7 +13,6 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -31,12 +30,10 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 @pytest.fixture(scope="module", autouse=True)
-def lab(fofoca: CommandLine) -> Iterator[dict[str, Any]]:
+def lab(fofoca: CommandLine) -> dict[str, Any]:
     fofoca.ok("lab", "up", "--nodes", 3)
     status: dict[str, Any] = fofoca.ok("lab", "status", "--json").json
-    yield status
-    for node in status["nodes"]:
-        print(f"--- {node['name']}", *fofoca("lab", "log", node["name"], "--lines", 30).out.splitlines(), sep="\n")
+    return status
 
 
 @pytest.fixture(scope="module")

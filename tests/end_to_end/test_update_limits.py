@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ SMALL = ("--cpu", "100m", "--memory", "32M", "--image", "busybox")
 
 
 @pytest.fixture(scope="module", autouse=True)
-def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
+def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     fofoca.ok("lab", "up", "--nodes", 2)
     status: dict[str, Any] = fofoca.ok("lab", "status", "--json").json
     if status["runtime"] != "lxc":
@@ -27,9 +26,7 @@ def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     with tempfile.TemporaryDirectory() as directory:
         build_busybox_rootfs(Path(directory) / "rootfs")
         fofoca.ok("image", "import", "busybox", Path(directory) / "rootfs")
-    yield status
-    for node in status["nodes"]:
-        print(f"--- {node['name']}", *fofoca("lab", "log", node["name"], "--lines", 30).out.splitlines(), sep="\n")
+    return status
 
 
 def running(fofoca: CommandLine, *options: str) -> int:
