@@ -192,6 +192,14 @@ def test_everyday_commands_give_the_same_results_as_in_an_ssh_session(host: Host
     assert output_of(host, "everyday", sbatch(host, "everyday", "", command)) == expected
 
 
+def test_array_reuses_containers_unless_an_element_leaves_a_fuse_mount(host: Host) -> None:
+    created = output_of(host, "reuse", sbatch(host, "reuse", "--array=1-12%2", "stat -c %w /run/job; sleep 0.1"))
+    assert len(set(created.splitlines())) < 6
+    host.run("mkdir -p /var/tmp/source /var/tmp/mounted; echo read >/var/tmp/source/file", user=USER)
+    script = "cd /var/tmp; ls mounted; bindfs --no-allow-other source mounted; cat mounted/file"
+    assert output_of(host, "fuse", sbatch(host, "fuse", "--array=1-3%1", script)) == "read\n" * 3
+
+
 def test_ssh_session_needs_a_job_and_joins_it(host: Host) -> None:
     """This uses the manual's lines, beside pam_systemd and with a directory account."""
     rules = re.findall(r"(?m)^\w+ \[.*pam_fofoca.so\n", (CHECKOUT / "docs/operations/compute-nodes.md").read_text())
