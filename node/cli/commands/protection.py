@@ -166,7 +166,10 @@ def _is_majority_well(status: Any) -> bool:
 
 
 def _has_leader(status: Any) -> bool:
-    """Return whether a member still follows a leader. Members outlive their agents, which alone report on them."""
+    """Return whether any etcd member reports a leader, which implies a quorum.
+
+    Counting healthy members is not enough. A member whose agent is stopped keeps running, but is not reported.
+    """
     return any(member["well"] for member in status["members"])
 
 

@@ -685,7 +685,7 @@ def test_instance_migrates_to_occupied_node_without_downtime_if_necessary(why: s
     assert min(seen) == 2
 
 
-def test_rollout_stops_an_instance_whose_home_crashed_while_migrating_it():
+def test_new_controller_stops_an_instance_whose_home_crashed_while_migrating_it():
     cluster = ServiceCluster(2, lost_grace_s=3.0)
     cluster.deploy(1, replicas=2)
     cluster.until(lambda: cluster.healthy(1))
