@@ -42,13 +42,13 @@ from lab import lab, percentile
 from start_overhead import make_image, raw_lxc_runtime
 
 from node.base.host.cgroups import remove_tree
-from node.containers.network.bridges import ensure_bridge, remove_interface
-from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
 from node.gateway.proxy.catalogue import DEMO
 from node.lab import state
+from node.network.bridges import ensure_bridge, remove_interface
+from node.network.interface import NetworkSpec
 
 Times = dict[str, list[float]]
 BRIDGE, GATEWAY, PORT = "ffdoor0", "10.213.9.1/24", 8080

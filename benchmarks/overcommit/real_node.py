@@ -31,8 +31,8 @@ import trio
 
 from node.api.framework.auth import LOCAL_ADMIN
 from node.base.host.cgroups import Cgroups, read_demand, remove_tree
-from node.containers.images.busybox import build_busybox_rootfs
 from node.driver.demand import INTERVAL_S
+from node.images.busybox import build_busybox_rootfs
 from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.core.records import LEARNED
 from scheduler.executor.learning import ROW

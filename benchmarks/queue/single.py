@@ -33,9 +33,9 @@ from other_runtimes import make_stamp_image, timed
 from start_overhead import BRIDGE, raw_lxc_runtime, spec
 
 from node.base.host.cgroups import remove_tree
-from node.containers.network.bridges import ensure_bridge, remove_interface
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.supervisor import build
+from node.network.bridges import ensure_bridge, remove_interface
 
 Times = dict[str, list[float]]
 PAUSE_S = 0.05

@@ -49,7 +49,6 @@ from node.base.config.node_address import with_node_address
 from node.base.errors import IdentityTaken, NodeError, first_leaf
 from node.base.host.boot import BootRecord
 from node.base.host.process_tree import child_pids, reap
-from node.containers.network.bridges import NetworkError
 from node.containers.runtime.errors import ContainerError
 from node.driver.dependency_service import DependencyService
 from node.driver.driver import SchedulerDriver
@@ -68,6 +67,7 @@ from node.ledger.protocol import Content, Ledger, LedgerTaken
 from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
+from node.network.bridges import NetworkError
 from node.peers.events.log import EventSink
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table

@@ -25,13 +25,13 @@ from node.base.host.accounts import account_of
 from node.base.host.mounts.volumes import HOMES, read_roots
 from node.base.security.tokens import Claims
 from node.base.version import version
-from node.containers.network.peer_networks import KEY as NETWORK_CARD
-from node.containers.network.peer_networks import pools_of
 from node.driver.recorded_homes import RecordedHomes
 from node.driver.timings import Measures
 from node.ledger.factory import read_home
 from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.ha_status import HaStatusTable
+from node.network.peer_networks import KEY as NETWORK_CARD
+from node.network.peer_networks import pools_of
 from node.operations.program import Request
 from node.operations.runner import Caller
 from node.peers.events.cluster import ClusterEvents

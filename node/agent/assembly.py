@@ -45,21 +45,7 @@ from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.limit_policy import read_policy
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
-from node.containers.files.exchange import FileExchange
-from node.containers.files.store import FileStore
-from node.containers.images.exchange import ImageExchange
-from node.containers.images.names import ImageNames
-from node.containers.images.registry.allowed import PURPOSE as REGISTRIES
-from node.containers.images.registry.allowed import AllowedRegistries
-from node.containers.images.registry.client import RegistryClient
-from node.containers.images.registry.shared import SharedRegistries
-from node.containers.images.store import ImageStore
 from node.containers.runtime.runtime import Runtime
-from node.containers.volumes.instance_volumes import InstanceVolumes
-from node.containers.volumes.quotas import VolumeQuotas
-from node.containers.volumes.registry import VolumeRegistry
-from node.containers.volumes.transfers import VolumeTransfers
-from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.disk_space import DiskSpace, NewWorkCheck
 from node.driver.driver import SchedulerDriver
@@ -76,6 +62,15 @@ from node.driver.run_claims import RunClaims
 from node.driver.service_control import ServiceControl
 from node.driver.task_history import TaskHistory
 from node.driver.usage_copies import UsageCopies
+from node.files.exchange import FileExchange
+from node.files.store import FileStore
+from node.images.exchange import ImageExchange
+from node.images.names import ImageNames
+from node.images.registry.allowed import PURPOSE as REGISTRIES
+from node.images.registry.allowed import AllowedRegistries
+from node.images.registry.client import RegistryClient
+from node.images.registry.shared import SharedRegistries
+from node.images.store import ImageStore
 from node.ledger.backups import LedgerBackups
 from node.ledger.etcd.objects import EtcdObjects
 from node.ledger.factory import read_home
@@ -101,6 +96,11 @@ from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from node.version.local import LocalVersion
 from node.version.monitor import VersionMonitor
+from node.volumes.instance_volumes import InstanceVolumes
+from node.volumes.quotas import VolumeQuotas
+from node.volumes.registry import VolumeRegistry
+from node.volumes.transfers import VolumeTransfers
+from node.volumes.user_volumes import UserVolumes
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.model.events import Drain
 from scheduler.needed_images import needed_images

@@ -42,13 +42,13 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
-from node.containers.files.exchange import FileExchange
-from node.containers.files.layers import LayerCache
 from node.containers.runtime.factory import RuntimeKind, lxc_problems, open_runtime
 from node.containers.runtime.runtime import Runtime
 from node.driver.demand import INTERVAL_S as DEMAND_INTERVAL_S
 from node.driver.demand import DemandSampler
 from node.driver.usage import UsageMeter
+from node.files.exchange import FileExchange
+from node.files.layers import LayerCache
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS

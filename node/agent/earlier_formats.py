@@ -8,15 +8,15 @@ from typing import Any
 from cluster.store.replica import Replica
 from node.agent.data_directory import DataDirectory
 from node.backup.archive import ClusterBackup
-from node.containers.images.names import IMAGE_NAMES
-from node.containers.images.registry.allowed import REGISTRIES
-from node.containers.volumes.quotas import VOLUME_QUOTAS
-from node.containers.volumes.registry import VOLUMES
+from node.images.names import IMAGE_NAMES
+from node.images.registry.allowed import REGISTRIES
 from node.store import token_registry
 from node.store.entries import E, EntryKind
 from node.store.previous_release import EarlierFormat
 from node.store.stored_secrets import SECRETS
 from node.store.suspensions import SUSPENSIONS
+from node.volumes.quotas import VOLUME_QUOTAS
+from node.volumes.registry import VOLUMES
 
 
 def _list_of(kind: EntryKind[Any], file: str, method: str) -> EarlierFormat:

@@ -12,19 +12,19 @@ from node.base import logs
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
 from node.base.config.sections import BRIDGE
-from node.containers.network import docker, routes
-from node.containers.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
-from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network
-from node.containers.network.dns.names import NameQuery, Requester, TaskAddresses
-from node.containers.network.dns.server import HostNameservers, Resolver
-from node.containers.network.dns.service_names import ExpandName, ServiceNames, ServicesNamed
-from node.containers.network.host_networks import bridge_in_use
-from node.containers.network.nftables import Nftables
-from node.containers.network.peer_networks import KEY, PeerNetworks
-from node.containers.network.pools import AddressRange
-from node.containers.network.repair import NetworkRepairer
-from node.containers.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.containers.runtime.runtime import Runtime
+from node.network import docker, routes
+from node.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
+from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network
+from node.network.dns.names import NameQuery, Requester, TaskAddresses
+from node.network.dns.server import HostNameservers, Resolver
+from node.network.dns.service_names import ExpandName, ServiceNames, ServicesNamed
+from node.network.host_networks import bridge_in_use
+from node.network.nftables import Nftables
+from node.network.peer_networks import KEY, PeerNetworks
+from node.network.pools import AddressRange
+from node.network.repair import NetworkRepairer
+from node.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 from scheduler.model.task import AllocationId

@@ -18,14 +18,7 @@ from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
-from node.containers.files.exchange import FileExchange
-from node.containers.images.exchange import ImageExchange
-from node.containers.images.registry.shared import SharedRegistries
-from node.containers.network.container_network import ContainerNetwork
 from node.containers.runtime.runtime import Runtime
-from node.containers.volumes.instance_volumes import InstanceVolumes
-from node.containers.volumes.transfers import VolumeTransfers
-from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.disk_space import NewWorkCheck
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
@@ -36,8 +29,12 @@ from node.driver.members import Members
 from node.driver.task_history import TaskHistory
 from node.driver.usage import UsageMeter
 from node.driver.usage_copies import UsageCopies
+from node.files.exchange import FileExchange
+from node.images.exchange import ImageExchange
+from node.images.registry.shared import SharedRegistries
 from node.ledger.backups import LedgerBackups
 from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.network.container_network import ContainerNetwork
 from node.operations.runner import Operations
 from node.peers.events.cluster import ClusterEvents
 from node.peers.gossip import GossipService
@@ -50,6 +47,9 @@ from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from node.version.monitor import VersionMonitor
+from node.volumes.instance_volumes import InstanceVolumes
+from node.volumes.transfers import VolumeTransfers
+from node.volumes.user_volumes import UserVolumes
 from scheduler.model.cluster_version import ActiveVersion
 
 

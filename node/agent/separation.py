@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from itertools import product
 
-from node.containers.network.container_network import ContainerNetwork
+from node.network.container_network import ContainerNetwork
 from scheduler.model.job import JobSpec
 from scheduler.scheduler import Scheduler
 from scheduler.services.segments import are_separated, is_restricted

@@ -8,15 +8,15 @@ import trio
 
 from node.agent.separation import restricted_owners, separated_pairs
 from node.base import logs
-from node.containers.network.bridges import NetworkError
-from node.containers.network.container_network import ContainerNetwork
-from node.containers.network.listening_ports import listening_ports
-from node.containers.network.pools import PortKey
-from node.containers.network.services.loopback_ports import LoopbackPorts
-from node.containers.network.services.service_addresses import address_route
-from node.containers.network.services.service_ports import Routes, loopback_ports, routes_of
 from node.driver.driver import SchedulerDriver
 from node.driver.service_control import ServiceControl
+from node.network.bridges import NetworkError
+from node.network.container_network import ContainerNetwork
+from node.network.listening_ports import listening_ports
+from node.network.pools import PortKey
+from node.network.services.loopback_ports import LoopbackPorts
+from node.network.services.service_addresses import address_route
+from node.network.services.service_ports import Routes, loopback_ports, routes_of
 from scheduler.model.events import PinServiceAddress
 
 DEBOUNCE_S = 0.02

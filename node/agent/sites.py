@@ -12,7 +12,6 @@ from node.base.config.agent import AgentConfig
 from node.base.host.cgroups import Demand
 from node.base.security.tokens import Principal
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
-from node.containers.network.container_network import ContainerNetwork
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
@@ -22,6 +21,7 @@ from node.gateway.sites.call_handlers import SiteCallHandlers
 from node.gateway.sites.directory import SiteDirectory
 from node.gateway.sites.image_copies import ImageCopies
 from node.gateway.sites.local_sites import LocalSites
+from node.network.container_network import ContainerNetwork
 from node.peers.rpc import Peers
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
 from scheduler.model.task import AllocationId

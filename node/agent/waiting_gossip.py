@@ -18,12 +18,12 @@ from node.api.framework.auth import Authenticator
 from node.api.framework.services import RequestLimits
 from node.base import logs
 from node.base.errors import Starting
-from node.containers.network.peer_networks import KEY as NETWORK_KEY
 from node.containers.runtime.shutdown import running_containers
 from node.driver.home_registry import HomeRegistry
 from node.driver.members import Members
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.ledger.managed_etcd.local_member import LocalMember
+from node.network.peer_networks import KEY as NETWORK_KEY
 from node.peers.gossip import HOST_ID_KEY, WAITING_KEY, GossipService, GossipSettings
 from node.peers.gossip_identity import GossipIdentity
 from node.peers.rpc import Peers, body_cipher

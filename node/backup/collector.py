@@ -19,9 +19,9 @@ from node.backup.merge import REPLICATED_TABLES
 from node.base import logs
 from node.base.config.agent import AgentConfig
 from node.base.errors import Conflict, LedgerUnreachable, NodeError, PeerRefused
-from node.containers.images.names import IMAGE_NAMES
 from node.driver.members import HOMES_METHOD
 from node.driver.usage_copies import without_copies_of
+from node.images.names import IMAGE_NAMES
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import Content, LedgerError

@@ -1,5 +1,5 @@
-"""Run tasks in containers, and provide their images, networks and volumes.
+"""Run tasks in containers.
 
-Start reading at `AllocationRunner` in `allocations/runner.py`. It uses `runtime/` to run containers, and `images/`,
-`network/` and `volumes/` to prepare them.
+Start reading at `AllocationRunner` in `allocations/runner.py`. It uses `runtime/` to run containers, and `node.images`,
+`node.network` and `node.volumes` to prepare them.
 """

@@ -16,8 +16,8 @@ from cluster.encryption import KeyRing
 from node.base import logs
 from node.base.errors import NodeError
 from node.base.security.job_secrets import JobSecrets
-from node.containers.files.exchange import FileExchange
 from node.driver.driver import SchedulerDriver
+from node.files.exchange import FileExchange
 from node.peers.dependents import ARTIFACTS_METHOD, LABELS_MAX, QUERY_METHOD, REENCRYPT_METHOD, Dependents, Query
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers

@@ -17,14 +17,14 @@ from trio.lowlevel import ParkingLot
 
 from node.base.errors import Busy, Conflict, InvalidValue, PeerError
 from node.base.security.job_secrets import JobSecrets
-from node.containers.images.errors import ImageError
-from node.containers.images.exchange import ImageExchange
-from node.containers.volumes import implied
-from node.containers.volumes.project_plan import plan_together
-from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
+from node.images.errors import ImageError
+from node.images.exchange import ImageExchange
 from node.peers.rpc import Peers
+from node.volumes import implied
+from node.volumes.project_plan import plan_together
+from node.volumes.user_volumes import UserVolumes
 from scheduler.core.records import SETTINGS
 from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.home.explain import Explanation

@@ -17,9 +17,9 @@ import trio
 from cluster.hosts import Host
 from node.base import logs
 from node.base.security.job_secrets import JobSecrets
-from node.containers.images.exchange import ImageExchange
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
+from node.images.exchange import ImageExchange
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import node_number
 from scheduler import Scheduler

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from trio.lowlevel import ParkingLot
 
 from node.base.errors import InvalidValue, NotPermitted
-from node.containers.network.listening_ports import listening_ports
 from node.driver.home_service import HomeService
+from node.network.listening_ports import listening_ports
 from scheduler.model.errors import UnknownService
 from scheduler.model.events import DeployService
 from scheduler.model.job import JobSpec

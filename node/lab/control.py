@@ -18,7 +18,7 @@ from typing import Any
 from node.base.client import high_availability
 from node.base.errors import ClientError
 from node.base.host.errors import HostError
-from node.containers.images import upload
+from node.images import upload
 from node.lab import administrator, cleanup, configuration, hosts, layout, network, state
 from node.lab.errors import LabFailure, LabMisuse
 from node.lab.hosts import LabPlan
@@ -142,7 +142,7 @@ def heal() -> None:
 
 def import_busybox(lab: Lab) -> dict[str, Any] | None:
     """Build and import the `busybox` image from this machine's static busybox. Return None if there is none."""
-    from node.containers.images.busybox import build_busybox_rootfs
+    from node.images.busybox import build_busybox_rootfs
 
     directory = layout.state_directory() / IMAGE
     try:

@@ -22,15 +22,15 @@ import trio
 
 from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.network.bridges import ensure_bridge, remove_interface
-from node.containers.network.interface import NetworkSpec
-from node.containers.network.pools import AddressPool, AddressRange
 from node.containers.runtime import supervisor
 from node.containers.runtime.directory_pool import PREFIX
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.process import ProcessRuntime
 from node.containers.runtime.spec import ContainerSpec, FileMounts, VolumeMount
+from node.network.bridges import ensure_bridge, remove_interface
+from node.network.interface import NetworkSpec
+from node.network.pools import AddressPool, AddressRange
 from scheduler.model.spec.files import Scratch
 
 BRIDGE, POOL = "ffcensus", AddressRange.parse("10.213.9.0/24")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.containers.network.bridges import ensure_bridge, remove_interface
+from node.network.bridges import ensure_bridge, remove_interface
 
 pytestmark = [pytest.mark.root]
 
@@ -68,8 +68,8 @@ import subprocess, sys, tempfile
 from pathlib import Path
 from node.agent.network import remove, settings_of
 from node.base.config.agent import from_tables
-from node.containers.network.bridges import NetworkError
-from node.containers.network.container_network import open_network
+from node.network.bridges import NetworkError
+from node.network.container_network import open_network
 
 def sh(line):
     return subprocess.run(line, shell=True, check=True, capture_output=True, text=True).stdout.strip()

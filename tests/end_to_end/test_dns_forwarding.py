@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.containers.network.dns import forwarder as dns_forwarder
-from node.containers.network.dns import messages, server
-from node.containers.network.dns.names import Requester, TaskAddresses
-from node.containers.network.dns.server import QUERIES_MAX, STREAMS_MAX, Resolver
-from node.containers.network.dns.service_names import ServiceNames
+from node.network.dns import forwarder as dns_forwarder
+from node.network.dns import messages, server
+from node.network.dns.names import Requester, TaskAddresses
+from node.network.dns.server import QUERIES_MAX, STREAMS_MAX, Resolver
+from node.network.dns.service_names import ServiceNames
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="port 53 is root's")]
 RESOLVER, UPSTREAM, SILENT = "127.53.0.1", "127.53.0.2", "127.53.0.3"

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.end_to_end.command_line import CommandLine, eventually, stop
-from tests.node.containers.images.docker_registry import HASHED, PASSWORD, PROGRAM, USER, DockerRegistry, free_port
-from tests.node.containers.images.packing import Entry, configuration, docker_archive, entry, tar
+from tests.node.images.docker_registry import HASHED, PASSWORD, PROGRAM, USER, DockerRegistry, free_port
+from tests.node.images.packing import Entry, configuration, docker_archive, entry, tar
 
 pytestmark = [
     pytest.mark.slow,

@@ -10,12 +10,12 @@ import pytest
 import trio
 
 from node.base.host.cgroups import values
-from node.containers.images.stack import locate
-from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
+from node.images.stack import locate
+from node.network.interface import NetworkSpec
 from scheduler.overcommit.relief import kernel_score
 from tests.end_to_end.command_line import TIMEOUT_FACTOR
 

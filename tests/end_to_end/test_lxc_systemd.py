@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import trio
 
-from node.containers.images.archive.entries import ArchiveLimits
-from node.containers.images.sources import from_archive
 from node.containers.runtime.lxc import apparmor, systemd
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import SYSTEMD_HALT, ContainerSpec, FileMounts
+from node.images.archive.entries import ArchiveLimits
+from node.images.sources import from_archive
 from tests.conftest import shared_directory
 from tests.end_to_end.docker.images import SYSTEMD, archives
 from tests.end_to_end.inside import ContainerShell

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from node.containers.images import upload
-from node.containers.images.store import ImageStore
+from node.images import upload
+from node.images.store import ImageStore
 
 pytestmark = [
     pytest.mark.root,

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.containers.images.busybox import build_busybox_rootfs
 from node.containers.runtime.factory import lxc_problems
+from node.images.busybox import build_busybox_rootfs
 from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
 from tests.end_to_end.load import Load
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from node.containers.images.busybox import build_busybox_rootfs
+from node.images.busybox import build_busybox_rootfs
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.lxc, pytest.mark.root]

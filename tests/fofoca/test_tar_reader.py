@@ -17,7 +17,7 @@ from fofoca.tar.members import TarError
 from fofoca.tar.reader import TarReader
 from node.cli.commands.cp import TarExtractor
 from node.containers.runtime.protocol import COPY_HELPER
-from node.containers.volumes.transfer import WORKER
+from node.volumes.transfer import WORKER
 
 TOOLS = [
     *(f"tar --format={each} --sparse -cf -" for each in ("gnu", "oldgnu", "posix")),

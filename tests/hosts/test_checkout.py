@@ -22,7 +22,7 @@ END_TO_END = (
 FILES = (
     "tests/node/contract/test_runtime_contract.py",
     "tests/node/containers/allocations/test_range_containers.py",
-    "tests/node/containers/network/test_network_rules.py",
+    "tests/node/network/test_network_rules.py",
     *(f"tests/end_to_end/test_{name}.py" for name in END_TO_END),
 )
 ENVIRONMENT = "FOFOCA_TEST_PATIENCE=5 FOFOCA_TEST_SWAPON=1 TMPDIR=/var/tmp"

@@ -30,15 +30,15 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
-from node.containers.files.exchange import FileExchange
-from node.containers.files.layers import LayerCache
-from node.containers.files.store import FileStore
-from node.containers.images.exchange import ImageExchange
-from node.containers.images.names import ImageNames
-from node.containers.images.store import ImageStore
-from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
-from node.containers.network.pools import AddressRange
 from node.containers.runtime.runtime import Runtime
+from node.files.exchange import FileExchange
+from node.files.layers import LayerCache
+from node.files.store import FileStore
+from node.images.exchange import ImageExchange
+from node.images.names import ImageNames
+from node.images.store import ImageStore
+from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
+from node.network.pools import AddressRange
 from node.store.store import Store
 from scheduler.model.condition import Condition
 from scheduler.model.events import ContainerCondition, ContainerEnded, ContainerStarted, Event

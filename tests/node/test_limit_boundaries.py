@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from cluster import BadPacket, BodyCipher, KeyRing
 from node.base.config.agent import AgentConfig
 from node.base.errors import Busy
-from node.containers.network.bridges import PoolExhausted
-from node.containers.network.pools import AddressPool, AddressRange
-from node.containers.volumes.registry import UserVolume, VolumeRegistry
+from node.network.bridges import PoolExhausted
+from node.network.pools import AddressPool, AddressRange
 from node.peers.events.event import EventQuery
 from node.peers.events.log import EventLog
+from node.volumes.registry import UserVolume, VolumeRegistry
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.retention import JobRetention

@@ -10,8 +10,8 @@ from node.base.notation import toml_files
 from node.cli.commands import settings
 from node.cli.compose import document, values, yaml_reader
 from node.cli.options import environment
-from node.containers.volumes import registry, transfers
 from node.peers.events.log import OTHER_EVENTS_SHARE
+from node.volumes import registry, transfers
 from scheduler import text_encoding
 from scheduler.home import retention
 from scheduler.model import job, job_id, messages, service, validate

@@ -26,13 +26,13 @@ ORDER = {
         < schedules < .""",
     "cluster": ". < replication | store",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning < purchase",
-    "node": """base < peers < store < ledger | containers | version < driver < backup | gateway | operations
-        < api < agent < lab
+    "node": """base < peers < store < files | network < images < volumes < ledger | containers | version
+        < driver < backup | gateway | operations < api < agent < lab
         < command_support < slurm < cli""",
     "node/base": ". < terminal < notation < http < client < host < security < config",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
-    "node/containers": "files | network < images < volumes < runtime < allocations",
+    "node/containers": "runtime < allocations",
     "node/gateway": "sites < proxy < ingress",
     "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster | operations",
 }
@@ -45,7 +45,7 @@ socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
 ONLY_USERS = {
     "httpx": {
-        "node/containers/images/registry/client.py",
+        "node/images/registry/client.py",
         "node/ledger/etcd/connection.py",
         "fofoca/transport/async_agents.py",
     }

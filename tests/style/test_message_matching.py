@@ -14,7 +14,7 @@ PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca")
 MESSAGE = re.compile(r"str\((error|problem|failure)\)|\b(why|reason|detail|refusal|warning|message|summary)\b")
 ALLOWED = {
     # The messages of other programs.
-    "node/containers/images/registry/client.py": {"CERTIFICATE_VERIFY_FAILED", "SSL"},
+    "node/images/registry/client.py": {"CERTIFICATE_VERIFY_FAILED", "SSL"},
     "node/containers/runtime/lxc/shared_network.py": {"File exists"},
     "node/containers/runtime/smoke_test.py": {"Failed to mount"},
     "node/ledger/etcd/client.py": {"space exceeded"},

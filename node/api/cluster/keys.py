@@ -25,7 +25,7 @@ from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import Risk, RiskCode
 
 if TYPE_CHECKING:
-    from node.containers.images.registry.shared import SharedRegistries
+    from node.images.registry.shared import SharedRegistries
     from node.peers.key_rotation import KeyRotation
     from node.store.stored_secrets import EncryptedEntries
 

@@ -18,8 +18,8 @@ from node.api.schema.documents import SettingNameDocument
 from node.api.schema.job_schema import decode
 from node.api.schema.setting_fields import KINDS, setting
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
-from node.containers.volumes import quotas
-from node.containers.volumes.quotas import VolumeQuota
+from node.volumes import quotas
+from node.volumes.quotas import VolumeQuota
 from scheduler.model import settings
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.formatting import abbreviate_list, did_you_mean

@@ -42,7 +42,7 @@ from node.base.errors import (
     shorten,
 )
 from node.base.plain_text import redact_tokens
-from node.containers.images.errors import FetchInterrupted, ImageError, ImageInUse
+from node.images.errors import FetchInterrupted, ImageError, ImageInUse
 from scheduler.model.errors import (
     ForeignJob,
     InvalidSpec,

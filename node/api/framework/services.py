@@ -41,18 +41,16 @@ if TYPE_CHECKING:
     from node.backup.volumes.runner import VolumeBackups
     from node.containers.allocations.sessions.exec_sessions import ExecSessions
     from node.containers.allocations.task_logs.log_reading import LogReader
-    from node.containers.files.exchange import FileExchange
-    from node.containers.images.exchange import ImageExchange
-    from node.containers.images.registry.shared import SharedRegistries
-    from node.containers.volumes.transfers import VolumeTransfers
-    from node.containers.volumes.user_volumes import UserVolumes
     from node.driver.home_service import HomeService
     from node.driver.load_history import LoadHistory
     from node.driver.recorded_homes import RecordedHomes
     from node.driver.service_control import ServiceControl
     from node.driver.task_history import TaskHistory
+    from node.files.exchange import FileExchange
     from node.gateway.ingress.directory import IngressDirectory
     from node.gateway.sites.directory import SiteDirectory
+    from node.images.exchange import ImageExchange
+    from node.images.registry.shared import SharedRegistries
     from node.ledger.backups import LedgerBackups
     from node.ledger.managed_etcd.high_availability import HighAvailability
     from node.operations.runner import Operations
@@ -61,6 +59,8 @@ if TYPE_CHECKING:
     from node.store.credentials import Credentials
     from node.store.stored_secrets import StoredSecrets
     from node.version.monitor import VersionMonitor
+    from node.volumes.transfers import VolumeTransfers
+    from node.volumes.user_volumes import UserVolumes
 from scheduler.model.spec.user import HostUser
 
 

@@ -17,8 +17,8 @@ import msgspec.inspect
 from node.api.schema.old_requests import translated
 from node.api.schema.syntax import parse_array, parse_constraints
 from node.base.errors import InvalidValue
-from node.containers.images.errors import ImageError
-from node.containers.images.reference import check_reference
+from node.images.errors import ImageError
+from node.images.reference import check_reference
 from scheduler.model.job import JobParts, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy

@@ -8,8 +8,8 @@ import msgspec
 
 from node.api.schema.syntax import parse_constraints
 from node.base.errors import InvalidValue
-from node.containers.volumes import quotas
-from node.containers.volumes.quotas import VolumeQuota
+from node.volumes import quotas
+from node.volumes.quotas import VolumeQuota
 from scheduler.model import settings
 from scheduler.model.settings import AnySetting, Setting
 

@@ -17,7 +17,7 @@ from node.api.framework.routes import BYTES, ResponseType, call, route
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotFound, TooLarge
 from node.containers.allocations.work_directories import ARTIFACTS_CALL
-from node.containers.files.exchange import DIGESTS_PER_QUERY, StoredCopy
+from node.files.exchange import DIGESTS_PER_QUERY, StoredCopy
 from scheduler.home.artifacts import artifacts_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.formatting import abbreviate_list, format_size

@@ -1,7 +1,7 @@
 """Endpoints to list, import, build, export, remove and prune images.
 
 Image data is streamed to and from the store of the node that receives the request. Administrators manage the names that
-all users share. Other users can own images, within a quota (see node/containers/images/user_names.py).
+all users share. Other users can own images, within a quota (see node/images/user_names.py).
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from node.api.framework.routes import BYTES, MISSING, ResponseType, route
 from node.api.schema.documents import ImageCopyDocument, ImageDocument, ImageNameDocument, PrunedDocument, PruneDocument
 from node.api.schema.render import to_document
 from node.base.errors import Conflict, NotFound, NotPermitted, UnknownImage
-from node.containers.images.build import BuildRequest, parse_build_request
-from node.containers.images.reference import parse_image_name
-from node.containers.images.store import Image
-from node.containers.images.user_names import REGISTRY, is_foreign, namespace, owned_name
+from node.images.build import BuildRequest, parse_build_request
+from node.images.reference import parse_image_name
+from node.images.store import Image
+from node.images.user_names import REGISTRY, is_foreign, namespace, owned_name
 from scheduler.model.formatting import did_you_mean, format_size
 from scheduler.model.notice import NoticeKind
 

@@ -14,7 +14,7 @@ from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.storage.volumes import require_volume
 from node.base.errors import Conflict, InvalidValue, NotFound
-from node.containers.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
+from node.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.formatting import abbreviate_list, did_you_mean
@@ -22,7 +22,7 @@ from scheduler.model.risk import Risk, RiskCode
 
 if TYPE_CHECKING:
     from node.backup.volumes.runner import VolumeBackups
-    from node.containers.volumes.transfers import VolumeTransfers
+    from node.volumes.transfers import VolumeTransfers
 
 NEW_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
 OFFSET = Parameter("offset", "integer", "the position in the archive, in bytes", 1 << 62)

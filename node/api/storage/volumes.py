@@ -20,7 +20,7 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
 
 if TYPE_CHECKING:
-    from node.containers.volumes.registry import UserVolume
+    from node.volumes.registry import UserVolume
 
 PATH = "/v1/volumes"
 

@@ -15,10 +15,10 @@ from node.backup.volumes.repositories import CONFIG, RemoteRepository, Repositor
 from node.backup.volumes.restic import Restic
 from node.base import logs
 from node.base.errors import Busy, Conflict, NotFound, PeerError
-from node.containers.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
 from node.peers.rpc import Peers, call_all
 from node.store.credentials import Credentials
 from node.store.tables import Kind, Table
+from node.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
 
 POLICIES, STATUSES = Kind("backup-policies", BackupPolicy), Kind("backup-statuses", BackupStatus)
 STORAGE = Kind("backup-storage", str)

@@ -17,8 +17,8 @@ import trio
 
 from node.base.errors import Conflict
 from node.base.host.durable_file import sync_directory
-from node.containers.volumes import staging
 from node.peers.rpc import Peers
+from node.volumes import staging
 
 METHOD = "backups.file"
 TIMEOUT_S = 30.0

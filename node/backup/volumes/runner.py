@@ -26,11 +26,11 @@ from node.base import logs
 from node.base.errors import Busy, Conflict, NodeError
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.runtime import Runtime
-from node.containers.volumes import staging
-from node.containers.volumes.registry import UserVolume
-from node.containers.volumes.transfer import Transfer
-from node.containers.volumes.transfers import VolumeTransfers
-from node.containers.volumes.user_volumes import UserVolumes
+from node.volumes import staging
+from node.volumes.registry import UserVolume
+from node.volumes.transfer import Transfer
+from node.volumes.transfers import VolumeTransfers
+from node.volumes.user_volumes import UserVolumes
 
 CHECK_S = 2.0
 BACKUPS_AT_ONCE = 2

@@ -133,7 +133,7 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     from node.agent.data_directory import DataDirectory
     from node.command_support.risk_prompt import TERMINAL
     from node.command_support.stopped_agent import refuses_risks
-    from node.containers.volumes.directories import volume_paths
+    from node.volumes.directories import volume_paths
     from scheduler.model.risk import Risk, RiskCode
 
     data = DataDirectory(data_dir)
@@ -187,8 +187,8 @@ def _find_node_network(address: str) -> tuple[str, str]:
     """
     from ipaddress import ip_address
 
-    from node.containers.network.bridges import NetworkError
-    from node.containers.network.host_networks import host_routes
+    from node.network.bridges import NetworkError
+    from node.network.host_networks import host_routes
 
     try:
         local_address, routes = ip_address(address), host_routes()

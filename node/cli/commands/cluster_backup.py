@@ -216,8 +216,8 @@ def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool, *
     from node.agent.earlier_formats import entries_in_backup
     from node.backup.merge import count_records, parts_of
     from node.backup.missing import find_stranded
-    from node.containers.volumes.quotas import VOLUME_QUOTAS
-    from node.containers.volumes.registry import VOLUMES
+    from node.volumes.quotas import VOLUME_QUOTAS
+    from node.volumes.registry import VOLUMES
 
     ledgers = list(contents.ledgers.values())
     counts, parts = {table: count_records(ledgers, table) for table in COUNTED_TABLES}, len(parts_of(ledgers))

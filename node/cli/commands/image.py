@@ -46,7 +46,7 @@ def import_image(name: str, path: Path) -> Any:
     The command, environment, user, working directory and stop signal of an OCI or Docker image become the defaults for
     jobs that use it.
     """
-    from node.containers.images import upload
+    from node.images import upload
 
     chunks = upload.read(path)
     target = f"/v1/images/{quote(name, safe=':')}"
@@ -65,8 +65,8 @@ def import_busybox(agents: Agents) -> dict[str, Any]:
     """Import the host's static busybox as an image. Raises HostError if the host has none."""
     from tempfile import TemporaryDirectory
 
-    from node.containers.images import upload
-    from node.containers.images.busybox import build_busybox_rootfs
+    from node.images import upload
+    from node.images.busybox import build_busybox_rootfs
 
     with TemporaryDirectory(prefix="fofoca-busybox.") as directory:
         root = Path(directory) / "root"

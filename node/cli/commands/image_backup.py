@@ -48,7 +48,7 @@ def save_images(directory: Path, imported: Collection[str]) -> None:
 @connect.connection_options
 def restore(directory: Path) -> None:
     """Import the images that `fofoca cluster backup --images DIRECTORY` has saved. Existing names are unchanged."""
-    from node.containers.images import upload
+    from node.images import upload
 
     try:
         digests = {name: str(digest) for name, digest in json.loads((directory / INDEX).read_bytes()).items()}

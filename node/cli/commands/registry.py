@@ -12,7 +12,7 @@ import click
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.containers.images.reference import HUB, registry_host
+from node.images.reference import HUB, registry_host
 
 
 @click.group()

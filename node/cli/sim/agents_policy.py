@@ -52,7 +52,7 @@ def read_settings(path: str | None, policies: Sequence[str], *, through_agents: 
 def to_settings(entries: object, path: str) -> Settings:
     """Convert entries in the format of `GET /v1/settings` to the scheduler's setting objects."""
     from node.api.schema.setting_fields import setting
-    from node.containers.volumes import quotas
+    from node.volumes import quotas
     from scheduler.model.errors import InvalidSpec
     from scheduler.model.settings import KINDS, check_setting
 

@@ -13,12 +13,12 @@ import msgspec
 from node.base import logs
 from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.slurm_variables import slurm_variables
-from node.containers.images.config import EMPTY, ImageConfig
-from node.containers.images.errors import ImageError
-from node.containers.images.stack import ContainerUser, ImageStack
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, OWN_ADDRESS, SYSTEMD_HALT, ContainerSpec
+from node.images.config import EMPTY, ImageConfig
+from node.images.errors import ImageError
+from node.images.stack import ContainerUser, ImageStack
 from scheduler.model.allocated import exclusive_amount, whole_node
 from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.job import JobSpec

@@ -16,9 +16,9 @@ from node.base.host.mounts.mount_calls import MountError
 from node.base.host.mounts.remote_mounts import MountUnavailable
 from node.base.host.user_ranges import RangeTaken
 from node.containers.allocations.hooks import PrologFailed
-from node.containers.images.errors import FetchInterrupted, ImageUnreachable
-from node.containers.network.bridges import NetworkError, NetworkMissing, PoolExhausted, RulesRefused
 from node.containers.runtime.errors import ContainerError
+from node.images.errors import FetchInterrupted, ImageUnreachable
+from node.network.bridges import NetworkError, NetworkMissing, PoolExhausted, RulesRefused
 
 EXPECTED_ERRORS = (ContainerError, NodeError, NetworkError, MountError, HostError, OSError)
 """The errors that can occur for a single container on a healthy node. They are reported to the job's user."""

@@ -38,13 +38,13 @@ from node.containers.allocations.ranges.range_runner import RangeRunner
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.last_lines import last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
-from node.containers.images.errors import ImageUnreachable
-from node.containers.images.reference import split_stack
-from node.containers.images.stack import ImageStack
-from node.containers.network import repair
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
 from node.containers.runtime.protocol import Exit, RecoveredContainer
 from node.containers.runtime.spec import ContainerSpec, without_unsupported
+from node.images.errors import ImageUnreachable
+from node.images.reference import split_stack
+from node.images.stack import ImageStack
+from node.network import repair
 from scheduler.executor.task_health import effective_check, uses_image_check
 from scheduler.model.allocated import has_all_gpus
 from scheduler.model.condition import HealthState

@@ -15,9 +15,9 @@ from node.containers.allocations.resources.limiter import Limiter
 from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
-from node.containers.images.exchange import ImageExchange
-from node.containers.network.container_network import ContainerNetwork
 from node.containers.runtime.runtime import Runtime
+from node.images.exchange import ImageExchange
+from node.network.container_network import ContainerNetwork
 
 
 @dataclass(frozen=True, slots=True)

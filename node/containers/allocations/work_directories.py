@@ -28,9 +28,9 @@ from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers,
 from node.base.host.mounts.mount_calls import MountError, detach
 from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.allocations.container_spec import runs_script
-from node.containers.files.exchange import FileExchange
-from node.containers.files.layers import LayerCache, LayerKey
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
+from node.files.exchange import FileExchange
+from node.files.layers import LayerCache, LayerKey
 from node.peers.rpc import Peers
 from scheduler.model.spec.files import Content, Files
 from scheduler.model.spec.transfers import WORK_TARGET, Input, is_pattern

@@ -16,9 +16,9 @@ from node.base.host.cgroups import ExtraLimits
 from node.base.host.devices.cdi import HostFile
 from node.base.host.mounts.idmap import IdMapping, range_mapping
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.limits import AdditionalLimits
+from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.networking import HOSTNAME_PATTERN, SYSCTL
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED

@@ -19,8 +19,8 @@ import psutil
 from node.base.errors import Conflict
 from node.base.host.durable_file import ensure_content, read_text_or_empty, write_durably
 from node.base.host.process_tree import find_by_command_prefix
-from node.containers.network.listening_ports import listening_ports
 from node.gateway.ingress.caddy_config import ACME_ROOT, ADMIN, STORAGE
+from node.network.listening_ports import listening_ports
 
 PORTS = (80, 443)
 TIMEOUT_S, POLL_S = 20.0, 0.05

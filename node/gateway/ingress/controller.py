@@ -16,11 +16,11 @@ from cluster.ingress import SITES, Route, active_routes, choose_issuer
 from node.base import logs
 from node.base.config.addresses import join_address, split_address
 from node.base.errors import NodeError
-from node.containers.volumes.destinations import is_reachable_host
 from node.gateway.ingress import caddy_config
 from node.gateway.ingress.caddy_process import CaddyProcess
 from node.gateway.ingress.directory import IngressDirectory
 from node.peers.rpc import Peers
+from node.volumes.destinations import is_reachable_host
 from scheduler.scheduler import Scheduler
 
 CHECK_S, RETRY_S = 1.0, 5.0

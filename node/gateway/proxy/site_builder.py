@@ -10,10 +10,10 @@ import msgspec
 from node.base.errors import InvalidConfig, InvalidValue
 from node.base.host.mounts.volumes import HOMES
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
-from node.containers.images.errors import ImageError
-from node.containers.images.reference import check_reference
 from node.gateway.proxy.catalogue import ANY_NUMBER, App, Catalogue, ChosenApp
 from node.gateway.proxy.site_request import SiteRequest, is_host
+from node.images.errors import ImageError
+from node.images.reference import check_reference
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources

@@ -14,11 +14,11 @@ import trio
 from node.base import logs
 from node.base.errors import NodeError, UnknownImage
 from node.base.host.cgroups import Demand
-from node.containers.images.errors import ImageError
 from node.driver.driver import SchedulerDriver
 from node.gateway.sites import calls
 from node.gateway.sites.calls import SiteResponse, encode
 from node.gateway.sites.local_sites import LocalSites
+from node.images.errors import ImageError
 from node.peers.rpc import Peers
 from scheduler.model.errors import Overloaded, SchedulerError, UnknownSite
 from scheduler.model.events import (

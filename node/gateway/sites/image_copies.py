@@ -15,9 +15,9 @@ import trio
 
 from node.base import logs
 from node.base.errors import NodeError
-from node.containers.images.errors import ImageError
-from node.containers.images.reference import split_stack
 from node.gateway.sites import calls
+from node.images.errors import ImageError
+from node.images.reference import split_stack
 from node.peers.rpc import Peers
 from scheduler.sites.rendezvous import rendezvous_choice
 

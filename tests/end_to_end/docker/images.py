@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from node.containers.images.busybox import build_busybox_rootfs
-from tests.node.containers.images.packing import Entry, docker_archive, entry, tar
+from node.images.busybox import build_busybox_rootfs
+from tests.node.images.packing import Entry, docker_archive, entry, tar
 
 RUN_COMMANDS_SCRIPT = """#!/bin/sh
 # ask QUESTION...: answers each, then waits to be ended

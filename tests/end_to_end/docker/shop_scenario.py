@@ -25,7 +25,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.node.containers.images.packing import docker_archive, entry, tar
+from tests.node.images.packing import docker_archive, entry, tar
 
 PROJECT = Path(__file__).with_name("shop")
 PODMAN_SCRIPT = Path(__file__).with_name("reference") / "podman.sh"

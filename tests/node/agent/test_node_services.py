@@ -8,7 +8,7 @@ import pytest
 
 from node.agent import services
 from node.agent.services import NodeServices
-from node.containers.network.services.service_ports import ServiceRoute
+from node.network.services.service_ports import ServiceRoute
 
 SSH, WEB = ("tcp", 22), ("tcp", 8088)
 ROUTES = {SSH: ServiceRoute((("10.77.1.2", 22),)), WEB: ServiceRoute((("10.77.1.2", 80),))}

@@ -23,14 +23,14 @@ from node.api.framework.http_server import Load
 from node.api.framework.services import RequestLimits, Services
 from node.base.errors import AgentUnreachable, NotFound, UnknownImage
 from node.base.security.tokens import Tokens
-from node.containers.images.build import BuildRequest
-from node.containers.images.errors import ImageError
-from node.containers.images.eviction import UnusedImage
-from node.containers.images.store import Image
 from node.containers.runtime.log_times import TimeMark
 from node.containers.runtime.protocol import Usage
 from node.driver.task_history import TaskHistory
 from node.driver.trends import Trend
+from node.images.build import BuildRequest
+from node.images.errors import ImageError
+from node.images.eviction import UnusedImage
+from node.images.store import Image
 from node.peers.events.cluster import ClusterEvents
 from node.peers.events.log import EventLog
 from node.peers.rpc import Peers, body_cipher

@@ -6,9 +6,9 @@ import pytest
 
 from node.api.tasks import log_transfer
 from node.base.errors import PeerRefused
-from node.containers.volumes.quotas import VolumeQuotas
-from node.containers.volumes.registry import UserVolume, VolumeRegistry
-from node.containers.volumes.user_volumes import UserVolumes
+from node.volumes.quotas import VolumeQuotas
+from node.volumes.registry import UserVolume, VolumeRegistry
+from node.volumes.user_volumes import UserVolumes
 from scheduler.model.job import State
 from scheduler.model.task import AllocationId
 from scheduler.placement.requirements import FAILOVER_LABEL

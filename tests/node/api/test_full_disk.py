@@ -11,8 +11,8 @@ import pytest
 
 from node.api.framework.problems import from_error
 from node.base.errors import DiskFull
-from node.containers.images.errors import NoSpace
 from node.driver.disk_space import DiskSpace
+from node.images.errors import NoSpace
 from node.ledger.sqlite.space_reserve import STEP_BYTES, SpaceReserve
 
 

@@ -16,7 +16,7 @@ from cluster import KeyRing
 from node.api.app import build
 from node.base.errors import KeysNotInSync
 from node.base.security.secret_box import SecretBox
-from node.containers.images.registry.allowed import AllowedRegistries
+from node.images.registry.allowed import AllowedRegistries
 from node.peers.key_rotation import KeyTable, NodeKeys
 from node.store.stored_secrets import StoredSecrets
 from scheduler.settings.store import ClusterSettings

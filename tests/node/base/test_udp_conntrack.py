@@ -11,7 +11,7 @@ import pytest
 
 SCRIPT = """
 import socket, subprocess
-from node.containers.network.conntrack import delete_udp_flows
+from node.network.conntrack import delete_udp_flows
 
 def run(line):
     subprocess.run(line, shell=True, check=True)
@@ -53,10 +53,10 @@ def test_udp_flow_is_redirected_after_its_conntrack_entry_is_deleted() -> None:
 LATE_BACKEND = """
 import socket, subprocess, sys
 from pathlib import Path
-from node.containers.network.container_network import ContainerNetwork, NetworkSettings
-from node.containers.network.nftables import Nftables
-from node.containers.network.pools import AddressRange
-from node.containers.network.services.service_ports import ServiceRoute
+from node.network.container_network import ContainerNetwork, NetworkSettings
+from node.network.nftables import Nftables
+from node.network.pools import AddressRange
+from node.network.services.service_ports import ServiceRoute
 
 subprocess.run("ip link set lo up; ip address add 10.1.1.1/24 dev lo", shell=True, check=True)
 subprocess.run("ip link add v0 type veth; ip address add 10.2.2.1/24 dev v0", shell=True, check=True)

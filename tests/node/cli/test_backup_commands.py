@@ -10,8 +10,8 @@ import pytest
 from node.backup import archive
 from node.cli.commands import volume
 from node.command_support.exit_codes import CommandError
-from node.containers.volumes.quotas import QuotaEntry, VolumeQuota
-from node.containers.volumes.registry import UserVolume
+from node.volumes.quotas import QuotaEntry, VolumeQuota
+from node.volumes.registry import UserVolume
 
 
 def test_cluster_backup_does_not_replace_its_passphrase_file(fofoca, tmp_path):

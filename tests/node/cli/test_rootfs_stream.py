@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import InvalidValue
-from node.containers.images import upload
+from node.images import upload
 
 
 def tar_of(names: list[str]) -> bytes:

@@ -22,8 +22,6 @@ import trio
 from node.base.host.cgroups import ExtraLimits
 from node.base.host.devices.cdi import Device
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.network.bridges import ensure_bridge, remove_interface
-from node.containers.network.interface import NetworkSpec
 from node.containers.runtime import compiler, launcher, supervisor
 from node.containers.runtime.errors import (
     FEATURE_DESCRIPTIONS,
@@ -51,6 +49,8 @@ from node.containers.runtime.spec import (
     missing_features,
     without_unsupported,
 )
+from node.network.bridges import ensure_bridge, remove_interface
+from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.limits import Rlimit
 from tests.conftest import shared_directory

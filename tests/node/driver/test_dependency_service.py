@@ -15,7 +15,7 @@ from scheduler.model.events import CancelJob, ContainerEnded, ContainerStarted
 from scheduler.model.spec.files import Files, Secret
 from scheduler.model.spec.transfers import Input
 from scheduler.model.task import Result
-from tests.node.containers.images.test_image_garbage_collection import Cluster
+from tests.node.images.test_image_garbage_collection import Cluster
 from tests.node.shell import SPEC, CountingLedger, Wire, running
 
 OLD_KEY, NEW_KEY = b"o" * 32, b"n" * 32

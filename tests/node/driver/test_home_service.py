@@ -12,8 +12,8 @@ import trio
 
 from node.base.errors import Busy, DiskFull, InvalidValue, UnknownImage
 from node.base.security.job_secrets import JobSecrets
-from node.containers.images.exchange import ImageExchange
 from node.driver.home_service import HomeService
+from node.images.exchange import ImageExchange
 from scheduler.model.actions import Action, JobChanged, StartContainer
 from scheduler.model.errors import UnknownJob
 from scheduler.model.events import ContainerEnded, ContainerStarted

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from node.api.schema.job_schema import job_spec
 from node.api.workloads.service_routes import ServiceBody
-from node.containers.images import config as image_config
+from node.images import config as image_config
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, read_table
 from scheduler.model import codec
@@ -153,7 +153,7 @@ def test_service_with_every_encoding_converts_both_ways(code, tmp_path):
 def test_previous_release_reads_and_rewrites_a_job_row(code):
     script = """
 import sys, msgspec
-from node.containers.volumes.implied import with_root_volume
+from node.volumes.implied import with_root_volume
 from scheduler.home.retention import strip_newer_fields
 from scheduler.model.job import JobRecord
 from scheduler.model.volume_jobs import pinned_node
@@ -200,7 +200,7 @@ def test_options_that_the_previous_release_lacks_are_marked_or_converted(code):
 def test_health_check_of_an_image_keeps_the_bytes_that_its_digest_covers(code):
     script = """
 import sys
-from node.containers.images.config import ImageConfig, encode
+from node.images.config import ImageConfig, encode
 from scheduler.model.spec.health import Health
 check = Health(("look",), interval_s=30.0, start_period_s=float("10"))
 sys.stdout.buffer.write(encode(ImageConfig(env=(("Z", "1"),)).with_health(check)))

@@ -32,7 +32,7 @@ _AGENT_TABLE_PREFIX = "fofoca_"
 _LEGACY = "iptables-legacy"
 _FILTER = re.compile(r"^\*filter\n(.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
 _DOCKER_CHAIN = "DOCKER-USER"
-"""The Docker chain to which the agent adds its own rules (see node/containers/network/docker.py)."""
+"""The Docker chain to which the agent adds its own rules (see node/network/docker.py)."""
 _HOOKS = {
     "input": "containers cannot send DNS queries to this host",
     "forward": "containers cannot connect beyond their bridge, and their published ports are unreachable",
@@ -113,7 +113,7 @@ def _fix(host: HostView, traffic: str, chains: list[str]) -> str:
 def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
     """Yield the commands that make a chain accept container traffic, or traffic from other nodes.
 
-    The agent's own rules still restrict what containers can reach on the host (see node/containers/network/rules.py).
+    The agent's own rules still restrict what containers can reach on the host (see node/network/rules.py).
     """
     bridge, nodes = host.bridge, traffic == "nodes"
     if chain.startswith("inet firewalld "):

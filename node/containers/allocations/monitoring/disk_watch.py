@@ -19,7 +19,7 @@ from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.host.disk_usage import usage_by_directory
 from node.containers.runtime.runtime import Runtime
-from node.containers.volumes.growth import GrowthMeter
+from node.volumes.growth import GrowthMeter
 from scheduler.model.events import DiskMeasured, Event
 from scheduler.model.task import AllocationId
 

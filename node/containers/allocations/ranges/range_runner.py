@@ -22,13 +22,13 @@ from node.containers.allocations.ranges.range_journal import RangeJournal
 from node.containers.allocations.ranges.range_tasks import common_spec, range_of, task_fields
 from node.containers.allocations.ranges.task_containers import NeedsIndividualStart, TaskContainers
 from node.containers.allocations.services import RunnerServices
-from node.containers.images.reference import split_stack
-from node.containers.images.stack import ImageStack
 from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.range_directory import JournalEntry, JournalStep, RangeDirectory
 from node.containers.runtime.spec import ContainerSpec, missing_features
 from node.containers.runtime.supervisor import POLL_INTERVAL_S, SpawnedSupervisor
 from node.containers.runtime.workers import WorkerEnvironment, Workers
+from node.images.reference import split_stack
+from node.images.stack import ImageStack
 from scheduler.model.events import RangeProgressed
 from scheduler.model.task import Allocation
 from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, TaskRange

@@ -15,8 +15,8 @@ import msgspec
 from node.base.notation.task_ranges import id_of_element
 from node.containers.allocations.container_spec import hostname_of, labels_of
 from node.containers.allocations.resources.host_grants import HostGrants
-from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.spec import ContainerSpec
+from node.network.interface import NetworkSpec
 from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.migrations import upgrade
 from scheduler.model.previous_release import encodable

@@ -17,11 +17,11 @@ from node.base.errors import NodeError
 from node.containers.allocations.faults import EXPECTED_ERRORS
 from node.containers.allocations.ranges.range_tasks import task_spec
 from node.containers.allocations.services import RunnerServices
-from node.containers.network.bridges import PoolExhausted
-from node.containers.network.container_network import ContainerNetwork
-from node.containers.network.pools import QUARANTINE_MIN_S
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.workers import Template
+from node.network.bridges import PoolExhausted
+from node.network.container_network import ContainerNetwork
+from node.network.pools import QUARANTINE_MIN_S
 from scheduler.model.option_row import TEMPLATE
 from scheduler.model.spec.networking import HOST_NETWORK
 from scheduler.model.task import Allocation, AllocationId

@@ -24,12 +24,12 @@ from node.base.keyed_locks import KeyedLocks
 from node.base.security.tokens import ID_BYTES
 from node.containers.allocations.freezer import Freezer
 from node.containers.allocations.sessions.exec_process import IDLE_S, SIGNALS, ExecRequest, ExecSession, SessionHolders
-from node.containers.images.errors import ImageError
-from node.containers.images.stack import find_user
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
 from node.containers.runtime.protocol import AttachCommand, AttachUser, SignalTarget
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.session_holder import CONTROL, END, METADATA, READ, RUNNING, WRITE
+from node.images.errors import ImageError
+from node.images.stack import find_user
 
 ACCESS_LENGTH = 2 * ID_BYTES
 """A session id starts with the id of the access token that opened it, so that the next agent can check for revocation

@@ -14,10 +14,10 @@ import struct
 from dataclasses import replace
 from pathlib import Path
 
-from node.containers.images.archive import platforms
-from node.containers.images.stack import locate
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
+from node.images.archive import platforms
+from node.images.stack import locate
 
 NOT_EXECUTED, NOT_EXECUTABLE, NOT_FOUND = 255, 126, 127
 """LXC's init exits with NOT_EXECUTED if it cannot execute the command, although a command can also exit with that code.

@@ -20,9 +20,6 @@ from node.base.host.mounts.image_layers import ShiftedCopies
 from node.base.host.mounts.layered_directory import mount_layers
 from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
 from node.base.host.mounts.staged_mounts import StagedMounts
-from node.containers.images.stack import merged_directories
-from node.containers.network import rates
-from node.containers.network.interface import host_end
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import host_user, layer_usage, login_mounts, mounts, name_service, network
@@ -33,6 +30,9 @@ from node.containers.runtime.lxc.paths import CONTAINER_GROUP, PROGRAM, LxcPaths
 from node.containers.runtime.lxc.shared_files import SharedFiles, image_layers, root_options
 from node.containers.runtime.lxc.supplementary_groups import groups_prefix
 from node.containers.runtime.spec import ContainerSpec, HostFolders, VolumeMount
+from node.images.stack import merged_directories
+from node.network import rates
+from node.network.interface import host_end
 from scheduler.model.system_container import ROOT_LAYER
 
 PLANS_MAX = 64

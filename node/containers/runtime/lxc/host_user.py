@@ -98,7 +98,7 @@ def _other_hosts(spec: ContainerSpec) -> str:
     """Return the other entries of the host's /etc/hosts, which often lists the cluster's nodes.
 
     The nodes of the job's gang are omitted, because inside the job their names refer to the gang's members (see
-    node/containers/network/dns/names.py).
+    node/network/dns/names.py).
     """
     lines = read_text_or_empty(Path("/etc/hosts")).splitlines()
     excluded = {"localhost", spec.hostname, *filter(None, dict(spec.env).get("FOFOCA_NODES", "").split(","))}

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import msgspec
 
-from node.containers.images.stack import merged_directories, real_path
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import rootfs_config, systemd
 from node.containers.runtime.spec import ContainerSpec
+from node.images.stack import merged_directories, real_path
 
 SHM_BYTES = 64 << 20
 """The size of /dev/shm for containers without a memory limit."""

@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.base.host.durable_file import read_text_or_empty
-from node.containers.images.stack import PASSWD_BYTES_MAX, locate
 from node.containers.runtime.spec import Session
+from node.images.stack import PASSWD_BYTES_MAX, locate
 
 SOCKET_DIRECTORIES = ("/run/nslcd", "/run/samba/winbindd", "/run/systemd/userdb")
 """The sockets of nslcd, winbind and systemd-userdbd. SSSD's are below /var/lib/sss, which jobs already see."""

@@ -10,9 +10,9 @@ from ipaddress import IPv4Interface
 from pathlib import Path
 
 from node.base.host.durable_file import closing_fd
-from node.containers.network.interface import NetworkSpec, host_end
 from node.containers.runtime.lxc.paths import Line
 from node.containers.runtime.spec import OWN_ADDRESS, ContainerSpec
+from node.network.interface import NetworkSpec, host_end
 
 DIRECTORY_MODE, FILE_MODE = 0o755, 0o644
 MTAB = "mtab"

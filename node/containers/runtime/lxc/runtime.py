@@ -28,8 +28,6 @@ from node.base.host.inventory import Pressure, read_pressure
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import MountError
 from node.base.host.process_tree import find_by_command_prefix, find_init_process, is_child_of, kill_tree, reap
-from node.containers.network.bridges import NetworkError, has_interface, remove_interface
-from node.containers.network.interface import host_end, host_ends
 from node.containers.runtime import launcher, session_holder, steps, supervisor
 from node.containers.runtime.directory import ContainerDirectory, all_directories
 from node.containers.runtime.directory_pool import is_untouched, prevent_layer_reuse
@@ -51,6 +49,8 @@ from node.containers.runtime.lxc.workers import LxcWorkers, guest_files
 from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, AttachUser, Exit, RecoveredContainer, Usage
 from node.containers.runtime.runtime import POLL_INTERVAL_S, Runtime, run_inline, supervisor_options
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature, name_taken_error
+from node.network.bridges import NetworkError, has_interface, remove_interface
+from node.network.interface import host_end, host_ends
 from scheduler.model.spec.limits import Rlimit
 from scheduler.placement.requirements import FREEZE
 

@@ -22,10 +22,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from node.base.host.mounts.idmap import write_maps
-from node.containers.network import rates
-from node.containers.network.bridges import NetworkError, mac_address, remove_interface, run, run_ip
-from node.containers.network.interface import NetworkSpec, host_end, host_ends
 from node.containers.runtime.spec import ContainerSpec
+from node.network import rates
+from node.network.bridges import NetworkError, mac_address, remove_interface, run, run_ip
+from node.network.interface import NetworkSpec, host_end, host_ends
 
 TIMEOUT_S = 10.0
 RETRY_S = 0.05

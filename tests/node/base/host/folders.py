@@ -7,8 +7,8 @@ from pathlib import Path
 
 import trio
 
-from node.containers.images import upload
-from node.containers.images.store import Image, ImageStore
+from node.images import upload
+from node.images.store import Image, ImageStore
 
 
 async def import_folder(store: ImageStore, name: str, directory: Path) -> Image:

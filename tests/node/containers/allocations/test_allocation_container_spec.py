@@ -22,11 +22,11 @@ from node.containers.allocations.container_spec import (
     labels_of,
     result,
 )
-from node.containers.images.config import ImageConfig
-from node.containers.images.stack import ImageStack
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
 from node.gateway.proxy import site_builder
+from node.images.config import ImageConfig
+from node.images.stack import ImageStack
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources

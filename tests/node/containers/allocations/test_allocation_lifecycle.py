@@ -14,13 +14,13 @@ from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.base.host.devices import device_instances
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.runner import REMOVE_RETRY_S
-from node.containers.images.errors import ImageInUse, ImageUnreachable
-from node.containers.images.exchange import ImageExchange
-from node.containers.network import repair
-from node.containers.network.bridges import PoolExhausted
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.protocol import LogChunk
 from node.containers.runtime.spec import ContainerSpec
+from node.images.errors import ImageInUse, ImageUnreachable
+from node.images.exchange import ImageExchange
+from node.network import repair
+from node.network.bridges import PoolExhausted
 from scheduler.model.condition import NO_CONDITION, Condition, HealthState
 from scheduler.model.events import ContainerEnded
 from scheduler.model.job import OnLost

@@ -28,9 +28,9 @@ from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.resources.allowances import NotAllowed
 from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.allocations.slurm_variables import slurm_variables
-from node.containers.images.stack import ImageStack
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.spec import ContainerSpec
+from node.images.stack import ImageStack
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang

@@ -22,11 +22,11 @@ from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.allocations.ranges import range_runner
 from node.containers.allocations.resources.allowances import Allowances
 from node.containers.allocations.runner import AllocationRunner
-from node.containers.images.store import ImageStore
-from node.containers.network.bridges import ensure_bridge, remove_interface
-from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
-from node.containers.network.pools import AddressRange
 from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.images.store import ImageStore
+from node.network.bridges import ensure_bridge, remove_interface
+from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings
+from node.network.pools import AddressRange
 from scheduler.model import task_range
 from scheduler.model.events import ContainerEnded, RangeProgressed
 from scheduler.model.job import ArrayRange, JobSpec

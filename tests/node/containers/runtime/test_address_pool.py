@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from node.containers.network.bridges import NetworkError, PoolExhausted, ensure_bridge, mac_address
-from node.containers.network.pools import QUARANTINE_MIN_S, QUARANTINE_S, AddressPool, AddressRange, PortPool
+from node.network.bridges import NetworkError, PoolExhausted, ensure_bridge, mac_address
+from node.network.pools import QUARANTINE_MIN_S, QUARANTINE_S, AddressPool, AddressRange, PortPool
 
 POOL = AddressRange.parse("10.77.1.0/29", "fd77::/64")
 

@@ -12,7 +12,6 @@ import pytest
 from node.base.host.cgroups import DiskRate, ExtraLimits
 from node.base.host.devices.cdi import Device
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.limits import AdditionalLimits
@@ -26,6 +25,7 @@ from node.containers.runtime.spec import (
     missing_features,
     without_unsupported,
 )
+from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.limits import Rlimit
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES

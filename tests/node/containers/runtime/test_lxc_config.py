@@ -11,8 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.containers.network.dns.search_domains import search_domains
-from node.containers.network.interface import NetworkSpec, host_end
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.lxc import seccomp
 from node.containers.runtime.lxc.config import arguments, text
@@ -20,6 +18,8 @@ from node.containers.runtime.lxc.network import etc_files
 from node.containers.runtime.lxc.paths import HostFacts, LxcPaths
 from node.containers.runtime.spec import ContainerSpec, Privileges
 from node.containers.runtime.supervisor import denied_calls
+from node.network.dns.search_domains import search_domains
+from node.network.interface import NetworkSpec, host_end
 
 SPEC = ContainerSpec(name="7.1.1", argv=("sh",), rootfs=Path("/i"), user_base=300_000)
 PATHS = LxcPaths(

@@ -1,0 +1,318 @@
+"""Locate, fetch and replicate archives between nodes.
+
+An archive is stored on the node that received or produced it, and on one other node before it is acknowledged. Nodes
+that run a task with the archive store further copies. There is no index: a node finds an archive by querying the
+others. When a node fails, each remaining node replicates the archives of which it now has the only copy. Such a
+copy expires with its source, or two nodes would keep reviving an unused archive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.errors import Busy, CallerError, NodeError, NotFound, PeerError
+from node.files.store import FileStore
+from node.peers.rpc import Peers, call_all
+
+QUERY_TIMEOUT_S = 5.0
+READ_TIMEOUT_S = 30.0
+COPY_WAIT_S = 10.0
+"""How long one `files.copy` call waits for the transfer. The caller repeats the call until the transfer finishes."""
+READ_BYTES = 2 << 20
+DIGESTS_PER_QUERY = 2_000
+COPY_CANDIDATES_MAX = 5
+MEMBERS_INTERVAL_S = 10.0
+MAINTENANCE_INTERVAL_S = 3600.0
+
+log = logs.get("files")
+
+
+class StoredCopy(msgspec.Struct, frozen=True, array_like=True):
+    """One node's copy of an archive."""
+
+    size_bytes: int
+    expires_unix_s: float
+
+
+class _Query(msgspec.Struct, frozen=True, array_like=True):
+    owner: str
+    digests: list[str] | None
+    """None selects all of the owner's archives."""
+    action: str = ""
+    """What to do with the archives that are found: "renew", "remove" or nothing."""
+
+
+class _Position(msgspec.Struct, frozen=True, array_like=True):
+    owner: str
+    digest: str
+    offset: int = 0
+
+
+@dataclass(slots=True)
+class _Fetch:
+    finished: trio.Event = field(default_factory=trio.Event)
+    error: NodeError | None = None
+
+
+Copies = dict[str, dict[str, StoredCopy]]
+"""The copies of archives, by digest and then by node."""
+
+_encode = msgspec.msgpack.encode
+_decode_position = msgspec.msgpack.Decoder(_Position).decode
+
+
+class FileExchange:
+    """One node's access to the cluster's archives. `alive` returns the other reachable nodes."""
+
+    def __init__(
+        self, store: FileStore, peers: Peers, alive: Callable[[], Sequence[str]], nursery: trio.Nursery
+    ) -> None:
+        self.store = store
+        self._peers = peers
+        self._alive = alive
+        self._nursery = nursery
+        self._fetches: dict[tuple[str, str], _Fetch] = {}
+        self._needs_repair = True
+        peers.register("files.query", self._on_query)
+        peers.register("files.owners", self._on_owners)
+        peers.register("files.read", self._on_read)
+        peers.register("files.copy", self._on_copy)
+
+    async def locate(self, owner: str, digests: Sequence[str] | None, action: str = "") -> Copies:
+        """Return the copies of archives on all reachable nodes, and apply `action` (see `_Query`) to them."""
+        query, copies = _Query(owner, None if digests is None else list(digests), action), Copies()
+        responses = await call_all([self._peers.name, *self._alive()], lambda node: self._query(node, query))
+        for node, located in responses.items():
+            for digest, copy in located.items():
+                copies.setdefault(digest, {})[node] = copy
+        return copies
+
+    async def _query(self, node: str, query: _Query) -> dict[str, StoredCopy]:
+        try:
+            response = await self._peers.call(node, "files.query", _encode(query), QUERY_TIMEOUT_S)
+        except (PeerError, Busy) as error:
+            log.debug("cannot query a node for files", node=node, why=str(error))
+            return {}
+        return msgspec.msgpack.decode(response, type=dict[str, StoredCopy])
+
+    async def single_copies(self, owner: str = "") -> list[tuple[str, str]]:
+        """Return each (owner, node) for which the node has the only reachable copy of an archive. "" selects all."""
+        owners = {owner}
+        if not owner:
+            owners = set[str]().union(*(await call_all([self._peers.name, *self._alive()], self._owners)).values())
+        pairs = set[tuple[str, str]]()
+        for each in owners:
+            located = await self.locate(each, None)
+            pairs.update((each, next(iter(nodes))) for nodes in located.values() if len(nodes) == 1)
+        return sorted(pairs)
+
+    async def _owners(self, node: str) -> list[str]:
+        try:
+            response = await self._peers.call(node, "files.owners", b"", QUERY_TIMEOUT_S)
+        except (PeerError, Busy) as error:
+            log.debug("cannot query a node for the owners of files", node=node, why=str(error))
+            return []
+        return msgspec.msgpack.decode(response, type=list[str])
+
+    async def missing(self, owner: str, digests: Iterable[str]) -> list[str]:
+        """Return the digests that no reachable node has, and postpone the expiry of the others."""
+        recent_unix_s = time.time() + self.store.keep_s - self._maintenance_interval_s
+        stale = [each for each in dict.fromkeys(digests) if self.store.expires_unix_s(owner, each) < recent_unix_s]
+        located = await self.locate(owner, stale, "renew") if stale else {}
+        return [each for each in stale if each not in located]
+
+    async def add(self, owner: str, chunks: AsyncIterator[bytes], expected: str = "") -> tuple[str, list[str]]:
+        """Store an archive here and on a second node. Return its digest and the nodes. See `FileStore.add`."""
+        digest = await self.store.add(owner, chunks, expected)
+        return digest, [self._peers.name, *await self._replicate(owner, digest)]
+
+    async def _replicate(self, owner: str, digest: str) -> list[str]:
+        """Copy a local archive to another node. Return that node, or no node if none accepts the archive now."""
+        request = _encode(_Position(owner, digest))
+        for node in self._preferred_nodes(digest)[:COPY_CANDIDATES_MAX]:
+            try:
+                while not await self._peers.call(node, "files.copy", request, COPY_WAIT_S + QUERY_TIMEOUT_S):
+                    log.debug("waiting for the second copy of a file", node=node, digest=digest)
+            except (PeerError, Busy) as error:
+                log.info("a node did not store the second copy of a file", node=node, why=str(error))
+            else:
+                return [node]
+        self._needs_repair = True
+        return []
+
+    def _preferred_nodes(self, digest: str) -> list[str]:
+        """Return the other nodes in rendezvous order, which spreads the copies evenly and lets readers guess them."""
+        return sorted(self._alive(), key=lambda node: hashlib.sha256(f"{digest}{node}".encode()).digest())
+
+    async def open(self, owner: str, digest: str, offset: int = 0) -> tuple[int, AsyncIterator[bytes]]:
+        """Return an archive's size, and its content from `offset`. Raises NotFound if no reachable node has it."""
+        size_bytes, nodes = self.store.size(owner, digest), [self._peers.name]
+        if size_bytes is None and (nodes := self._preferred_nodes(digest)[:1]):
+            copy = (await self._query(nodes[0], _Query(owner, [digest]))).get(digest)
+            size_bytes = copy.size_bytes if copy is not None else None
+        if size_bytes is None:
+            copies = await self._copies_of(owner, digest)
+            size_bytes, nodes = max(each.size_bytes for each in copies.values()), list(copies)
+        return size_bytes, self._stream(owner, digest, size_bytes, random.choice(nodes), offset)
+
+    async def _copies_of(self, owner: str, digest: str, excluded: Iterable[str] = ()) -> dict[str, StoredCopy]:
+        copies = (await self.locate(owner, [digest])).get(digest, {})
+        for node in excluded:
+            copies.pop(node, None)
+        if not copies:
+            raise NotFound(
+                f"No reachable node has the files {digest[:19]}. They have expired or were removed, or their nodes "
+                "are down."
+            )
+        return copies
+
+    async def _stream(
+        self, owner: str, digest: str, size_bytes: int, node: str, offset: int = 0
+    ) -> AsyncIterator[bytes]:
+        """Yield an archive from `node`. If that node fails, continue from another one."""
+        failed = []
+        while offset < size_bytes:
+            try:
+                chunk = await self._peers.call(
+                    node, "files.read", _encode(_Position(owner, digest, offset)), READ_TIMEOUT_S
+                )
+            except (PeerError, Busy) as error:
+                log.info("cannot read a file from a node", node=node, why=str(error))
+                chunk = b""
+            if chunk:
+                offset += len(chunk)
+                yield chunk
+            else:
+                failed.append(node)
+                node = next(iter(await self._copies_of(owner, digest, failed)))
+
+    async def fetch(self, owner: str, digest: str) -> Path:
+        """Return the local path of an archive, fetching it if necessary, and postpone its expiry.
+
+        Concurrent callers share one transfer, which continues if they are cancelled. Raises NodeError on failure.
+        """
+        await self._ensure_local(owner, digest)
+        self.store.renew(owner, digest)
+        return self.store.path(owner, digest)
+
+    async def _ensure_local(self, owner: str, digest: str, source: str = "") -> None:
+        self.store.renew(owner, digest)
+        if self.store.size(owner, digest) is None:
+            if (fetch := self._fetches.get((owner, digest))) is None:
+                fetch = self._fetches[owner, digest] = _Fetch()
+                self._nursery.start_soon(self._transfer, owner, digest, source, fetch)
+            await fetch.finished.wait()
+            if fetch.error is not None:
+                raise fetch.error
+
+    async def _transfer(self, owner: str, digest: str, source: str, fetch: _Fetch) -> None:
+        try:
+            if source and (copy := (await self._query(source, _Query(owner, [digest]))).get(digest)):
+                await self.store.add(owner, self._stream(owner, digest, copy.size_bytes, source), digest)
+                self.store.shorten(owner, digest, copy.expires_unix_s)
+            else:
+                await self.store.add(owner, (await self.open(owner, digest))[1], digest)
+        except NodeError as error:
+            fetch.error = error
+        except Exception as error:  # a failed transfer must not stop the agent
+            log.exception("cannot fetch a file", digest=digest)
+            fetch.error = Busy(f"Cannot store the files {digest[:19]} on node {self._peers.name}: {error}.")
+        finally:
+            del self._fetches[owner, digest]
+            fetch.finished.set()
+
+    # --- Maintenance
+
+    @property
+    def _maintenance_interval_s(self) -> float:
+        return min(MAINTENANCE_INTERVAL_S, self.store.keep_s / 4)
+
+    async def renew_forever(self, needed: Callable[[], Awaitable[Mapping[str, Sequence[str]]]]) -> None:
+        """Postpone the expiry of the archives that `needed` returns by owner, until cancelled."""
+        await trio.sleep(min(60.0, self._maintenance_interval_s))
+        while True:
+            for owner, digests in (await needed()).items():
+                for batch in _batches(digests):
+                    await self.locate(owner, batch, "renew")
+            await trio.sleep(self._maintenance_interval_s)
+
+    async def run(self) -> None:
+        """Delete expired archives and restore lost second copies, until cancelled."""
+        await self.store.in_use.wait()
+        members, due_s = set[str](), trio.current_time() + self._maintenance_interval_s
+        while True:
+            await trio.sleep(MEMBERS_INTERVAL_S)
+            previous, members = members, set(self._alive())
+            is_due = trio.current_time() >= due_s
+            try:
+                if is_due:
+                    due_s = trio.current_time() + self._maintenance_interval_s
+                    await self.store.remove_expired()
+                if is_due or previous - members or (self._needs_repair and members - previous):
+                    await self.repair()
+            except OSError as error:
+                log.warning("cannot maintain the stored files", why=str(error))
+
+    async def repair(self) -> None:
+        """Replicate the archives of which this node has the only reachable copy."""
+        self._needs_repair = False
+        for owner in self.store.owners():
+            for batch in _batches(list(self.store.sizes(owner))):
+                for digest, copies in (await self.locate(owner, batch)).items():
+                    if list(copies) == [self._peers.name] and not await self._replicate(owner, digest):
+                        break
+
+    # --- Calls from other nodes
+
+    async def _on_query(self, _sender: str, payload: bytes) -> bytes:
+        query, store, located = msgspec.msgpack.decode(payload, type=_Query), self.store, {}
+        for digest in store.sizes(query.owner) if query.digests is None else query.digests:
+            if (size_bytes := store.size(query.owner, digest)) is None:
+                continue
+            if query.action == "renew":
+                store.renew(query.owner, digest)
+            located[digest] = StoredCopy(size_bytes, store.expires_unix_s(query.owner, digest))
+            if query.action == "remove":
+                store.remove(query.owner, digest)
+            await trio.lowlevel.checkpoint()
+        return _encode(located)
+
+    async def _on_owners(self, _sender: str, _payload: bytes) -> bytes:
+        return _encode(self.store.owners())
+
+    async def _on_read(self, _sender: str, payload: bytes) -> bytes:
+        position = _decode_position(payload)
+        return await trio.to_thread.run_sync(_read, self.store.path(position.owner, position.digest), position.offset)
+
+    async def _on_copy(self, sender: str, payload: bytes) -> bytes:
+        """Fetch an archive from the sender. The response is empty while the transfer is still in progress."""
+        position = _decode_position(payload)
+        with trio.move_on_after(COPY_WAIT_S):
+            try:
+                await self._ensure_local(position.owner, position.digest, sender)
+            except NodeError as error:
+                raise CallerError(str(error)) from error
+            return b"stored"
+        return b""
+
+
+def _read(path: Path, offset: int) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return os.pread(file.fileno(), READ_BYTES, offset)
+    except OSError as error:
+        raise NotFound(f"cannot read the file: {error.strerror}") from None
+
+
+def _batches(digests: Sequence[str]) -> list[Sequence[str]]:
+    return [digests[start : start + DIGESTS_PER_QUERY] for start in range(0, len(digests), DIGESTS_PER_QUERY)]

@@ -1,0 +1,154 @@
+"""Decompress archives, with limits that protect against decompression bombs.
+
+The format is detected by its magic number. Both the compression ratio and the decoder's memory are limited.
+"""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import lzma
+import re
+import sys
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Protocol
+
+from fofoca.tar.members import NotATar, TarError
+from fofoca.tar.reader import ByteSource
+from node.images.archive.entries import ArchiveLimits
+from node.images.errors import ArchiveError
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+XZ_MEMORY_BYTES_MAX = 256 * 2**20
+ZSTD_WINDOW_LOG_MAX = 28
+"""Limits the zstd decoder's window to 256 MiB."""
+ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+"""Matches a zstd frame or a skippable frame. The output of pzstd begins with a skippable frame."""
+_INPUT_CHUNK_BYTES = 64 * 1024
+_CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile, zstd.ZstdError)
+
+
+class _Decompressor(Protocol):
+    @property
+    def eof(self) -> bool: ...
+    @property
+    def needs_input(self) -> bool: ...
+    @property
+    def unused_data(self) -> bytes: ...
+    def decompress(self, data: bytes, max_length: int = ..., /) -> bytes: ...
+
+
+class _ConcatenatedStreams:
+    """Reads one or more concatenated compressed streams, which xz and bzip2 allow."""
+
+    def __init__(self, compressed: IO[bytes], make: Callable[[], _Decompressor]) -> None:
+        self._compressed = compressed
+        self._make = make
+        self._decompressor = make()
+        self._pending = b""
+
+    def read(self, size: int) -> bytes:
+        pieces: list[bytes] = []
+        while size > 0 and (piece := self._read_some(size)):
+            pieces.append(piece)
+            size -= len(piece)
+        return b"".join(pieces)
+
+    def _read_some(self, size: int) -> bytes:
+        while True:
+            if self._decompressor.eof:
+                self._pending = (self._decompressor.unused_data or self._compressed.read(_INPUT_CHUNK_BYTES)).lstrip(
+                    b"\0"
+                )
+                if not self._pending:
+                    return b""
+                self._decompressor = self._make()
+            if self._decompressor.needs_input and not self._pending:
+                self._pending = self._compressed.read(_INPUT_CHUNK_BYTES)
+                if not self._pending:
+                    raise EOFError("the compressed data ends unexpectedly")
+            data, self._pending = self._pending, b""
+            piece = self._decompressor.decompress(data, size)
+            if piece:
+                return piece
+
+
+class _LimitedReader:
+    """Passes decompressed bytes through, and raises ArchiveError when their number exceeds the limit."""
+
+    def __init__(
+        self, inner: ByteSource, compressed_bytes: int, bounds: ArchiveLimits, on_read: Callable[[], None]
+    ) -> None:
+        self._inner = inner
+        self._read_bytes = 0
+        self._on_read = on_read
+        allowed = max(bounds.ratio_free_bytes, bounds.ratio_max * compressed_bytes)
+        # Allow for headers and padding on top of the content. A million entries need 2 GiB of them.
+        self._bytes_max = min(allowed, 2 * bounds.total_bytes_max + 4 * 2**30)
+        self._compressed_bytes = compressed_bytes
+
+    def read(self, size: int, /) -> bytes:
+        self._on_read()
+        try:
+            content = self._inner.read(size)
+        except _CORRUPTION_ERRORS as error:
+            raise ArchiveError(f"The compressed archive is damaged or truncated: {error}.") from error
+        except OSError as error:
+            raise ArchiveError(f"Cannot read the archive: {error.strerror or error}.") from error
+        self._read_bytes += len(content)
+        if self._read_bytes > self._bytes_max:
+            raise ArchiveError(
+                f"The archive was rejected as a decompression bomb: {self._compressed_bytes} compressed bytes "
+                "expand to "
+                f"more than {self._bytes_max} bytes."
+            )
+        return content
+
+
+@contextmanager
+def open_decompressed(
+    archive: Path, bounds: ArchiveLimits, on_read: Callable[[], None] = lambda: None
+) -> Iterator[ByteSource]:
+    """Open an archive and provide its decompressed content.
+
+    `on_read` is called before each read. This call blocks. A TarError in the block becomes an ArchiveError.
+    """
+    compressed_bytes = archive.stat().st_size
+    with archive.open("rb") as compressed:
+        magic = compressed.read(8)
+        compressed.seek(0)
+        with _open_by_magic(compressed, magic) as content:
+            try:
+                yield _LimitedReader(content, compressed_bytes, bounds, on_read)
+            except NotATar as error:
+                raise ArchiveError(
+                    f"{error} Use a tar archive that is uncompressed or compressed with gzip, bzip2, xz or zstd."
+                ) from None
+            except TarError as error:
+                raise ArchiveError(str(error)) from None
+
+
+@contextmanager
+def _open_by_magic(compressed: IO[bytes], magic: bytes) -> Iterator[ByteSource]:
+    if magic.startswith(b"\x1f\x8b"):
+        with gzip.GzipFile(fileobj=compressed) as content:
+            yield content
+    elif magic.startswith(b"\xfd7zXZ\0"):
+        yield _ConcatenatedStreams(
+            compressed, lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES_MAX)
+        )
+    elif magic.startswith(b"BZh"):
+        yield _ConcatenatedStreams(compressed, bz2.BZ2Decompressor)
+    elif ZSTD.match(magic):
+        options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
+        with zstd.ZstdFile(compressed, options=options) as content:
+            yield content
+    else:
+        yield compressed

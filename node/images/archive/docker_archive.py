@@ -1,0 +1,58 @@
+"""Write an image in the format of `docker save`, with its canonical tar as the only layer."""
+
+from __future__ import annotations
+
+import json
+import platform
+import tarfile
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+from node.images.config import ImageConfig
+
+LAYER, CONFIG = "layer.tar", "config.json"
+_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+NS_PER_S = 10**9
+
+
+def docker_config(digest: str, config: ImageConfig, stop_signal: str, volumes: Sequence[str]) -> bytes:
+    """Return the image's configuration. It has no times, so that a builder's cache recognizes the image again."""
+    run: dict[str, Any] = {
+        "Entrypoint": config.entrypoint,
+        "Cmd": config.cmd,
+        "Env": [f"{name}={value}" for name, value in config.env],
+        "User": config.user,
+        "WorkingDir": config.workdir,
+        "StopSignal": stop_signal and f"SIG{stop_signal}",
+        "Volumes": {path: {} for path in volumes},
+    }
+    if (health := config.health) is not None:
+        times_s = {"Interval": health.interval_s, "Timeout": health.timeout_s, "StartPeriod": health.start_period_s}
+        run["Healthcheck"] = {"Test": ["CMD", *health.command], "Retries": health.failures_max}
+        run["Healthcheck"] |= {name: int(seconds * NS_PER_S) for name, seconds in times_s.items()}
+    epoch = "1970-01-01T00:00:00Z"
+    document = {
+        "architecture": _ARCHITECTURES.get(platform.machine(), platform.machine()),
+        "os": "linux",
+        "created": epoch,
+        "config": {name: value for name, value in run.items() if value},
+        "rootfs": {"type": "layers", "diff_ids": [digest]},
+        "history": [{"created": epoch, "created_by": "fofoca"}],
+    }
+    return json.dumps(document).encode()
+
+
+async def docker_archive(layer: AsyncIterator[bytes], size_bytes: int, config: bytes) -> AsyncIterator[bytes]:
+    manifest = json.dumps([{"Config": CONFIG, "RepoTags": None, "Layers": [LAYER]}]).encode()
+    for name, content in (("manifest.json", manifest), (CONFIG, config)):
+        yield _header(name, len(content)) + content + bytes(-len(content) % tarfile.BLOCKSIZE)
+    yield _header(LAYER, size_bytes)
+    async for chunk in layer:  # A tar archive needs no padding.
+        yield chunk
+    yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+def _header(name: str, size_bytes: int) -> bytes:
+    member = tarfile.TarInfo(name)
+    member.size = size_bytes
+    return member.tobuf()

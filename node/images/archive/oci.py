@@ -1,0 +1,404 @@
+"""Read the layer list and run configuration of image archives in OCI and Docker formats.
+
+Three formats are supported: an OCI image layout (see "OCI Image Layout", "Image Manifest" and "Image Configuration" in
+the image specification), the manifest.json of `docker save`, and the manifest.json of skopeo's `dir:`. Each file is
+verified against the digest and size in the file that references it. The content of layers is verified against the
+configuration's `diff_ids` during unpacking.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from node.images.archive import platforms
+from node.images.archive.image_archive import DOCKER_MANIFEST, OCI_INDEX, OCI_MARK, ArchiveFile, ArchiveFiles
+from node.images.archive.platforms import Platform
+from node.images.config import ImageConfig, validate_config
+from node.images.errors import ArchiveError
+from node.images.reference import is_digest
+from scheduler.model.spec.files import MOUNTS_MAX, PATH_LENGTH_MAX
+from scheduler.model.spec.health import COUNT_MAX, PERIOD_S_MAX, PERIOD_S_MIN, Health, OnUnhealthy
+
+LAYERS_MAX = 256
+INDEX_DEPTH_MAX = 3
+
+_NAMED_BY_DIGEST = re.compile(r"(?:blobs/sha256/|sha256:)?([0-9a-f]{64})(\.json)?")
+_INDEX_TYPES = (".index.v1+json", ".manifest.list.v2+json")
+_CONFIGURATION_TYPES = ("image.config.v1+json", "container.image.v1+json")
+_NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
+
+T = TypeVar("T")
+_Files = tuple[ArchiveFile, Sequence[ArchiveFile]]
+"""An image's configuration file and its layer files, lowest layer first."""
+
+
+class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
+    """An OCI content descriptor, which references a blob by its digest."""
+
+    digest: str
+    size: int
+    media_type: str = ""
+    platform: Platform | None = None
+    annotations: dict[str, str] | None = None
+
+    @property
+    def image_name(self) -> str:
+        """The image's name from the annotations, or "" if there is none."""
+        return next((self.annotations[key] for key in _NAMES if self.annotations and key in self.annotations), "")
+
+
+class _Index(msgspec.Struct, frozen=True):
+    manifests: list[Descriptor] | None
+
+
+class _Manifest(msgspec.Struct, frozen=True):
+    config: Descriptor
+    layers: list[Descriptor] | None
+
+
+class ManifestOrIndex(msgspec.Struct, frozen=True):
+    """A document from a registry or skopeo: either an image manifest or a multi-platform index."""
+
+    config: Descriptor | None = None
+    layers: list[Descriptor] | None = None
+    manifests: list[Descriptor] | None = None
+
+
+DOCKER_HEALTH_DEFAULTS = Health(interval_s=30.0, timeout_s=30.0, start_period_s=0.0, unhealthy=OnUnhealthy.REPORT)
+"""Docker's defaults for health check settings that an image omits."""
+
+
+class _Healthcheck(msgspec.Struct, frozen=True, rename="pascal"):
+    """Docker's health check configuration. Durations are in nanoseconds, and 0 selects Docker's default."""
+
+    test: list[str] | None = None
+    interval: int = 0
+    timeout: int = 0
+    start_period: int = 0
+    retries: int = 0
+
+
+class _RunConfig(msgspec.Struct, frozen=True, rename="pascal"):
+    entrypoint: list[str] | str | None = None
+    cmd: list[str] | str | None = None
+    env: list[str] | None = None
+    user: str | None = None
+    working_dir: str | None = None
+    stop_signal: str | None = None
+    volumes: dict[str, object] | None = None
+    healthcheck: _Healthcheck | None = None
+    shell: list[str] | None = None
+
+
+class _RootFs(msgspec.Struct, frozen=True):
+    diff_ids: list[str] | None = None
+
+
+class _Configuration(msgspec.Struct, frozen=True):
+    rootfs: _RootFs
+    config: _RunConfig | None = None
+    architecture: str = ""
+    os: str = ""
+    variant: str = ""
+
+    @property
+    def platform(self) -> Platform:
+        return Platform(self.architecture, self.os, self.variant)
+
+
+class _DockerImage(msgspec.Struct, frozen=True, rename="pascal"):
+    config: str
+    layers: list[str] | None = None
+    repo_tags: list[str] | None = None
+
+
+class Layer(msgspec.Struct, frozen=True):
+    """A layer's tar file, which may be compressed, and the digest of its uncompressed content."""
+
+    file: ArchiveFile
+    content_digest: str
+
+
+class ImagePlan(msgspec.Struct, frozen=True):
+    """The layers to unpack, lowest first, and the image's run configuration."""
+
+    layers: tuple[Layer, ...]
+    config: ImageConfig
+    stop_signal: str = ""
+    """The stop signal as written in the image's configuration."""
+    volumes: tuple[str, ...] = ()
+
+
+class _ArchivedImage(msgspec.Struct, frozen=True):
+    """An image in the archive, for one platform."""
+
+    image: str
+    """An identifier that all platforms of the same image share."""
+    name: str
+    platform: Platform
+    files: Callable[[], _Files]
+    """Returns the image's files. Raises ArchiveError if the archive lacks them."""
+
+
+def read_manifest(file: ArchiveFile) -> ManifestOrIndex:
+    return _decode(file, ManifestOrIndex)
+
+
+def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
+    """Return the manifest of an index that best matches this host. The first one wins a tie.
+
+    A manifest without a platform is used only if no other one matches. Raises ArchiveError if none matches.
+    """
+    ranked = [
+        ((each.platform is None, rank), each)
+        for each in manifests
+        if (rank := platforms.rank(each.platform or Platform())) is not None
+    ]
+    if not ranked:
+        others = ", ".join(sorted({str(each.platform) for each in manifests}))[:200]
+        raise ArchiveError(
+            f"The image is not available for {platforms.host_platform()}. Available platforms: {others or 'none'}."
+        )
+    return min(ranked, key=lambda each: each[0])[1]
+
+
+def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
+    """Return the plan for the archive's only image for this host's platform.
+
+    Returns None if the files are not an image archive. Raises ArchiveError if the archive is invalid.
+    """
+    if OCI_INDEX in archive and (OCI_MARK in archive or archive.has_blobs):
+        return make_plan(
+            *_select_image(list(_images_in_layout(archive, _decode(archive.get(OCI_INDEX), _Index)))).files()
+        )
+    if DOCKER_MANIFEST in archive and (
+        archive.has_blobs or not archive.has_unrelated_files or _has_image_manifest(archive)
+    ):
+        return make_plan(*_select_image(list(_images_in_manifest(archive))).files())
+    if archive.has_blobs:
+        raise ArchiveError(
+            "The archive contains image blobs but neither manifest.json nor index.json. "
+            "Export the whole image, for example with `docker save`."
+        )
+    return None
+
+
+def _select_image(images: Sequence[_ArchivedImage]) -> _ArchivedImage:
+    """Return the image that best matches this host. The first one wins a tie."""
+    ranked = [(rank, each) for each in images if (rank := platforms.rank(each.platform)) is not None]
+    count = len({each.image for _, each in ranked})
+    if count != 1:
+        others = sorted({str(each.platform) for each in images} - {""})
+        names = list(dict.fromkeys(each.name for _, each in ranked if each.name)) or (others if not ranked else [])
+        name_list = f" ({', '.join(names[:8])[:200]})" if names else ""
+        raise ArchiveError(
+            f"The archive contains {count} images for {platforms.host_platform()}{name_list}. "
+            "Export exactly one image, by name and tag."
+        )
+    return min(ranked, key=lambda each: each[0])[1]
+
+
+def _images_in_layout(archive: ArchiveFiles, index: _Index) -> Iterator[_ArchivedImage]:
+    """Yield the images of an OCI layout. The blobs for other platforms may be missing."""
+    for top, each in _flatten_index(archive, index):
+        platform = each.platform
+        if platform is None:
+            manifest = _decode(_blob(archive, each), _Manifest)
+            kind = manifest.config.media_type
+            if kind and not kind.endswith(_CONFIGURATION_TYPES):
+                continue  # a signature or a bill of materials
+            platform = _decode(_blob(archive, manifest.config), _Configuration).platform
+        yield _ArchivedImage(
+            image=top.image_name or ("" if top.platform else top.digest),
+            name=top.image_name,
+            platform=platform,
+            files=partial(_files_of, archive, each),
+        )
+
+
+def _flatten_index(archive: ArchiveFiles, index: _Index) -> list[tuple[Descriptor, Descriptor]]:
+    """Return the manifests that an index lists directly or through nested indexes, each with its top-level entry."""
+    manifests: list[tuple[Descriptor, Descriptor]] = []
+    seen: set[str] = set()
+    level = [(each, each) for each in index.manifests or ()]
+    for _ in range(INDEX_DEPTH_MAX + 1):
+        deeper: list[tuple[Descriptor, Descriptor]] = []
+        for top, each in level:
+            if each.digest in seen:
+                continue
+            seen.add(each.digest)
+            if _is_index(archive, each):
+                deeper += [(top, inner) for inner in _decode(_blob(archive, each), _Index).manifests or ()]
+            else:
+                manifests.append((top, each))
+        level = deeper
+    if level:
+        raise ArchiveError(f"The image's indexes are nested more than {INDEX_DEPTH_MAX} levels deep.")
+    return manifests
+
+
+def _is_index(archive: ArchiveFiles, descriptor: Descriptor) -> bool:
+    """Return whether a descriptor references an index, judging by its media type or else by the content."""
+    if descriptor.media_type or descriptor.platform is not None:
+        return descriptor.media_type.endswith(_INDEX_TYPES)
+    return read_manifest(_blob(archive, descriptor)).manifests is not None
+
+
+def _files_of(archive: ArchiveFiles, descriptor: Descriptor) -> _Files:
+    return _files(archive, _decode(_blob(archive, descriptor), _Manifest))
+
+
+def _files(archive: ArchiveFiles, manifest: _Manifest) -> _Files:
+    return _blob(archive, manifest.config), [_blob(archive, layer) for layer in manifest.layers or ()]
+
+
+def _blob(archive: ArchiveFiles, descriptor: Descriptor) -> ArchiveFile:
+    if not is_digest(descriptor.digest):
+        raise ArchiveError(
+            f"The digest {descriptor.digest[:80]!r} is not supported. "
+            "Only sha256 with 64 hexadecimal digits is accepted."
+        )
+    name = descriptor.digest.removeprefix("sha256:")
+    file = archive.get(f"blobs/sha256/{name}", name, f"{name}.manifest.json")
+    _verify_digest(file, descriptor.digest)
+    if file.size_bytes != descriptor.size:
+        raise ArchiveError(f"{file.name} has {file.size_bytes} bytes, but its descriptor specifies {descriptor.size}.")
+    return file
+
+
+def _verify_digest(file: ArchiveFile, digest: str) -> None:
+    if file.digest != digest:
+        raise ArchiveError(f"{file.name} has the digest {file.digest}, but {digest} was expected.")
+
+
+def _has_image_manifest(archive: ArchiveFiles) -> bool:
+    """Return whether manifest.json describes an image. Many unrelated archives contain a file of that name."""
+    try:
+        listed = _manifest(archive)
+    except ArchiveError:
+        return False
+    return bool(listed.config or listed.manifests if isinstance(listed, ManifestOrIndex) else listed)
+
+
+def _manifest(archive: ArchiveFiles) -> list[_DockerImage] | ManifestOrIndex:
+    kind: Any = list[_DockerImage] | ManifestOrIndex
+    listed: list[_DockerImage] | ManifestOrIndex = _decode(archive.get(DOCKER_MANIFEST), kind)
+    return listed
+
+
+def _images_in_manifest(archive: ArchiveFiles) -> Iterator[_ArchivedImage]:
+    """Yield the images listed in the manifest.json of `docker save` or of skopeo's `dir:`."""
+    listed = _manifest(archive)
+    if isinstance(listed, list):
+        for image in listed:
+            config, *layers = (archive.get(name) for name in (image.config, *(image.layers or ())))
+            if named := _NAMED_BY_DIGEST.fullmatch(config.name):  # layers are verified during unpacking
+                _verify_digest(config, f"sha256:{named[1]}")
+            yield _docker_image(config.digest, next(iter(image.repo_tags or ()), ""), (config, layers))
+    elif listed.config:
+        yield _docker_image(listed.config.digest, "", _files(archive, _Manifest(listed.config, listed.layers)))
+    else:
+        yield from _images_in_layout(archive, _Index(listed.manifests))
+
+
+def _docker_image(image: str, name: str, files: _Files) -> _ArchivedImage:
+    return _ArchivedImage(image, name, _decode(files[0], _Configuration).platform, lambda: files)
+
+
+def make_plan(config_file: ArchiveFile, layers: Sequence[ArchiveFile]) -> ImagePlan:
+    configuration = _decode(config_file, _Configuration)
+    if platforms.rank(configuration.platform) is None:
+        raise ArchiveError(
+            f"The image is built for {configuration.platform}, but this node runs {platforms.host_platform()}."
+        )
+    digests = configuration.rootfs.diff_ids or ()
+    if not 1 <= len(layers) <= LAYERS_MAX or len(layers) != len(digests):
+        raise ArchiveError(
+            f"The image has {len(layers)} layers and {len(digests)} layer digests. "
+            f"It must have 1 to {LAYERS_MAX} layers and one digest for each."
+        )
+    if not all(is_digest(digest) for digest in digests):
+        raise ArchiveError("The image's configuration contains a layer digest that is not a sha256 digest.")
+    run = configuration.config or _RunConfig()
+    pairs = zip(layers, digests, strict=True)
+    return ImagePlan(tuple(Layer(*pair) for pair in pairs), _config(run), run.stop_signal or "", _volumes(run))
+
+
+def _config(run: _RunConfig) -> ImageConfig:
+    return validate_config(
+        ImageConfig(
+            entrypoint=_as_arguments(run.entrypoint),
+            cmd=_as_arguments(run.cmd),
+            env=tuple(_variables(run.env or ())),
+            user=_user(run.user or ""),
+            workdir=_workdir(run.working_dir or ""),
+        ).with_health(_health(run.healthcheck or _Healthcheck(), run.shell or ["/bin/sh", "-c"]))
+    )
+
+
+def declared_volumes(config_file: ArchiveFile) -> tuple[str, ...]:
+    """Return the `VOLUME` paths in an image's configuration. Raises ArchiveError if it is invalid."""
+    return _volumes(_decode(config_file, _Configuration).config or _RunConfig())
+
+
+def _volumes(run: _RunConfig) -> tuple[str, ...]:
+    """Return the paths of the image's `VOLUME` instructions, up to the number that a job can mount."""
+    paths = {posixpath.normpath(f"/{each.lstrip('/')}")[:PATH_LENGTH_MAX] for each in run.volumes or ()}
+    return tuple(sorted(paths - {"/"})[:MOUNTS_MAX])
+
+
+def _health(healthcheck: _Healthcheck, shell: list[str]) -> Health | None:
+    """Convert a Docker health check.
+
+    As in Docker, an unknown test type disables it. Durations are clamped to the limits.
+    """
+    kind, *words = healthcheck.test or ["NONE"]
+    if kind not in ("CMD", "CMD-SHELL") or not words:
+        return None
+    return Health(
+        command=(*(shell if kind == "CMD-SHELL" else ()), *words),
+        interval_s=_seconds(healthcheck.interval, DOCKER_HEALTH_DEFAULTS.interval_s),
+        timeout_s=_seconds(healthcheck.timeout, DOCKER_HEALTH_DEFAULTS.timeout_s),
+        start_period_s=_seconds(healthcheck.start_period, DOCKER_HEALTH_DEFAULTS.start_period_s),
+        failures_max=min(healthcheck.retries, COUNT_MAX)
+        if healthcheck.retries > 0
+        else DOCKER_HEALTH_DEFAULTS.failures_max,
+        unhealthy=DOCKER_HEALTH_DEFAULTS.unhealthy,
+    )
+
+
+def _seconds(nanoseconds: int, default_s: float) -> float:
+    return min(max(nanoseconds / 1e9, PERIOD_S_MIN), PERIOD_S_MAX) if nanoseconds > 0 else default_s
+
+
+def _user(text: str) -> str:
+    """Normalize a user specification. As in Docker, either side of the colon may be empty."""
+    user, _, group = text.strip().partition(":")
+    return f"{user or 0}:{group}" if group else user
+
+
+def _workdir(text: str) -> str:
+    return posixpath.normpath("/" + text.lstrip("/")) if text.startswith("/") else text
+
+
+def _as_arguments(command: list[str] | str | None) -> tuple[str, ...]:
+    """Return a command as a tuple. Old tools write a one-word command as a string instead of a list."""
+    return (command,) if isinstance(command, str) and command else tuple(command or ())
+
+
+def _variables(lines: Iterable[str]) -> list[tuple[str, str]]:
+    """Return each variable once, with its last value."""
+    return list({name: value for name, _, value in (line.partition("=") for line in lines if line)}.items())
+
+
+def _decode(file: ArchiveFile, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(file.text(), type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ArchiveError(f"Cannot parse the image metadata in {file.name}: {str(error)[:200]}.") from None

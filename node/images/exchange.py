@@ -1,0 +1,498 @@
+"""Share images between nodes: resolve names, locate content and fetch it.
+
+A name assigned on one node is replicated to all other nodes immediately, and later to each node that joins, so a job
+can use it anywhere. Content is transferred only when a container needs it, and the store verifies its digest.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import cycle
+from pathlib import Path
+
+from cluster.store.replica import next_version
+from node.base import logs
+from node.base.config.sections import ImagesSection
+from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError, UnknownImage
+from node.images.build import BuildRequest
+from node.images.config import EMPTY
+from node.images.errors import FetchInterrupted, ImageError, ImageUnreachable
+from node.images.eviction import UnusedImage
+from node.images.garbage_collection import ImageGarbageCollector
+from node.images.names import ImageNames, NamedImage
+from node.images.reference import (
+    ImageName,
+    is_digest,
+    join_stack,
+    origin_of,
+    parse_image_name,
+    split_pin,
+    split_stack,
+)
+from node.images.registry.client import RegistryClient
+from node.images.registry.cluster_pulls import ClusterPulls, pull_key
+from node.images.registry.errors import RegistryRefused
+from node.images.stack import ImageStack
+from node.images.store import Image, ImageStore
+from node.images.transfer import ImageTransfers
+from node.images.user_names import REGISTRY, namespace, owned_name
+from node.peers.dependents import Dependents
+from node.peers.rpc import Peers, call_all
+from node.store.entries import version_of
+from scheduler.dependencies import CONTAINER
+from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.placement.image_locality import encode as holdings
+
+CALL_TIMEOUT_S = 2.0
+LASTING = "lasting "
+"""The prefix of a query for a copy that the node is not about to remove. The previous release responds with no."""
+
+log = logs.get("images")
+
+
+class ImageExchange:
+    """One node's view of the cluster's images. `alive` returns the other reachable nodes."""
+
+    def __init__(
+        self,
+        store: ImageStore,
+        names: ImageNames,
+        peers: Peers,
+        alive: Callable[[], Sequence[str]],
+        settings: ImagesSection | None = None,
+        client: RegistryClient | None = None,
+        homes: Callable[[], Sequence[str]] = tuple,
+    ) -> None:
+        """Without a registry `client`, no images are pulled. `homes` returns the hosts that may have workloads."""
+        self.store = store
+        self._names = names
+        self._peers = peers
+        self._transfers = ImageTransfers(store, peers)
+        self._alive = alive
+        self._sources: dict[str, str] = {}
+        self.settings = settings or ImagesSection()
+        if client is not None:
+            client.credential_helpers = self.settings.credential_helpers
+        self.garbage_collector = ImageGarbageCollector(
+            store,
+            names,
+            partial(self._holders, lasting=True),
+            self.can_pull,
+            Dependents(peers, alive, homes),
+            self.settings.unnamed_keep_s,
+        )
+        self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
+        self._name_changes: deque[tuple[NamedImage | None, NamedImage]] = deque()
+        names.subscribe(lambda previous, entry: self._name_changes.append((previous, entry)))
+        peers.register("image.has", self._on_has)
+
+    async def follow_names(self) -> None:
+        """Apply changes of names to the local images, until cancelled."""
+        while True:
+            changed = self._names.store.cache.changed
+            await self.apply_name_changes()
+            await changed.wait()
+
+    async def apply_name_changes(self) -> None:
+        while self._name_changes:
+            previous, entry = self._name_changes.popleft()
+            try:
+                if self._names.entry(entry.name) == entry:
+                    await self._on_name_changed(previous, entry)
+            except (ImageError, OSError) as error:
+                log.warning("cannot apply a changed image name", image=entry.name, why=str(error))
+
+    def announce(self, publish: Callable[[bytes], None]) -> None:
+
+        def changed() -> None:
+            local_images = sorted(self.store.images(), key=lambda image: -image.last_used_unix_s)
+            known_as = ((image.digest, *self.store.metadata(image.digest).pulled) for image in local_images)
+            publish(holdings(digest for digests in known_as for digest in digests))
+
+        self.store.subscribe(changed)
+        changed()
+
+    # --- names
+
+    async def digest_of(self, reference: str, owner: str = "") -> str:
+        """Resolve an image reference to digests, with `owner`'s own images first.
+
+        Raises UnknownImage if it cannot be resolved.
+        """
+        try:
+            parts = split_stack(reference)
+        except ImageError as error:
+            raise UnknownImage(reference, str(error)) from None
+        return join_stack([await self._digest_of(part, owner) for part in parts])
+
+    async def _digest_of(self, reference: str, owner: str) -> str:
+        if is_digest(reference):
+            if self.store.resolve(reference) is None and not await self._holders(reference):
+                raise UnknownImage(reference, "No reachable node has this image.")
+            return reference
+        try:
+            written, pinned = split_pin(reference)
+            name = parse_image_name(written)
+            own = owned_name(name, owner) if owner else name
+        except ImageError as error:
+            raise UnknownImage(reference, str(error)) from None
+        if pinned:
+            return await self._resolve_pinned(reference, name, pinned)
+        if not (self._names.find(str(own)) or self._names.find(str(name))):
+            await self._names.store.refresh()
+        known = self._names.find(str(own)) or self._names.find(str(name))
+        if known is not None and not known.registry_digest:
+            return known.digest
+        return await self._resolve_at_registry(name, known)
+
+    async def _resolve_pinned(self, reference: str, name: ImageName, digest: str) -> str:
+        """Resolve NAME@DIGEST to content stored in the cluster, or else to a registry reference."""
+        if self.store.resolve(digest) is not None or await self._holders(digest):
+            return digest
+        if self.pulls is None or not self.pulls.is_allowed(name.name):
+            raise UnknownImage(reference, self._not_allowed_message(name))
+        return f"{name}@{digest}" if ":" in reference.partition("@")[0].rpartition("/")[2] else f"{name.name}@{digest}"
+
+    async def _resolve_at_registry(self, name: ImageName, known: NamedImage | None) -> str:
+        """Resolve a tag at its registry. If the registry is unreachable, fall back to the last known digest."""
+        last = f"{name}@{known.registry_digest}" if known is not None else ""
+        if self.pulls is None or not self.pulls.is_allowed(name.name) or name.name.startswith(REGISTRY):
+            if last:
+                return last
+            raise UnknownImage(str(name), self._not_allowed_message(name))
+        try:
+            return await self.pulls.pin(name.name, name.tag)
+        except RegistryRefused as error:
+            raise UnknownImage(str(name), str(error)) from None
+        except FetchInterrupted as error:
+            if not last:
+                raise
+            log.warning("registry is unreachable, using the last known image", why=str(error))
+            return last
+
+    def _not_allowed_message(self, name: ImageName) -> str:
+        host = origin_of(name.name).host
+        hint = f"To allow it, an operator can run `fofoca registry allow {host}`."
+        shared = (each.name for each in self._names.entries() if each.digest and not each.name.startswith(REGISTRY))
+        suggestion = did_you_mean(str(name), shared)
+        return (
+            f"The cluster has no such image.{suggestion} Run `fofoca image ls` to list the images. "
+            f"The registry {host} is not allowed. {hint}"
+        )
+
+    def stop_signal(self, digests: str) -> str:
+        """Return the stop signal of the topmost image in a stack that is known to define one, or ""."""
+        return next(filter(None, map(self._names.stop_signal, split_stack(digests))), "")
+
+    async def volumes(self, digests: str) -> list[str]:
+        """Return the `VOLUME` paths of a stack's images. Raises ImageError or OSError if a registry is unreachable."""
+        paths: list[str] = []
+        for each in split_stack(digests) if digests else ():
+            paths += await self.pulls.volumes(each) if "@" in each and self.pulls else self._names.volumes(each)
+        return sorted(set(paths))
+
+    # --- API operations
+
+    def list(self) -> Sequence[Image]:
+        """Return the images that are stored on this node or being fetched, once for each of their names in the
+        cluster.
+        """
+        local_images = {image.digest: image for image in self.store.images()}
+        incoming = {digest: _incoming_image(digest, *progress) for digest, progress in self.store.fetching().items()}
+        names = self._names.by_digest()
+        named = [
+            replace(_with_name(image, name), stop_signal=self._names.stop_signal(digest))
+            for digest, image in (incoming | local_images).items()
+            for name in names.get(digest, [""])
+        ]
+        return sorted(named, key=lambda image: (not image.name, image.name, image.tag, image.digest))
+
+    async def put(
+        self, name: str, tag: str, tar: AsyncIterator[bytes], check: Callable[[int], None] = lambda size: None
+    ) -> Image:
+        """Import a tar archive and replicate its name to all nodes. Raises ImageError if nothing was stored.
+
+        `check` receives the image's size, and can refuse the image with a NodeError.
+        """
+        await self._require_new_name(f"{name}:{tag}")
+        image = await self.store.import_tar(f"{name}:{tag}", tar)
+        try:
+            check(image.size_bytes)
+        except NodeError:
+            await self.store.forget_name(f"{name}:{tag}")
+            await self._remove_unnamed(f"{name}:{tag}", image.digest)
+            raise
+        await self._publish_name(
+            f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal, volumes=image.volumes
+        )
+        return image
+
+    async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image, None]:
+        """Build an image on this node and replicate its name. Yields progress messages and then the image."""
+        await self._require_new_name(f"{name}:{tag}")
+        async with aclosing(self.store.build(f"{name}:{tag}", request, self.settings)) as steps:
+            async for step in steps:
+                if isinstance(step, Image):
+                    await self._publish_name(f"{name}:{tag}", step.digest, step.size_bytes)
+                yield step
+
+    async def prune(self, unused_for_s: float, dry_run: bool) -> Sequence[UnusedImage]:
+        """Remove and return the local images that are expendable and have been unused for `unused_for_s`."""
+        return await self.garbage_collector.prune(unused_for_s, dry_run)
+
+    def sizes_of(self, owner: str) -> dict[str, int]:
+        """Return the size of each image that a user owns, by its full name."""
+        prefix = namespace(owner)
+        return {
+            each.name: each.size_bytes for each in self._names.entries() if each.digest and each.name.startswith(prefix)
+        }
+
+    def outdated_names(self, keep_last: int) -> Sequence[str]:
+        """Return all tagged names except the `keep_last` newest tags of each NAME."""
+        tags: dict[str, list[NamedImage]] = {}
+        for entry in self._names.entries():
+            if entry.digest:
+                tags.setdefault(parse_image_name(entry.name).name, []).append(entry)
+        ordered = (sorted(entries, key=lambda entry: -entry.version) for entries in tags.values())
+        return sorted(entry.name for entries in ordered for entry in entries[keep_last:])
+
+    async def remove(self, name: str, tag: str) -> None:
+        """Remove a name from the cluster and its content from this node.
+
+        The content remains as long as a workload needs it. Raises ImageInUse if local containers use it.
+        """
+        reference = f"{name}:{tag}"
+        await self._names.update(reference, lambda: None)  # Without a quorum, refuse before the content is deleted.
+        digest = self._names.digest(reference)
+        if digest and len(self._names.by_digest()[digest]) == 1:
+            dependents = (await self.garbage_collector.dependents(digest)).merged()
+            if containers := [each for each in dependents if each.startswith(f"{CONTAINER} ")]:
+                raise Conflict(
+                    f"Cannot remove image {reference}: a system container is based on it. Delete "
+                    f"{abbreviate_list(containers, 5)} first."
+                )
+        if self.store.resolve(reference) is not None:
+            await self._remove_local_name(reference)
+        elif digest is None:
+            raise NotFound(f"Image {reference} not found.", code=UnknownImage.error_code)
+        await self._publish_name(reference, "", 0)
+        await self._remove_unnamed(reference, digest)
+
+    async def export(self, name: str, tag: str) -> AsyncIterator[bytes]:
+        """Return an image's canonical tar, fetching the image first if necessary.
+
+        Raises NotFound for an unknown name.
+        """
+        digest = self._names.digest(f"{name}:{tag}")
+        if digest is None:
+            raise NotFound(f"Image {name}:{tag} not found.", code=UnknownImage.error_code)
+        return await self.export_content(digest)
+
+    async def export_content(self, digest: str) -> AsyncIterator[bytes]:
+        """Return the canonical tar with this digest, fetching it first if necessary."""
+        await self.ensure(digest)
+        return self.store.export(digest)
+
+    async def export_for_docker(self, reference: str, owner: str) -> AsyncIterator[bytes]:
+        """Return the image that a job would get, in the format of `docker save`. It is pulled if necessary."""
+        # An agent starts without tarfile.
+        from node.images.archive.docker_archive import docker_archive, docker_config
+
+        if len(resolved := split_stack(await self.digest_of(reference, owner))) > 1:
+            raise ImageError(f"Cannot export the stack {reference} as one image. Export each of its images.")
+        digest = await self.ensure_content(resolved[0])
+        metadata, size_bytes = self.store.metadata(digest), (await self.store.canonical_tar(digest)).size_bytes
+        config = docker_config(digest, metadata.config, self.stop_signal(digest), await self.volumes(resolved[0]))
+        return docker_archive(self.store.export(digest), size_bytes, config)
+
+    # --- content
+
+    async def ensure_content(self, image: str) -> str:
+        """Fetch or pull a job's image if necessary, and return its content digest. Raises ImageError on failure."""
+        if "@" not in image:
+            await self.ensure(image)
+            return image
+        key = pull_key(image)
+        while (local_image := self.store.pulled(key)) is None:
+            if self.pulls is None:
+                raise ImageError(f"Cannot pull image {image}: this node does not pull from registries.")
+            pulled = await self.pulls.wait_for(image)
+            await self.ensure(pulled.digest)
+            await self.store.mark_pulled(pulled.digest, key, pulled.stop_signal)
+        return local_image.digest
+
+    async def ensure(self, digest: str) -> Path:
+        """Return the image's local root file system, fetching it if necessary. Raises ImageError on failure."""
+        if self.store.resolve(digest) is None:
+            holders = await self._holders(digest)
+            if not holders:
+                raise ImageUnreachable(digest)
+            log.info("fetching image", digest=digest, sources=" ".join(holders))
+            nodes = list(holders)
+            random.shuffle(nodes)  # spread the load across the nodes
+            stream = partial(self._stream, cycle(nodes), digest)
+            try:
+                await self.store.fetch(digest, stream, size_bytes=max(holders.values()))
+            finally:
+                self._sources.pop(digest, None)
+        return self.store.rootfs(digest)
+
+    async def acquire(self, images: Sequence[str], user: str) -> tuple[str, ...]:
+        """Fetch any missing images, acquire all of them for `user`, and return their digests.
+
+        The caller must release each image. If ImageError is raised, no image remains acquired.
+        """
+        held = []
+        with ExitStack() as undo:
+            for image in images:
+                digest = await self.ensure_content(image)
+                while self.store.resolve(digest) is None:
+                    digest = await self.ensure_content(image)
+                self.store.acquire(digest, user)
+                undo.callback(self.store.release, digest, user)
+                held.append(digest)
+            undo.pop_all()
+        return tuple(held)
+
+    def fetch_progress(self, digest: str, name: str) -> str:
+        if "@" in digest:
+            return self.pulls.progress(digest) if self.pulls is not None else ""
+        progress = self.store.fetching().get(digest)
+        if progress is None:
+            return ""
+        source = self._sources.get(digest)
+        percent = _incoming_image(digest, *progress).percent
+        return f"fetching image {name}{f' from {source}' if source else ''}{f': {percent} %' if progress[1] else ''}"
+
+    def has(self, images: Sequence[str]) -> bool:
+        return all(self._find_local(each) for each in images)
+
+    def _find_local(self, image: str) -> Image | None:
+        return self.store.pulled(pull_key(image)) if "@" in image else self.store.resolve(image)
+
+    def acquire_local(self, images: Sequence[str], user: str) -> tuple[str, ...]:
+        """Acquire those `images` that are stored locally for `user`, and return their digests."""
+        digests = tuple(image.digest for image in map(self._find_local, images) if image is not None)
+        for digest in digests:
+            self.store.acquire(digest, user)
+        return digests
+
+    def stack(self, digests: Sequence[str]) -> ImageStack:
+        """Return the root file systems of locally stored images, with the topmost non-empty run configuration."""
+        configs = [self.store.metadata(digest).config for digest in digests]
+        return ImageStack(
+            tuple(self.store.rootfs(digest) for digest in digests),
+            next((config for config in configs if config), EMPTY),
+            next(filter(None, (self.store.metadata(digest).stop_signal for digest in digests)), ""),
+        )
+
+    def _stream(self, holders: Iterator[str], digest: str, offset: int) -> AsyncIterator[bytes]:
+        """Return the canonical tar from `offset` onward. Each call uses the next node in `holders`."""
+        holder = self._sources[digest] = next(holders)
+        return self._transfers.stream(holder, digest, offset)
+
+    async def _holders(self, digest: str, *, lasting: bool = False) -> dict[str, int]:
+        """Return the other reachable nodes that store the image, each with the size that it reports."""
+
+        async def query_size(node: str) -> int:
+            with suppress(PeerError, Busy, ValueError):
+                return int(await self._call(node, "image.has", (LASTING * lasting + digest).encode()) or 0)
+            return 0
+
+        return {node: size for node, size in (await call_all(self._alive(), query_size)).items() if size}
+
+    async def holders(self, digest: str, local_node: str) -> Sequence[str]:
+        """Return all reachable nodes that store an image, including this one under the name `local_node`."""
+        return [*await self._holders(digest), *([local_node] if self.store.resolve(digest) is not None else [])]
+
+    def imported_names(self) -> Sequence[str]:
+        """Return the names of the cluster's images that did not come from a registry."""
+        return sorted(entry.name for entry in self._names.entries() if entry.digest and not entry.registry_digest)
+
+    def imported_here(self) -> set[str]:
+        """Return the digests of the named images on this node that did not come from a registry."""
+        digests = (entry.digest for entry in self._names.entries() if entry.digest and not entry.registry_digest)
+        return {each for each in digests if self.store.resolve(each) is not None}
+
+    def can_pull(self, digest: str) -> bool:
+        """Return whether the content is known to be available from an allowed registry."""
+        names = [entry.name for entry in self._names.entries() if entry.digest == digest and entry.registry_digest]
+        return self.pulls is not None and any(self.pulls.is_allowed(parse_image_name(each).name) for each in names)
+
+    # --- peer communication
+
+    async def _require_new_name(self, name: str) -> None:
+        """Raise an error now, instead of after a long import, if the name cannot be stored."""
+        await self._names.update(name, lambda: self._names.require_capacity(name))
+
+    async def _publish_name(
+        self, name: str, digest: str, size_bytes: int, stop_signal: str = "", volumes: tuple[str, ...] = ()
+    ) -> None:
+        try:
+            await self._names.put(
+                NamedImage(name, digest, 0, size_bytes, stop_signal, "", volumes), frees_space=not digest
+            )
+        except NodeError:
+            if digest:
+                await self.store.forget_name(name)
+            raise
+
+    async def _name_pulled(self, image: Image, name: str, registry_digest: str) -> None:
+        """Record what a registry's name resolved to. A task must not wait for a quorum for that."""
+        version = next_version(version_of(self._names.entry(name)), time.time())
+        entry = NamedImage(name, image.digest, version, image.size_bytes, image.stop_signal, registry_digest)
+        await self._names.offer([entry])
+
+    async def _on_name_changed(self, previous: NamedImage | None, entry: NamedImage) -> None:
+        """Apply a name change. The name's previous content is retained for pending jobs."""
+        if not entry.digest:
+            await self._remove_unnamed(entry.name, previous.digest if previous else None)
+            return
+        local = self.store.resolve(entry.name)
+        if local is not None and local.digest != self._names.digest(entry.name):
+            await self.store.forget_name(entry.name)
+
+    async def _remove_local_name(self, name: str) -> None:
+        """Remove a name from this node's store, and its content unless a workload needs it. May raise ImageInUse."""
+        image = self.store.resolve(name)
+        if image is not None and not image.users and await self.garbage_collector.is_needed(image.digest):
+            await self.store.forget_name(name)
+        elif self.store.resolve(name) is not None:
+            await self.store.remove(name)
+
+    async def _remove_unnamed(self, name: str, digest: str | None) -> None:
+        """Remove the content of a deleted name, unless a workload needs it."""
+        try:
+            await self._remove_local_name(name)
+            if not digest or self.store.resolve(digest) is None or self._names.is_named(digest):
+                return
+            if not await self.garbage_collector.is_needed(digest) and not self._names.is_named(digest):
+                await self.store.remove(digest)
+        except ImageError as error:
+            log.info("retaining a removed image that is still in use", image=name, why=str(error))
+
+    async def _on_has(self, sender: str, payload: bytes) -> bytes:
+        query = payload.decode(errors="replace")
+        image = self.store.resolve(query.removeprefix(LASTING))
+        if image is None or (query.startswith(LASTING) and not self.garbage_collector.will_keep(image.digest)):
+            return b""
+        return b"%d" % image.size_bytes
+
+    async def _call(self, node: str, method: str, payload: bytes) -> bytes:
+        return await self._peers.call(node, method, payload, CALL_TIMEOUT_S)
+
+
+def _with_name(image: Image, name: str) -> Image:
+    named = parse_image_name(name) if name else None
+    return replace(image, name=named.name if named else "", tag=named.tag if named else "")
+
+
+def _incoming_image(digest: str, received_bytes: int, total_bytes: int) -> Image:
+    percent = min(99, 100 * received_bytes // total_bytes) if total_bytes else 0
+    return Image("", "", digest, total_bytes, 0, percent=percent)

@@ -1,0 +1,100 @@
+"""The cluster's map from image names to digests."""
+
+from __future__ import annotations
+
+import msgspec
+
+from node.base.notation.signal_names import signal_name
+from node.images.errors import ImageError
+from node.images.reference import is_digest, parse_image_name
+from node.store.entries import VERSION_MAX, Entries, EntryKind, tombstone_lifetime_s
+from node.store.store import Store
+
+NAMES_MAX = 10_000
+PULLED_LIFETIME_S = 100 * 366 * 86_400.0
+"""A name that a registry can resolve again has an expiry only so that the store may drop it if it has too many."""
+
+
+class NamedImage(msgspec.Struct, frozen=True, array_like=True):
+    """The latest value of an image name. An empty digest is a tombstone for a removed name."""
+
+    name: str
+    digest: str
+    version: int
+    size_bytes: int = 0
+    stop_signal: str = ""
+    """The stop signal that the image defines. It is not part of the digest."""
+    registry_digest: str = ""
+    """The image's digest at its registry, or "" for an imported or built image."""
+    volumes: tuple[str, ...] = ()
+    """The paths of the image's `VOLUME` instructions. They are not part of the digest."""
+
+
+def _validated(entry: NamedImage) -> NamedImage | None:
+    """Return the entry with its name normalized, or None if it is invalid, so that bad entries do not spread."""
+    try:
+        name = str(parse_image_name(entry.name))
+    except ImageError:
+        return None
+    digests = all(not each or is_digest(each) for each in (entry.digest, entry.registry_digest))
+    known = digests and signal_name(entry.stop_signal) == entry.stop_signal
+    tagged = ":" in entry.name.rpartition("/")[2]
+    is_valid = tagged and known and 0 <= entry.version <= VERSION_MAX
+    return msgspec.structs.replace(entry, name=name) if is_valid else None
+
+
+_decode = msgspec.msgpack.Decoder(list[NamedImage]).decode
+
+
+def decode(data: bytes) -> list[NamedImage]:
+    """Decode the output of `encode`, dropping invalid entries. Raises ValueError if the data is malformed."""
+    return [valid for entry in _decode(data) if (valid := _validated(entry)) is not None]
+
+
+def _lifetime_s(entry: NamedImage) -> float:
+    return tombstone_lifetime_s(is_tombstone=not entry.digest) or (PULLED_LIFETIME_S if entry.registry_digest else 0.0)
+
+
+IMAGE_NAMES = EntryKind("images", decode, lambda entry: entry.name, _lifetime_s)
+
+
+class ImageNames(Entries[NamedImage]):
+    def __init__(self, store: Store) -> None:
+        super().__init__(store, IMAGE_NAMES)
+
+    def digest(self, name: str) -> str | None:
+        entry = self.find(name)
+        return entry.digest if entry else None
+
+    def find(self, name: str) -> NamedImage | None:
+        entry = self._entries.get(name)
+        return entry if entry is not None and entry.digest else None
+
+    def stop_signal(self, digest: str) -> str:
+        """Return the stop signal for a digest, or "" if the image defines none."""
+        return next((entry.stop_signal for entry in self._entries.values() if entry.digest == digest), "")
+
+    def volumes(self, digest: str) -> tuple[str, ...]:
+        """Return the `VOLUME` paths for a digest."""
+        return next((each.volumes for each in self._entries.values() if each.digest == digest and each.volumes), ())
+
+    def by_digest(self) -> dict[str, list[str]]:
+        names: dict[str, list[str]] = {}
+        for entry in sorted(self._entries.values(), key=lambda entry: entry.name):
+            if entry.digest:
+                names.setdefault(entry.digest, []).append(entry.name)
+        return names
+
+    def is_named(self, digest: str) -> bool:
+        return any(entry.digest == digest for entry in self._entries.values())
+
+    def require_capacity(self, name: str) -> None:
+        """Raise ImageError if adding `name` would exceed `NAMES_MAX`."""
+        if (
+            self.find(name) is None
+            and sum(not each.registry_digest for each in self.entries() if each.digest) >= NAMES_MAX
+        ):
+            raise ImageError(
+                f"Cannot add image {name}: the cluster has reached its limit of {NAMES_MAX} image names. "
+                "Remove some with `fofoca image rm`."
+            )

@@ -1,0 +1,189 @@
+"""The replicated allowlist of image registries, with the cluster's credentials for them.
+
+Passwords are stored encrypted. A registry that is not listed is never contacted.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+
+import msgspec
+
+from node.base.errors import Conflict, InvalidValue, NotFound
+from node.base.security.secret_box import SecretBox
+from node.images.registry.known_hosts import is_known_host
+from node.store.entries import VERSION_MAX, Entries, EntryKind, tombstone_lifetime_s
+from node.store.store import Store
+
+PURPOSE = "registries"
+REGISTRIES_MAX = 500
+HOSTS_MAX = 16
+TEXT_BYTES_MAX = 64 << 10
+
+HOST = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?(:[0-9]{1,5})?")
+MIRROR = re.compile(rf"{HOST.pattern}(/[a-z0-9][a-z0-9._-]*)*")
+PATTERN = re.compile(rf"(\*\.)?{HOST.pattern}")
+
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----", re.ASCII)
+"""Matches one PEM certificate. Text between certificates is a comment and need not be ASCII."""
+
+
+class Registry(msgspec.Struct, frozen=True, array_like=True):
+    """A registry, identified by the host at the start of its image names. `allowed=False` marks a removed registry."""
+
+    host: str
+    version: int = 0
+    allowed: bool = True
+    beside: tuple[str, ...] = ()
+    """Hosts to which the registry may redirect for tokens and layers. A `*.` prefix matches any subdomain."""
+    mirrors: tuple[str, ...] = ()
+    """Mirrors, as HOST[/PATH], that are tried before the registry."""
+    plain_http: bool = False
+    authorities: str = ""
+    """CA certificates in PEM format that are trusted in addition to the system's."""
+    user: str = ""
+    sealed: bytes = b""
+    """The user's password, encrypted."""
+
+    @property
+    def certificates(self) -> str:
+        """The CA certificates without any surrounding comments."""
+        return "\n".join(_CERTIFICATE.findall(self.authorities))
+
+    def may_redirect_to(self, address: str) -> bool:
+        """Return whether the registry may redirect to `address`, which includes the port if it is not the default."""
+        listed = any(address == each or (each[0] == "*" and address.endswith(each[1:])) for each in self.beside)
+        return listed or is_known_host(self.host, address)
+
+
+def check(registry: Registry) -> None:
+    """Raise InvalidValue for the first invalid field."""
+    _require(
+        HOST.fullmatch(registry.host), "host", registry.host, "Use HOST or HOST:PORT, as at the start of an image name."
+    )
+    for field, values, pattern in (("beside", registry.beside, PATTERN), ("mirrors", registry.mirrors, MIRROR)):
+        wrong = next((each for each in values if not pattern.fullmatch(each)), None)
+        _require(wrong is None, field, wrong, "Use host names without https://.")
+        _require(len(values) <= HOSTS_MAX, field, len(values), f"Specify at most {HOSTS_MAX} hosts.")
+    pem = registry.authorities
+    _require(
+        len(pem) <= TEXT_BYTES_MAX,
+        "authorities",
+        f"{len(pem)} characters",
+        f"The limit is {TEXT_BYTES_MAX} characters.",
+    )
+    _require(
+        not pem or _are_certificates(registry.certificates), "authorities", pem[:40], "Use certificates in PEM format."
+    )
+    _require(
+        len(registry.user) <= 512 and len(registry.sealed) <= TEXT_BYTES_MAX,
+        "user",
+        registry.user,
+        "The user name or password is too long.",
+    )
+    _require(
+        0 <= registry.version <= VERSION_MAX,
+        "version",
+        registry.version,
+        f"The value must be between 0 and {VERSION_MAX}.",
+    )
+
+
+def _are_certificates(pem: str) -> bool:
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
+    except (ssl.SSLError, ValueError):
+        return False
+    return True
+
+
+def _require(condition: object, field: str, value: object, expected: str) -> None:
+    if not condition:
+        raise InvalidValue(field, value, expected)
+
+
+_decode = msgspec.msgpack.Decoder(list[Registry]).decode
+
+
+def decode(data: bytes) -> list[Registry]:
+    """Decode the output of `encode`, dropping invalid entries. Raises ValueError if the data is malformed."""
+    return [each for each in _decode(data) if _is_valid(each)]
+
+
+def _is_valid(registry: Registry) -> bool:
+    try:
+        check(registry)
+    except InvalidValue:
+        return False
+    return True
+
+
+REGISTRIES = EntryKind(
+    "registries", decode, lambda each: each.host, lambda each: tombstone_lifetime_s(is_tombstone=not each.allowed)
+)
+
+
+class AllowedRegistries(Entries[Registry]):
+    def __init__(self, store: Store, box: SecretBox) -> None:
+        super().__init__(store, REGISTRIES)
+        self._box = box
+
+    def find(self, host: str) -> Registry | None:
+        registry = self._entries.get(host)
+        return registry if registry is not None and registry.allowed else None
+
+    def password(self, registry: Registry) -> str | None:
+        """Return the decrypted password, or None if there is none or its encryption key is no longer available."""
+        content = self._box.decrypt(registry.sealed, _encryption_context(registry)) if registry.sealed else None
+        return None if content is None else content.decode()
+
+    def prepare(self, registry: Registry, password: str | None) -> Registry:
+        """Validate a registry and return the entry to store, with the password encrypted.
+
+        If `password` is None, the stored password of the same user is retained. Raises InvalidValue if the entry is
+        invalid.
+        """
+        registry = msgspec.structs.replace(registry, authorities=registry.certificates or registry.authorities)
+        check(registry)
+        if len(self._entries) >= REGISTRIES_MAX and registry.host not in self._entries:
+            raise InvalidValue(
+                "host", registry.host, f"The cluster has reached its limit of {REGISTRIES_MAX} registries."
+            )
+        known = self._entries.get(registry.host)
+        sealed = known.sealed if known is not None and known.user == registry.user else b""
+        if password is not None:
+            if not self._box.has_key:
+                raise InvalidValue(
+                    "password",
+                    "(hidden)",
+                    "Passwords can only be stored in a cluster that has a key (cluster.key_file).",
+                )
+            sealed = self._box.encrypt(password.encode(), _encryption_context(registry))
+        return msgspec.structs.replace(registry, allowed=True, sealed=sealed)
+
+    async def forbid(self, host: str) -> None:
+        """Remove a registry from the allowlist. Raises NotFound if it is not allowed, or an error of `Store.update`."""
+
+        def require_allowed() -> None:
+            if self.find(host) is None:
+                raise NotFound(f"Registry {host} is not in the list of allowed registries.")
+
+        await self.put(Registry(host, allowed=False), require_allowed)
+
+    async def reencrypt(self, *, confirm: bool = False) -> None:
+        """Encrypt all passwords with the primary key. With `confirm`, raise Conflict unless they are durable."""
+        self.merge(
+            [
+                msgspec.structs.replace(each, version=each.version + 1, sealed=sealed)
+                for each in self._entries.values()
+                if (sealed := self._box.reencrypt(each.sealed, _encryption_context(each))) is not None
+            ]
+        )
+        logins = [each for each in self._entries.values() if each.sealed]
+        if confirm and logins and (reason := (await self.offer(logins)).not_durable):
+            raise Conflict(f"The registry logins are not yet durable: {reason}.")
+
+
+def _encryption_context(registry: Registry) -> str:
+    return f"{registry.host}\0{registry.user}"

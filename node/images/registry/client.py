@@ -1,0 +1,395 @@
+"""A registry client for the OCI distribution protocol ("Pulling manifests" and "Pulling blobs").
+
+The client handles connections, authentication, redirects and timeouts. It never contacts a host that an operator has
+not allowed, and it does not interpret the content of images.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import msgspec
+import trio
+
+from fofoca.transport.trust import client_tls_context
+from node.base import logs
+from node.base.errors import first_message
+from node.base.lazy_module import lazy_module
+from node.base.plain_text import printable
+from node.images.reference import HUB, Origin, is_digest
+from node.images.registry.allowed import AllowedRegistries, Registry
+from node.images.registry.challenge import Challenge, basic, best_challenge, retry_after_s
+from node.images.registry.credential_helpers import Credentials, from_helper
+from node.images.registry.errors import RegistryRefused, RegistryUnavailable
+from node.images.registry.proxies import proxy_for
+
+if TYPE_CHECKING:
+    import httpx
+else:
+    httpx = lazy_module("httpx")
+
+HUB_ADDRESS = "registry-1.docker.io"
+MANIFEST_TYPES = (
+    "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json,"
+    " application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
+)
+MANIFEST_BYTES_MAX = 4 << 20
+ERROR_BYTES_MAX = 16 << 10
+STEPS_MAX = 16
+"""The maximum number of round trips for one request, including authentication, redirects and retries."""
+PAUSE_S, TOKEN_LIFE_S = 1.0, 60.0
+TIMEOUT_S, READ_TIMEOUT_S = 10.0, 60.0
+TOO_MANY_REQUESTS, RETRYABLE_STATUSES = 429, (408, 429, 500, 502, 503, 504)
+
+log = logs.get("registries")
+
+
+class _RegistryEndpoint(msgspec.Struct, frozen=True):
+    """An endpoint that serves a repository: the registry itself or one of its mirrors."""
+
+    registry: Registry
+    address: str
+    repository: str
+
+    def url(self, path: str) -> httpx.URL:
+        scheme = "http" if self.registry.plain_http else "https"
+        return httpx.URL(f"{scheme}://{self.address}/v2/{f'{self.repository}/' if self.repository else ''}{path}")
+
+
+class RegistryClient:
+    def __init__(self, allowed: AllowedRegistries, node: str = "") -> None:
+        """`node` is this node's name. Errors include it because other nodes may still be able to reach the registry."""
+        self._allowed = allowed
+        self.node_suffix = f" (from node {node})" if node else ""
+        self.credential_helpers: Mapping[str, str] = {}
+        """This node's credential helpers, by registry host."""
+        self._clients: dict[tuple[str, str], tuple[Registry, httpx.AsyncClient]] = {}
+        """The connection pools, by registry host and proxy."""
+        self._tokens: dict[tuple[Registry, str], tuple[str, float]] = {}
+        """The Authorization headers and their expiry times. A changed registry entry has none."""
+
+    async def close(self) -> None:
+        for _, client in self._clients.values():
+            await client.aclose()
+        self._clients.clear()
+
+    def is_allowed(self, origin: Origin) -> bool:
+        return self._allowed.find(origin.host) is not None
+
+    async def check(self, registry: Registry) -> None:
+        """Verify that a registry accepts the credentials. Raises RegistryRefused or RegistryUnavailable."""
+        response = await self._request(
+            _RegistryEndpoint(registry, _address(registry), ""), "GET", "", {}, retry_for_s=10.0
+        )
+        await response.aclose()
+
+    async def digest(self, origin: Origin, tag: str, retry_for_s: float) -> str:
+        async with self._open(origin, f"manifests/{tag}", {"accept": MANIFEST_TYPES}, "HEAD", retry_for_s) as response:
+            reported_digest = str(response.headers.get("docker-content-digest", ""))
+            if is_digest(reported_digest):
+                return reported_digest
+        return "sha256:" + hashlib.sha256(await self.manifest(origin, tag, retry_for_s)).hexdigest()
+
+    async def manifest(self, origin: Origin, reference: str, retry_for_s: float) -> bytes:
+        """Return a manifest by tag or digest, unverified."""
+        headers = {"accept": MANIFEST_TYPES}
+        async with self._open(origin, f"manifests/{reference}", headers, "GET", retry_for_s) as response:
+            return await _read(response, MANIFEST_BYTES_MAX)
+
+    async def blob(self, origin: Origin, digest: str, offset: int, retry_for_s: float) -> AsyncIterator[bytes]:
+        """Yield a blob from `offset` onward, unverified."""
+        headers = {"accept-encoding": "identity"} | ({"range": f"bytes={offset}-"} if offset else {})
+        async with self._open(origin, f"blobs/{digest}", headers, "GET", retry_for_s) as response:
+            skipped = 0 if response.status_code == httpx.codes.PARTIAL_CONTENT else offset
+            try:
+                async for chunk in response.aiter_raw():
+                    if len(chunk) > skipped:
+                        yield chunk[skipped:]
+                    skipped = max(0, skipped - len(chunk))
+            except httpx.HTTPError as error:
+                raise RegistryUnavailable(
+                    f"The download from registry {origin.host} failed: {first_message(error)}."
+                ) from error
+
+    # --- requests
+
+    @asynccontextmanager
+    async def _open(
+        self, origin: Origin, path: str, headers: Mapping[str, str], method: str, retry_for_s: float
+    ) -> AsyncIterator[httpx.Response]:
+        """Send a request to each mirror in turn, and then to the registry. Only the registry's error is raised."""
+        *mirrors, last = self._endpoints(origin)
+        response = None
+        for endpoint in mirrors:
+            try:
+                response = await self._request(endpoint, method, path, headers, retry_for_s=PAUSE_S)
+                break
+            except (RegistryRefused, RegistryUnavailable) as error:
+                log.info("request to a mirror failed", mirror=endpoint.address, what=path, why=str(error))
+        response = response or await self._request(last, method, path, headers, retry_for_s)
+        try:
+            yield response
+        finally:
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
+                await response.aclose()
+
+    def _endpoints(self, origin: Origin) -> Iterator[_RegistryEndpoint]:
+        registry = self._allowed.find(origin.host)
+        if registry is None:
+            raise RegistryRefused(
+                f"Registry {origin.host} is not allowed. An operator can run `fofoca registry allow {origin.host}`."
+            )
+        for mirror in registry.mirrors:
+            host, slash, path = mirror.partition("/")
+            yield _RegistryEndpoint(self._allowed.find(host) or Registry(host), host, path + slash + origin.repository)
+        yield _RegistryEndpoint(registry, _address(registry), origin.repository)
+
+    async def _request(
+        self, endpoint: _RegistryEndpoint, method: str, path: str, headers: Mapping[str, str], retry_for_s: float
+    ) -> httpx.Response:
+        """Send a request with authentication, redirects and retries. Return the response with its body unread."""
+        url, until_s = endpoint.url(path), trio.current_time() + retry_for_s
+        authorization = self._token(endpoint)
+        has_authenticated, pauses = False, 0
+        for _ in range(STEPS_MAX):
+            is_same_host = url.netloc == endpoint.url("").netloc
+            sent = {**headers, "authorization": authorization} if authorization and is_same_host else dict(headers)
+            response = await self._send(endpoint.registry, method, url, sent)
+            if response.is_success:
+                return response
+            try:
+                if response.status_code == httpx.codes.UNAUTHORIZED and is_same_host and not has_authenticated:
+                    has_authenticated, authorization = True, await self._authorize(endpoint, response)
+                elif response.has_redirect_location:
+                    url = _redirect_target(endpoint, url, response)
+                elif response.status_code in RETRYABLE_STATUSES:
+                    await _pause(endpoint, response, pauses, until_s)
+                    # Start again, because the token or the signed URL of a redirect may have expired meanwhile.
+                    url, has_authenticated, pauses = endpoint.url(path), False, pauses + 1
+                else:
+                    raise await self._refusal(endpoint, path, response)
+            finally:
+                await response.aclose()
+        raise RegistryUnavailable(f"Registry {endpoint.address} sent no final response after {STEPS_MAX} requests.")
+
+    async def _send(
+        self,
+        registry: Registry,
+        method: str,
+        url: httpx.URL,
+        headers: dict[str, str],
+        form: dict[str, str] | None = None,
+    ) -> httpx.Response:
+        client = await self._client(registry, proxy_for(url.scheme, url.host, url.port, os.environ))
+        try:
+            return await client.send(client.build_request(method, url, headers=headers, data=form), stream=True)
+        except httpx.HTTPError as error:
+            reason, host = first_message(error), registry.host
+            if "CERTIFICATE_VERIFY_FAILED" in reason:
+                hint = f"To trust a private CA, run `fofoca registry allow {host} --registry-ca FILE`."
+                raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {reason}. {hint}") from error
+            if "SSL" in reason:
+                reason += f". If the registry uses plain HTTP, run `fofoca registry allow {host} --plain-http`"
+            raise RegistryUnavailable(f"Cannot reach registry {host}{self.node_suffix}: {reason}.") from error
+
+    async def _client(self, registry: Registry, proxy: str) -> httpx.AsyncClient:
+        known = self._clients.get((registry.host, proxy))
+        if known is not None and known[0] == registry:
+            return known[1]
+        context, timeout = client_tls_context(), httpx.Timeout(TIMEOUT_S, read=READ_TIMEOUT_S)
+        if registry.authorities:
+            context.load_verify_locations(cadata=registry.certificates)
+        try:
+            client = httpx.AsyncClient(verify=context, timeout=timeout, proxy=proxy or None, trust_env=False)
+        except (
+            ValueError,
+            ImportError,
+            httpx.InvalidURL,
+        ):  # The error is omitted, because the URL can have a password.
+            raise RegistryRefused(
+                f"Cannot reach registry {registry.host}{self.node_suffix}: the proxy in the agent's environment is not "
+                "valid. Set HTTPS_PROXY and HTTP_PROXY to a URL such as http://proxy:3128."
+            ) from None
+        self._clients[registry.host, proxy] = registry, client
+        if known is not None:
+            await known[1].aclose()
+        return client
+
+    # --- authentication
+
+    def _token(self, endpoint: _RegistryEndpoint) -> str:
+        token, until_s = self._tokens.get((endpoint.registry, endpoint.repository), ("", 0.0))
+        return token if until_s > trio.current_time() else ""
+
+    async def _authorize(self, endpoint: _RegistryEndpoint, response: httpx.Response) -> str:
+        challenge = best_challenge(response.headers.get_list("www-authenticate"))
+        if challenge is None:
+            raise await self._refusal(endpoint, endpoint.repository, response)
+        credentials = await self._credentials(endpoint)
+        if challenge.scheme == "bearer":
+            login, life_s = await self._bearer(endpoint, challenge, credentials)
+        elif credentials is not None:
+            login, life_s = basic(credentials.username, credentials.secret), 3600.0
+        else:
+            raise await self._refusal(endpoint, endpoint.repository, response)
+        now_s = trio.current_time()
+        self._tokens = {key: token for key, token in self._tokens.items() if token[1] > now_s}
+        self._tokens[endpoint.registry, endpoint.repository] = login, now_s + life_s
+        return login
+
+    def _helper(self, endpoint: _RegistryEndpoint) -> str:
+        """Return the credential helper for a request, or "". `check` has no repository, and tests the stored login."""
+        return self.credential_helpers.get(endpoint.registry.host, "") if endpoint.repository else ""
+
+    async def _credentials(self, endpoint: _RegistryEndpoint) -> Credentials | None:
+        """Return the credentials from this node's helper, or else the cluster's stored login."""
+        registry, helper = endpoint.registry, self._helper(endpoint)
+        if helper and (credentials := await from_helper(helper, registry.host, self.node_suffix)) is not None:
+            return credentials
+        if not registry.user:
+            return None
+        if (password := self._allowed.password(registry)) is None:
+            raise RegistryRefused(
+                f"Cannot decrypt the password of {registry.user} for registry {registry.host}: its key is no "
+                f"longer available. Run `fofoca registry login {registry.host}` again."
+            )
+        return Credentials(registry.user, password)
+
+    async def _refusal(self, endpoint: _RegistryEndpoint, path: str, response: httpx.Response) -> RegistryRefused:
+        return await _build_refusal(endpoint, path, response, self._helper(endpoint))
+
+    async def _bearer(
+        self, endpoint: _RegistryEndpoint, challenge: Challenge, credentials: Credentials | None
+    ) -> tuple[str, float]:
+        """Request a token from the challenge's realm, which must be an allowed host."""
+        realm = httpx.URL(challenge.parameters.get("realm", ""))
+        _require_allowed(endpoint, realm)
+        # Some registries use their own scope names and require them in the token request.
+        scopes = [
+            challenge.parameters.get("scope", ""),
+            endpoint.repository and f"repository:{endpoint.repository}:pull",
+        ]
+        parameters = {"service": [challenge.parameters.get("service", "")], "scope": list(dict.fromkeys(scopes))}
+        parameters = {key: list(filter(None, values)) for key, values in parameters.items()}
+        if credentials is not None and credentials.is_identity_token:
+            form = {key: " ".join(values) for key, values in parameters.items()}
+            form |= {"grant_type": "refresh_token", "refresh_token": credentials.secret, "client_id": "fofoca"}
+            response = await self._send(endpoint.registry, "POST", realm, {}, form)
+        else:
+            headers = {"authorization": basic(credentials.username, credentials.secret)} if credentials else {}
+            response = await self._send(endpoint.registry, "GET", realm.copy_merge_params(parameters), headers)
+        try:
+            if response.status_code in RETRYABLE_STATUSES:
+                raise RegistryUnavailable(
+                    f"Registry {endpoint.address} is temporarily unable to issue a token (status "
+                    f"{response.status_code})."
+                )
+            if not response.is_success:
+                raise await self._refusal(endpoint, endpoint.repository, response)
+            token = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Token)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise RegistryRefused(
+                f"Registry {endpoint.address}: {realm.host} did not return a valid token: {error}."
+            ) from None
+        finally:
+            await response.aclose()
+        return f"Bearer {token.token or token.access_token}", max(0.0, min(token.expires_in, 3600.0) - 5.0)
+
+
+class _Token(msgspec.Struct):
+    token: str = ""
+    access_token: str = ""
+    expires_in: float = TOKEN_LIFE_S
+
+
+class _RegistryErrorDetail(msgspec.Struct):
+    message: str = ""
+    code: str = ""
+
+
+class _Errors(msgspec.Struct):
+    errors: list[_RegistryErrorDetail]
+
+
+def _address(registry: Registry) -> str:
+    return HUB_ADDRESS if registry.host == HUB else registry.host
+
+
+def _redirect_target(endpoint: _RegistryEndpoint, url: httpx.URL, response: httpx.Response) -> httpx.URL:
+    target = url.join(response.headers["location"])
+    _require_allowed(endpoint, target)
+    return target
+
+
+def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
+    """Raise RegistryRefused unless the registry may redirect to `target`."""
+    address = target.netloc.decode("ascii", "replace")
+    base_url = endpoint.url("")
+    secure = target.scheme == "https" or (endpoint.registry.plain_http and target.scheme == "http")
+    if secure and (target.netloc == base_url.netloc or endpoint.registry.may_redirect_to(address)):
+        return
+    where = f"{target.scheme}://{address}"[:200]
+    if not secure:
+        raise RegistryRefused(
+            f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed because it does not use "
+            "HTTPS."
+        )
+    raise RegistryRefused(
+        f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed. "
+        f"An operator can run `fofoca registry allow {endpoint.registry.host} --beside {address[:200]}`."
+    )
+
+
+async def _pause(endpoint: _RegistryEndpoint, response: httpx.Response, step: int, until_s: float) -> None:
+    """Wait for Retry-After, or back off exponentially. Raises RegistryUnavailable if the wait would pass `until_s`."""
+    requested_s = retry_after_s(response.headers.get("retry-after", ""), response.headers.get("date", ""))
+    pause_s = PAUSE_S * 2**step if requested_s is None else requested_s
+    reason = "too many requests" if response.status_code == TOO_MANY_REQUESTS else f"status {response.status_code}"
+    if trio.current_time() + pause_s > until_s:
+        raise RegistryUnavailable(
+            f"Registry {endpoint.address} is unavailable: {reason}. Try again in {pause_s:.0f} s."
+        )
+    log.info("waiting before retrying a registry request", registry=endpoint.address, why=reason, pause_s=pause_s)
+    await trio.sleep(pause_s)
+
+
+async def _build_refusal(
+    endpoint: _RegistryEndpoint, path: str, response: httpx.Response, helper: str
+) -> RegistryRefused:
+    """Build the error for a rejected request, including the registry's own message if it has one."""
+    host, status = endpoint.registry.host, response.status_code
+    try:
+        errors = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Errors).errors
+        detail = "; ".join(each.message or each.code for each in errors)[:300]
+    except (msgspec.DecodeError, UnicodeDecodeError, RegistryRefused, RegistryUnavailable):
+        detail = ""
+    detail = printable(detail) or f"status {status}"
+    if status in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
+        if helper:
+            return RegistryRefused(f"Registry {host} denied access ({detail}). Check the credential helper {helper}.")
+        login = f"as {endpoint.registry.user}" if endpoint.registry.user else "without credentials"
+        return RegistryRefused(f"Registry {host} denied access {login} ({detail}). Run `fofoca registry login {host}`.")
+    if status == httpx.codes.NOT_FOUND:
+        _, _, wanted = path.rpartition("/")
+        return RegistryRefused(
+            f"Image {endpoint.repository}{'@' if ':' in wanted else ':'}{wanted} not found in registry {host}."
+        )
+    return RegistryRefused(f"Registry {host} rejected the request for {endpoint.repository}/{path}: {detail}.")
+
+
+async def _read(response: httpx.Response, bytes_max: int) -> bytes:
+    content = bytearray()
+    try:
+        async for chunk in response.aiter_bytes():
+            content += chunk
+            if len(content) > bytes_max:
+                raise RegistryRefused(f"The response from registry {response.url.host} exceeds {bytes_max} bytes.")
+    except httpx.HTTPError as error:
+        raise RegistryUnavailable(
+            f"Cannot read the response from registry {response.url.host}: {first_message(error)}."
+        ) from error
+    return bytes(content)

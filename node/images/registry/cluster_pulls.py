@@ -1,0 +1,241 @@
+"""Pull an image from its registry once for the whole cluster. One node pulls it, and the others copy it from that node.
+
+When a job is accepted, its image is pinned to the registry's digest as `NAME[:TAG]@sha256:DIGEST`. A node that needs
+the image sends its request to the node that ranks highest for the digest under rendezvous hashing, so concurrent
+requests share one pull. If that node cannot pull the image, the next one is tried. The pull runs in the background, and
+the image's name is replicated once it is stored.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.errors import Busy, PeerError
+from node.images.archive import platforms
+from node.images.errors import FetchInterrupted, ImageError
+from node.images.reference import Origin, origin_of, parse_image_name, split_pin
+from node.images.registry.client import RegistryClient
+from node.images.registry.download import ImageDownload
+from node.images.registry.errors import RegistryRefused, RegistryUnavailable
+from node.images.store import Image, ImageStore
+from node.peers.rpc import Peers
+from scheduler.sites.rendezvous import rendezvous_choice
+
+METHOD = "image.pull"
+POLL_S, CALL_TIMEOUT_S = 1.0, 20.0
+PULLERS_MAX = 3
+PULLS_AT_ONCE_MAX = 3
+CONFIG_BYTES_MAX = 4 << 20
+RESOLVE_TIMEOUT_S = 5.0
+RESOLVED_TTL_S = 5.0
+"""How long a resolved tag is cached, as jobs are often submitted many at a time."""
+UNREACHABLE_CACHE_S = 15.0
+"""How long tag lookups skip a registry after it was unreachable."""
+
+log = logs.get("registries")
+
+PublishName = Callable[[Image, str, str], Awaitable[None]]
+"""Publishes an image's NAME:TAG and its registry digest to the cluster."""
+
+
+class _PullRequest(msgspec.Struct, frozen=True, array_like=True):
+    reference: str
+    platform: str
+
+
+class PullState(msgspec.Struct, frozen=True, array_like=True):
+    """The state of a pull.
+
+    `digest` is set once the content is stored. `refused` means that the pull would fail on other nodes too.
+    """
+
+    digest: str = ""
+    size_bytes: int = 0
+    stop_signal: str = ""
+    progress: str = ""
+    failure: str = ""
+    refused: bool = False
+
+
+_decode_request = msgspec.msgpack.Decoder(_PullRequest).decode
+_decode_state = msgspec.msgpack.Decoder(PullState).decode
+
+
+class _Pull:
+    """A pull in progress on this node."""
+
+    def __init__(self, download: ImageDownload) -> None:
+        self.download = download
+        self.finished = trio.Event()
+        self.state = PullState()
+
+
+class ClusterPulls:
+    """Runs this node's pulls and requests pulls from other nodes. Pulls progress only while `run` is running."""
+
+    def __init__(
+        self,
+        store: ImageStore,
+        client: RegistryClient,
+        peers: Peers,
+        alive: Callable[[], Sequence[str]],
+        publish_name: PublishName,
+    ) -> None:
+        self._store = store
+        self._client = client
+        self._peers = peers
+        self._alive = alive
+        self._publish_name = publish_name
+        self._pulls: dict[str, _Pull] = {}
+        self._resolved: dict[str, tuple[str, float]] = {}
+        self._unreachable: dict[str, tuple[str, float]] = {}
+        self._progress: dict[str, str] = {}
+        self._limiter = trio.CapacityLimiter(PULLS_AT_ONCE_MAX)
+        self._send, self._receive = trio.open_memory_channel[tuple[str, _Pull]](1_000)
+        peers.register(METHOD, self._on_pull)
+
+    async def run(self) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                async for reference, pull in self._receive:
+                    nursery.start_soon(self._run_pull, reference, pull)
+        finally:
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
+                await self._client.close()
+
+    def is_allowed(self, name: str) -> bool:
+        return self._client.is_allowed(origin_of(name))
+
+    async def pin(self, name: str, tag: str) -> str:
+        """Resolve a tag at its registry and return NAME:TAG@DIGEST. Raises RegistryRefused or RegistryUnavailable."""
+        key = f"{name}:{tag}"
+        digest, until_s = self._resolved.get(key, ("", 0.0))
+        if until_s < trio.current_time():
+            digest = await self._resolve(origin_of(name), tag)
+            now = trio.current_time()
+            self._resolved = {each: value for each, value in self._resolved.items() if value[1] >= now}
+            self._resolved[key] = digest, now + RESOLVED_TTL_S
+        return f"{key}@{digest}"
+
+    async def _resolve(self, origin: Origin, tag: str) -> str:
+        """Resolve a tag with a short timeout.
+
+        A failure is cached for `UNREACHABLE_CACHE_S`, so that an unreachable registry does not delay submissions.
+        """
+        failure, until_s = self._unreachable.get(origin.host, ("", 0.0))
+        if until_s > trio.current_time():
+            raise RegistryUnavailable(failure)
+        failure = f"Registry {origin.host} did not respond within {RESOLVE_TIMEOUT_S:g} s{self._client.node_suffix}."
+        try:
+            with trio.move_on_after(RESOLVE_TIMEOUT_S):
+                return await self._client.digest(origin, tag, RESOLVE_TIMEOUT_S)
+        except FetchInterrupted as error:
+            failure = str(error)
+        self._unreachable[origin.host] = failure, trio.current_time() + UNREACHABLE_CACHE_S
+        raise RegistryUnavailable(failure)
+
+    async def volumes(self, reference: str) -> tuple[str, ...]:
+        """Return the `VOLUME` paths of NAME[:TAG]@DIGEST without pulling its layers. Raises ImageError or OSError."""
+        name, _, digest = reference.partition("@")
+        with trio.move_on_after(RESOLVE_TIMEOUT_S), tempfile.TemporaryDirectory() as directory:
+            origin = origin_of(parse_image_name(name).name)
+            return await ImageDownload(self._client, origin, digest, Path(directory), CONFIG_BYTES_MAX).volumes()
+        raise RegistryUnavailable(f"The registry did not respond within {RESOLVE_TIMEOUT_S:g} s.")
+
+    def progress(self, reference: str) -> str:
+        return self._progress.get(reference, "")
+
+    async def wait_for(self, reference: str) -> PullState:
+        """Wait until some node has pulled the image, and return the final state. Raises ImageError on failure."""
+        failure: Exception = ImageError(f"No node can pull image {reference}.")
+        candidates = [self._peers.name, *self._alive()]
+        try:
+            for _ in range(min(PULLERS_MAX, len(candidates))):
+                node = rendezvous_choice(reference.rpartition("@")[2], candidates)
+                candidates.remove(node)
+                try:
+                    return await self._pull_on(node, reference)
+                except (PeerError, Busy, FetchInterrupted) as error:
+                    failure = error
+                    log.info("node failed to pull an image", image=reference, node=node, why=str(error))
+        finally:
+            self._progress.pop(reference, None)
+        raise failure if isinstance(failure, ImageError) else FetchInterrupted(str(failure))
+
+    async def _pull_on(self, node: str, reference: str) -> PullState:
+        request = _PullRequest(reference, str(platforms.host_platform()))
+        while True:
+            if node == self._peers.name:
+                state = await self._poll(reference)
+            else:
+                response = await self._peers.call(node, METHOD, msgspec.msgpack.encode(request), CALL_TIMEOUT_S)
+                state = _decode_state(response)
+            if state.failure:
+                raise (ImageError if state.refused else FetchInterrupted)(state.failure)
+            if state.digest:
+                return state
+            self._progress[reference] = f"{state.progress} (on {node})" if node != self._peers.name else state.progress
+
+    async def _on_pull(self, sender: str, payload: bytes) -> bytes:
+        request = _decode_request(payload)
+        if request.platform != str(platforms.host_platform()):
+            return msgspec.msgpack.encode(PullState(failure=f"Node {self._peers.name} runs a different platform."))
+        return msgspec.msgpack.encode(await self._poll(request.reference))
+
+    async def _poll(self, reference: str) -> PullState:
+        """Start a local pull if necessary, wait up to `POLL_S`, and return its state."""
+        key = pull_key(reference)
+        if (local_image := self._store.pulled(key)) is not None:
+            await trio.lowlevel.checkpoint()
+            return PullState(local_image.digest, local_image.size_bytes, local_image.stop_signal)
+        pull = self._pulls.get(key)
+        if pull is None:
+            pull = self._pulls[key] = _Pull(self._download(reference, key))
+            await self._send.send((reference, pull))
+        with trio.move_on_after(POLL_S):
+            await pull.finished.wait()
+            return pull.state
+        received_bytes, total_bytes = pull.download.progress
+        share = f": {min(99, 100 * received_bytes // total_bytes)} %" if total_bytes else ""
+        return PullState(progress=f"pulling image {split_pin(reference)[0]}{share}")
+
+    def _download(self, reference: str, key: str) -> ImageDownload:
+        name, digest = split_pin(reference)
+        origin = origin_of(parse_image_name(name).name)
+        return ImageDownload(self._client, origin, digest, self._store.pull_directory(key), self._store.pull_bytes_max)
+
+    async def _run_pull(self, reference: str, pull: _Pull) -> None:
+        key = pull_key(reference)
+        try:
+            async with self._limiter:
+                pull.state = await self._pull(reference, key, pull)
+        except ImageError as error:
+            refused = isinstance(error, RegistryRefused) or not isinstance(error, FetchInterrupted)
+            pull.state = PullState(failure=str(error), refused=refused)
+            log.warning("cannot pull an image", image=reference, why=str(error))
+        except OSError as error:
+            pull.state = PullState(failure=f"Cannot pull image {reference}: {error.strerror}.")
+            log.warning("cannot pull an image", image=reference, why=str(error))
+        finally:
+            del self._pulls[key]
+            pull.finished.set()
+
+    async def _pull(self, reference: str, key: str, pull: _Pull) -> PullState:
+        log.info("pulling image", image=reference)
+        config, layers = await pull.download.run(self._store.free_space)
+        image = await self._store.import_pulled(key, config, layers)
+        name = split_pin(reference)[0]
+        if ":" in name.rpartition("/")[2]:
+            await self._publish_name(image, str(parse_image_name(name)), reference.rpartition("@")[2])
+        return PullState(image.digest, image.size_bytes, image.stop_signal)
+
+
+def pull_key(reference: str) -> str:
+    """Return the store's key for a pulled image. It includes the platform because one digest may cover several."""
+    return f"{reference.rpartition('@')[2]} {platforms.host_platform()}"

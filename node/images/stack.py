@@ -1,0 +1,158 @@
+"""Resolve paths and users in a stack of images, as a container would.
+
+Symlink targets are controlled by the image's author, so they are never followed on the host. They are resolved within
+the stack instead.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from pathlib import Path
+
+import msgspec
+
+from node.images.archive.entries import CONTAINER_ID_MAX
+from node.images.archive.links import resolve_symlinks
+from node.images.config import EMPTY, ImageConfig
+from node.images.errors import ImageError
+
+PASSWD_BYTES_MAX = 1 << 20
+GROUPS_MAX = 64
+_NUMBER = re.compile(r"[0-9]{1,10}")
+
+
+class ContainerUser(msgspec.Struct, frozen=True):
+    """The user that a container's command runs as, inside the container."""
+
+    uid: int = 0
+    gid: int = 0
+    home: str = "/root"
+    groups: tuple[int, ...] = ()
+    """Supplementary group IDs."""
+
+
+class ImageStack(msgspec.Struct, frozen=True):
+    """A stack of root file systems, topmost first, with the topmost non-empty run configuration."""
+
+    roots: tuple[Path, ...]
+    config: ImageConfig = EMPTY
+    stop_signal: str = ""
+
+    def user(self, wanted: str = "") -> ContainerUser:
+        """Look up a user, by default the image's. This call blocks. Raises ImageError if the image has no such user."""
+        name = wanted or self.config.user
+        return find_user(self.roots, name) if name else ContainerUser()
+
+    def groups(self, wanted: tuple[str, ...]) -> tuple[int, ...]:
+        """Resolve group names or numbers to IDs. This call blocks. Raises ImageError if the image has no such group."""
+        return tuple(_id(f"Group {name!r}", _group(self.roots, name)) for name in wanted)
+
+    def is_systemd(self, command: str) -> bool:
+        """Return whether a command is systemd, or an `init` that links to it (unlike busybox's). This call blocks."""
+        if os.path.basename(command) == "init":
+            command = real_path(self.roots, command if "/" in command else "/sbin/init") or ""
+        return os.path.basename(command) == "systemd"
+
+
+def locate(roots: tuple[Path, ...], path: str) -> Path | None:
+    """Return the host path of a container path, or None if it does not exist. The result is never a symlink."""
+    real = real_path(roots, path)
+    return _topmost(roots, real) if real is not None else None
+
+
+def real_path(roots: tuple[Path, ...], path: str) -> str | None:
+    """Resolve the symlinks in a container path, which need not exist.
+
+    The result is relative to the root. Returns None for a symlink loop.
+    """
+
+    def target_at(entry_path: bytes) -> bytes | None:
+        topmost = _topmost(roots, os.fsdecode(entry_path))
+        return os.readlink(os.fsencode(topmost)) if topmost is not None and topmost.is_symlink() else None
+
+    real = resolve_symlinks(os.fsencode(path), target_at)
+    return None if real is None else os.fsdecode(real)
+
+
+def _topmost(roots: tuple[Path, ...], path: str) -> Path | None:
+    """Return the topmost entry at a resolved path. As in overlayfs, a file hides a directory in a lower image."""
+    parts = path.split("/") if path else []
+    for root in roots:
+        full = root
+        for part in parts[:-1]:
+            full = full / part
+            if os.path.lexists(full) and not _is_directory(full):
+                return None
+        full = root.joinpath(*parts)
+        if os.path.lexists(full):
+            return full
+    return None
+
+
+def merged_directories(roots: tuple[Path, ...], path: str) -> list[Path]:
+    """Return the directories that a container sees merged at a resolved path, topmost first."""
+    directories: list[Path] = []
+    for root in roots:
+        full = str(root)
+        for part in path.strip("/").split("/"):
+            full = f"{full}/{part}"
+            if not os.path.lexists(full):
+                break
+            if not stat.S_ISDIR(os.lstat(full).st_mode):
+                return directories
+        else:
+            directories.append(Path(full))
+    return directories
+
+
+def _is_directory(path: Path) -> bool:
+    return stat.S_ISDIR(path.lstat().st_mode)
+
+
+def find_user(roots: tuple[Path, ...], wanted: str) -> ContainerUser:
+    """Resolve `USER[:GROUP]`, given as names or numbers.
+
+    Without a group, the user gets all supplementary groups listed in /etc/group.
+    """
+    name, _, group = wanted.partition(":")
+    entries = _table(roots, "/etc/passwd")
+    entry = next((each for each in entries if name == each[0]), None)
+    if entry is None and _NUMBER.fullmatch(name):
+        entry = next((each for each in entries if each[2:3] == [name]), [name, "", name, "0", "", "/"])
+    if entry is None or len(entry) < 6:
+        raise ImageError(f"User {name!r} not found in the image's /etc/passwd.")
+    subject = f"User {wanted!r}"
+    gid = _id(subject, _group(roots, group) if group else entry[3])
+    groups = () if group else _groups_of(roots, entry[0], gid)
+    return ContainerUser(_id(subject, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
+
+
+def _groups_of(roots: tuple[Path, ...], name: str, gid: int) -> tuple[int, ...]:
+    listed = {each[2] for each in _table(roots, "/etc/group") if len(each) > 3 and name in each[3].split(",")}
+    groups = {int(each) for each in listed if _NUMBER.fullmatch(each)} - {gid}
+    return tuple(sorted(each for each in groups if each <= CONTAINER_ID_MAX))[:GROUPS_MAX]
+
+
+def _group(roots: tuple[Path, ...], name: str) -> str:
+    if _NUMBER.fullmatch(name):
+        return name
+    entry = next((each for each in _table(roots, "/etc/group") if each[0] == name and len(each) > 2), None)
+    if entry is None:
+        raise ImageError(f"Group {name!r} not found in the image's /etc/group.")
+    return entry[2]
+
+
+def _id(subject: str, text: str) -> int:
+    if not _NUMBER.fullmatch(text) or int(text) > CONTAINER_ID_MAX:
+        raise ImageError(f"{subject} has the invalid ID {text[:20]!r}. IDs must be between 0 and {CONTAINER_ID_MAX}.")
+    return int(text)
+
+
+def _table(roots: tuple[Path, ...], path: str) -> list[list[str]]:
+    file = locate(roots, path)
+    if file is None:
+        return []
+    with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), errors="replace") as opened:
+        return [line.split(":") for line in opened.read(PASSWD_BYTES_MAX).splitlines()]

@@ -1,0 +1,120 @@
+"""Stream a local directory or tar archive for upload as an image.
+
+The receiving node validates the content. Memory use is limited to a few chunks.
+"""
+
+from __future__ import annotations
+
+import bz2
+import lzma
+import os
+import sys
+import tarfile
+import threading
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from fofoca.tar.header import checksum_matches
+from node.base.errors import InvalidValue
+from node.images.archive.decompress import ZSTD
+
+CHUNK_BYTES = 256 * 1024
+_DECOMPRESSORS: dict[bytes, Callable[[], Any]] = {
+    b"\x1f\x8b": partial(zlib.decompressobj, wbits=31),
+    b"BZh": bz2.BZ2Decompressor,
+    b"\xfd7zXZ\x00": lzma.LZMADecompressor,
+}
+_SKIPPED_TYPES = (tarfile.CHRTYPE, tarfile.BLKTYPE)
+_CAPABILITY = "security.capability"
+
+
+def read(path: Path) -> Iterator[bytes]:
+    """Return the chunks of a tar of a directory, or of an existing tar archive. `-` means standard input.
+
+    Raises InvalidValue immediately if the path is neither.
+    """
+    try:
+        if path.is_dir():
+            os.listdir(path)
+            return _stream_directory(path)
+        source = sys.stdin.buffer if str(path) == "-" else path.open("rb")
+        first = source.read(CHUNK_BYTES)  # a pipe can only be read once
+        _check_archive(path, first)
+        return _stream_file(first, source, path)
+    except OSError as error:
+        raise _invalid_path(path, f"Cannot read the directory or tar archive: {error.strerror or error}.") from None
+
+
+def _invalid_path(path: Path, expected: str) -> InvalidValue:
+    return InvalidValue("path", str(path), expected)
+
+
+def _check_archive(path: Path, first: bytes) -> None:
+    """Raise InvalidValue if the file is clearly not a tar archive. The receiving node performs the full validation."""
+    if ZSTD.match(first):
+        return
+    if first.startswith(b"hsqs"):
+        raise _invalid_path(path, "This is a squashfs file. Unpack it with `unsquashfs` and import the directory.")
+    make = next((make for magic, make in _DECOMPRESSORS.items() if first.startswith(magic)), None)
+    try:
+        head = make().decompress(first, tarfile.BLOCKSIZE) if make else first[: tarfile.BLOCKSIZE]
+    except (zlib.error, lzma.LZMAError, OSError, ValueError) as error:
+        raise _invalid_path(path, f"The archive is damaged: {error}.") from None
+    if make and len(head) < tarfile.BLOCKSIZE:
+        if len(first) < CHUNK_BYTES:
+            raise _invalid_path(path, "The archive is truncated.")
+        return
+    if len(head) < tarfile.BLOCKSIZE or not checksum_matches(head):
+        raise _invalid_path(path, "Use a directory or a tar archive (uncompressed, gzip, bzip2, xz or zstd).")
+
+
+def _stream_file(first: bytes, source: BinaryIO, path: Path) -> Iterator[bytes]:
+    try:
+        with source:
+            yield first
+            while chunk := source.read(CHUNK_BYTES):
+                yield chunk
+    except OSError as error:
+        raise _invalid_path(path, f"Cannot read the file: {error.strerror or error}.") from None
+
+
+def _stream_directory(path: Path) -> Iterator[bytes]:
+    reader, writer = os.pipe()
+    errors: list[OSError] = []
+
+    def write() -> None:
+        try:
+            with os.fdopen(writer, "wb") as pipe, tarfile.open(fileobj=pipe, mode="w|", bufsize=CHUNK_BYTES) as tar:
+                tar.add(path, arcname=".", filter=partial(_normalize_entry, path))
+        except BrokenPipeError:
+            pass  # the reader stopped and reports its own error
+        except OSError as error:
+            errors.append(error)
+
+    thread = threading.Thread(target=write, daemon=True)
+    thread.start()
+    with os.fdopen(reader, "rb") as pipe:
+        while chunk := pipe.read(CHUNK_BYTES):
+            yield chunk
+    thread.join()
+    if errors:
+        detail = f"{errors[0].filename}: {errors[0].strerror}" if errors[0].filename else errors[0]
+        raise _invalid_path(path, f"All files must be readable and must not change during the upload ({detail}).")
+
+
+def _normalize_entry(root: Path, entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    """Skip devices, and assign the importing user's files to root in the image."""
+    if entry.type in _SKIPPED_TYPES:
+        return None
+    if os.geteuid() != 0 and entry.uid == os.geteuid():
+        entry.uid = entry.gid = 0
+    entry.uname = entry.gname = ""
+    if entry.isreg():
+        with suppress(OSError):  # most files have none
+            capability = os.getxattr(root / entry.name, _CAPABILITY, follow_symlinks=False)
+            entry.pax_headers = {f"SCHILY.xattr.{_CAPABILITY}": capability.decode("utf-8", "surrogateescape")}
+    return entry

@@ -1,0 +1,106 @@
+"""Deletes conntrack entries of UDP flows that lead to the wrong destination.
+
+The kernel translates only the first packet of a flow, and a UDP flow lasts as long as packets arrive. A client that
+keeps sending from one port would therefore never reach an instance that started later. The messages are defined in
+linux/netfilter/nfnetlink_conntrack.h.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import product
+from typing import NamedTuple
+
+from node.network.netlink import ACKNOWLEDGED, DUMP, NETFILTER, attributes, query_netlink
+
+_GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2
+_NESTED = 1 << 15
+_ORIGINAL, _REPLY, _FILTER = 1, 2, 25
+_IP, _PROTOCOL = 1, 2
+_SOURCE_PORT, _DESTINATION_PORT = 2, 3
+_ORIGINAL_FLAGS, _BY_PROTOCOL_AND_DESTINATION_PORT = 1, 0b101000
+_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL = 2, 0b1001
+
+Endpoint = tuple[str, int]
+
+
+class _Flow(NamedTuple):
+    """A tracked UDP flow."""
+
+    destination: Endpoint
+    """Where the client sends its packets."""
+    backend: Endpoint
+    """Where they arrive after translation."""
+    key: bytes
+    """The body of the request that deletes the flow."""
+
+
+def delete_udp_flows(backends: Collection[Endpoint]) -> None:
+    """Delete the flows that lead to these backends. Port 0 matches every port. Raises OSError."""
+    for address in {address for address, _ in backends}:
+        packed = ip_address(address).packed
+        family, source_kind = (socket.AF_INET, 1) if len(packed) == 4 else (socket.AF_INET6, 3)
+        source = _attribute(_IP | _NESTED, _attribute(source_kind, packed))
+        wanted = _attribute(_REPLY | _NESTED, source + _udp()) + _filter(_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL)
+        for flow in _flows(family, wanted):
+            if flow.backend in backends or (flow.backend[0], 0) in backends:
+                _delete(flow)
+
+
+def forget_misdirected(ports: Mapping[int, Collection[Endpoint]]) -> None:
+    """Delete the flows to this host's UDP ports that lead to none of the port's backends. Raises OSError."""
+    for (port, backends), family in product(ports.items(), (socket.AF_INET, socket.AF_INET6)):
+        wanted = _attribute(_ORIGINAL | _NESTED, _udp(_attribute(_DESTINATION_PORT, port.to_bytes(2, "big"))))
+        for flow in _flows(family, wanted + _filter(_ORIGINAL_FLAGS, _BY_PROTOCOL_AND_DESTINATION_PORT)):
+            if flow.destination[1] == port and flow.backend not in backends and _is_local(family, flow.destination[0]):
+                _delete(flow)
+
+
+def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
+    """Yield tracked UDP flows. Kernels before 5.8 ignore the filter `wanted`, so callers must check each flow."""
+    head = struct.pack("=BBH", family, 0, 0)
+    source, destination = (1, 2) if family == socket.AF_INET else (3, 4)
+
+    def endpoint(parts: Mapping[int, bytes], address: int, port: int) -> Endpoint:
+        return str(ip_address(_nested(parts[_IP])[address])), int.from_bytes(_nested(parts[_PROTOCOL])[port], "big")
+
+    for message in [*query_netlink(NETFILTER, _GET, DUMP, head + wanted)]:
+        tuples = _nested(message[4:])
+        original, reply = _nested(tuples[_ORIGINAL]), _nested(tuples[_REPLY])
+        if _nested(original[_PROTOCOL])[1][0] == socket.IPPROTO_UDP:
+            key = head + _attribute(_ORIGINAL | _NESTED, tuples[_ORIGINAL])
+            yield _Flow(endpoint(original, destination, _DESTINATION_PORT), endpoint(reply, source, _SOURCE_PORT), key)
+
+
+def _delete(flow: _Flow) -> None:
+    with suppress(FileNotFoundError):  # The flow has expired in the meantime.
+        list(query_netlink(NETFILTER, _DELETE, ACKNOWLEDGED, flow.key))
+
+
+def _is_local(family: int, address: str) -> bool:
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((address, 0))
+        except OSError:
+            return False
+    return True
+
+
+def _udp(ports: bytes = b"") -> bytes:
+    return _attribute(_PROTOCOL | _NESTED, _attribute(1, bytes([socket.IPPROTO_UDP])) + ports)
+
+
+def _filter(direction: int, flags: int) -> bytes:
+    return _attribute(_FILTER | _NESTED, _attribute(direction, struct.pack("=I", flags)))
+
+
+def _nested(content: bytes) -> dict[int, bytes]:
+    return {kind & ~_NESTED: value for kind, value in attributes(content)}
+
+
+def _attribute(kind: int, value: bytes) -> bytes:
+    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)

@@ -1,0 +1,284 @@
+"""The containers' DNS resolver. It resolves the names of tasks and services and forwards all other queries.
+
+The resolver listens on the bridges and identifies the requester by its source address, which containers cannot forge
+(see `rules.py`). Concurrent queries and connections are limited per container and in total, and one owner cannot starve
+another (see `fair_slots.py`). Forwarded queries have a timeout. While the agent restarts, queries go unanswered for a
+second or two and stub resolvers retry.
+
+The ranks of a gang start together and look each other up immediately, so the resolver waits briefly for a missing name
+in the requester's own job. If the member is still missing, perhaps because its image is being fetched, the response is
+SERVFAIL. Stub resolvers retry after SERVFAIL but treat NXDOMAIN as final.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, suppress
+from ipaddress import ip_address
+
+import trio
+
+from node.network.dns import messages
+from node.network.dns.fair_slots import FairSlots
+from node.network.dns.forwarder import PORT, Forwarder, receive_message, send_message
+from node.network.dns.messages import Question
+from node.network.dns.names import (
+    NameQuery,
+    Requester,
+    TaskAddresses,
+    find,
+    is_cluster_name,
+    parse,
+    parse_service,
+    parse_tasks,
+)
+from node.network.dns.search_domains import RESOLV_CONF
+from node.network.dns.service_names import ServiceNames
+
+FALLBACK_PORTS = range(61_053, 61_063)
+"""Fallback ports for when a host program has bound `PORT` on all addresses.
+
+They lie above the published and ephemeral ports.
+"""
+SERVICE_TTL_S = 1
+"""The TTL is short because instances start and stop frequently."""
+QUERIES_MAX, QUERIES_PER_CONTAINER_MAX = 512, 64
+STREAMS_MAX, STREAMS_PER_CONTAINER_MAX = 256, 32
+WAIT_S = 2.5
+"""Must be shorter than the retry timeout of a container's stub resolver (node/containers/runtime/lxc/network.py)."""
+POLL_S = 0.1
+STREAM_TIMEOUT_S = 10.0
+"""A TCP connection is closed when no query has arrived for this long."""
+PIPELINED_MAX = 4
+"""How many queries of one TCP connection are processed concurrently."""
+STREAM_BYTES_MAX = 65_535
+
+_Opened = list[tuple[trio.socket.SocketType, trio.SocketListener]]
+
+
+class Resolver:
+    """The DNS server for this node's containers.
+
+    `requester_at` returns the local container with a given address. `tasks_of` yields running tasks, including at least
+    those that match a query.
+    """
+
+    def __init__(
+        self,
+        requester_at: Callable[[str], Requester | None],
+        tasks_of: Callable[[NameQuery], Iterable[TaskAddresses]],
+        upstream: Callable[[], Sequence[str]],
+        services: ServiceNames,
+    ) -> None:
+        self._services = services
+        self._requester_at = requester_at
+        self._tasks_of = tasks_of
+        self._upstream = upstream
+        self._queries = FairSlots(QUERIES_MAX, QUERIES_PER_CONTAINER_MAX)
+        self._streams = FairSlots(STREAMS_MAX, STREAMS_PER_CONTAINER_MAX)
+        self._forwarder = Forwarder()
+
+    async def listen(self, addresses: Sequence[str], nursery: trio.Nursery) -> int:
+        """Start serving on `addresses` over UDP and TCP, and return the port.
+
+        A fallback port is used if a host program has bound `PORT`. Raises OSError if an address cannot be bound.
+        """
+        port, opened = await _open_free(addresses)
+        for datagrams, listener in opened:
+            nursery.start_soon(self._serve_datagrams, datagrams, nursery)
+            nursery.start_soon(self._serve_streams, listener, nursery)
+        return port
+
+    async def resolve(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
+        """Return the response to a query, or None if the query is malformed, has an unknown source or exceeds the
+        limits.
+        """
+        requester, question = self._requester_at(source), messages.parse(message)
+        if requester is None or question is None:
+            return None
+        scope = trio.CancelScope()
+        slot = self._queries.acquire(requester.owner, source, scope.cancel)
+        if slot is None:
+            return None
+        try:
+            with scope:
+                if is_cluster_name(question.name):
+                    return await self._resolve_local(question, requester, bytes_max)
+                return self._resolve_instances(question, requester, bytes_max) or await self._forward(
+                    question, message, bytes_max
+                )
+            return None  # preempted by another query
+        finally:
+            self._queries.release(slot)
+
+    async def _resolve_local(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
+        query = parse(question.name) or requester.member_on(question.name)
+        if query is None:
+            return await self._resolve_service(question, requester, bytes_max)
+        if addresses := await self._addresses(query, requester):
+            return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max)
+        return messages.build_response(
+            question, messages.SERVER_FAILED if requester.is_gang_member(query) else messages.NO_NAME
+        )
+
+    def _resolve_instances(self, question: Question, requester: Requester, bytes_max: int) -> bytes | None:
+        """Answer `tasks.NAME` if the requester has a service with that name. Otherwise return None."""
+        query = parse_tasks(question.name)
+        query = query and self._services.qualify(query, requester)
+        if query is None or not self._services.exists(query, requester.owner):
+            return None
+        addresses = self._services.instance_addresses(query, requester.owner)
+        return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max)
+
+    async def _resolve_service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
+        query, owner = parse_service(question.name), requester.owner
+        deadline = trio.current_time() + WAIT_S
+        while query is not None and not self._services.is_ready:
+            if trio.current_time() >= deadline:
+                return messages.build_response(question, messages.SERVER_FAILED)
+            await trio.sleep(POLL_S)
+        query = query and self._services.qualify(query, requester)
+        if query is None or not self._services.exists(query, owner):
+            return messages.build_response(question, messages.NO_NAME)
+        if question.kind == messages.SRV:
+            targets = self._services.targets(query, owner)
+            return messages.build_srv_response(question, targets, bytes_max, SERVICE_TTL_S)
+        addresses = self._services.addresses(query, owner)
+        return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max, SERVICE_TTL_S)
+
+    async def _addresses(self, query: NameQuery, requester: Requester) -> list[str]:
+        deadline = trio.current_time() + (WAIT_S if requester.may_exist_soon(query) else 0.0)
+        while True:
+            addresses = find(query, requester.owner, self._tasks_of(query))
+            if addresses or trio.current_time() >= deadline:
+                return addresses
+            await trio.sleep(POLL_S)
+
+    async def _forward(self, question: Question, message: bytes, bytes_max: int) -> bytes:
+        upstream = self._upstream()
+        response = await self._forwarder.forward(upstream, message, tcp=bytes_max > messages.DATAGRAM_BYTES_MAX)
+        code = messages.SERVER_FAILED if upstream else messages.REFUSED
+        return response or messages.build_response(question, code)
+
+    async def _serve_datagrams(self, socket: trio.socket.SocketType, nursery: trio.Nursery) -> None:
+        async def reply(message: bytes, source: tuple[str, int]) -> None:
+            resolve = await self.resolve(message, source[0], messages.DATAGRAM_BYTES_MAX)
+            if resolve is not None:
+                with suppress(OSError):
+                    await socket.sendto(resolve, source)
+
+        with socket:
+            while True:
+                try:
+                    message, source = await socket.recvfrom(4096)
+                except OSError:
+                    continue  # an earlier response was undeliverable
+                nursery.start_soon(reply, message, source)
+
+    async def _serve_streams(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
+        async def handle(stream: trio.SocketStream) -> None:
+            async with stream:
+                # the client may have disconnected
+                with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+                    await self._handle_stream(stream, stream.socket.getpeername()[0])
+
+        await trio.serve_listeners(handle, [listener], handler_nursery=nursery)
+
+    async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
+        requester, scope = self._requester_at(source), trio.CancelScope()
+        slot = self._streams.acquire(requester.owner, source, scope.cancel) if requester is not None else None
+        if slot is None:
+            return
+        try:
+            with scope:
+                await self._answer_pipelined(stream, source)
+        finally:
+            self._streams.release(slot)
+
+    async def _answer_pipelined(self, stream: trio.SocketStream, source: str) -> None:
+        """Answer all queries of a TCP connection (RFC 7766). glibc sends its A and AAAA queries over one connection."""
+        slots, sending = trio.Semaphore(PIPELINED_MAX), trio.Lock()
+
+        async def reply(message: bytes) -> None:
+            response = await self.resolve(message, source, STREAM_BYTES_MAX)
+            if response is None:
+                nursery.cancel_scope.cancel()
+                return
+            try:
+                async with sending:
+                    await send_message(stream, response)
+            except trio.BrokenResourceError:  # The client has disconnected.
+                nursery.cancel_scope.cancel()
+            slots.release()
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                nursery.cancel_scope.deadline = trio.current_time() + STREAM_TIMEOUT_S
+                await slots.acquire()
+                try:
+                    message = await receive_message(stream)
+                except trio.BrokenResourceError:
+                    break
+                if not message:
+                    break
+                nursery.start_soon(reply, message)
+
+
+async def _open_free(addresses: Sequence[str]) -> tuple[int, _Opened]:
+    for port in (PORT, *FALLBACK_PORTS):
+        try:
+            return port, await _open(addresses, port)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    raise OSError(errno.EADDRINUSE, f"Ports {PORT} and {FALLBACK_PORTS[0]} to {FALLBACK_PORTS[-1]} are all in use.")
+
+
+async def _open(addresses: Iterable[str], port: int) -> _Opened:
+    """Bind `port` for UDP and TCP on all `addresses`, or on none of them. Raises OSError on failure."""
+    opened = []
+    with ExitStack() as undo:
+        for address in addresses:
+            family = trio.socket.AF_INET6 if ":" in address else trio.socket.AF_INET
+            datagrams = undo.enter_context(trio.socket.socket(family, trio.socket.SOCK_DGRAM))
+            await datagrams.bind((address, port))
+            (listener,) = await trio.open_tcp_listeners(port, host=address)
+            undo.callback(listener.socket.close)
+            opened.append((datagrams, listener))
+        undo.pop_all()
+    return opened
+
+
+class HostNameservers:
+    """The DNS servers in the host's resolv.conf.
+
+    The file is reread when it changes, for example after a VPN connects.
+    """
+
+    def __init__(self, local_addresses: Iterable[str]) -> None:
+        self._local_addresses = frozenset(local_addresses)
+        self._read_at = -1
+        self._servers: list[str] = []
+
+    def __call__(self) -> list[str]:
+        """Return the host's DNS servers, which may be none."""
+        try:
+            changed_at = RESOLV_CONF.stat().st_mtime_ns
+            if changed_at != self._read_at:
+                self._servers = upstream_of(RESOLV_CONF.read_text(errors="replace"), self._local_addresses)
+                self._read_at = changed_at
+        except FileNotFoundError:
+            self._servers = []
+        return self._servers
+
+
+def upstream_of(text: str, local_addresses: Iterable[str]) -> list[str]:
+    """Return the servers in a resolv.conf, excluding this resolver's own addresses."""
+    servers = []
+    for line in text.splitlines():
+        words = line.split()
+        if words[:1] == ["nameserver"] and len(words) > 1 and words[1] not in local_addresses:
+            with suppress(ValueError):
+                servers.append(str(ip_address(words[1])))
+    return servers[:3]

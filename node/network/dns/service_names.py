@@ -1,0 +1,154 @@
+"""Resolve service names for containers.
+
+A service name resolves to the service's virtual address, and an instance name to the instance's reachable addresses.
+Responses with several instances are shuffled, because most programs use the first one.
+"""
+
+from __future__ import annotations
+
+import random
+import socket
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+
+from msgspec.structs import replace
+
+from node.network.dns.messages import SrvTarget
+from node.network.dns.names import DOMAIN, Requester, ServiceQuery
+from node.network.routes import has_route_to
+from node.network.services.service_ports import backends_of
+from scheduler.model.service import Instance, service_key
+from scheduler.model.user_names import dns_name
+
+TARGETS_MAX = 12
+"""The number of instances that fit in a datagram together with their addresses."""
+
+Served = Sequence[tuple[str, Instance]]
+ServicesNamed = Callable[[str], Iterable[tuple[str, Served]] | None]
+"""Returns the owner and the ready instances, with their nodes, of each service with a name.
+
+Returns None until services are known.
+"""
+
+
+AddressOf = Callable[[str], str]
+"""Returns a service's address, given its key."""
+ExpandName = Callable[[str, str], str]
+"""Returns the full name of the service to which a local container refers by a name, or "" if there is none."""
+
+
+class ServiceNames:
+    """Resolves service names on the node `me`.
+
+    `routed` means that remote containers are reachable at their own addresses.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        services_named: ServicesNamed,
+        address_of: AddressOf,
+        expand_name: ExpandName = lambda container, name: name,
+        *,
+        routed: bool = True,
+    ) -> None:
+        self._me = me
+        self._services_named = services_named
+        self._address_of = address_of
+        self._routed = routed
+        self._expand_name = expand_name
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the agent has received the list of services since it started."""
+        return self._services_named("") is not None
+
+    def qualify(self, query: ServiceQuery, requester: Requester) -> ServiceQuery:
+        """Return the query with the full service name. Within a project, services can be addressed by short names."""
+        if query.owner not in (None, dns_name(requester.owner)):
+            return query
+        return replace(query, name=self._expand_name(requester.container, query.name))
+
+    def exists(self, query: ServiceQuery, requester_owner: str) -> bool:
+        return any(True for _ in self._matching(query, requester_owner))
+
+    def addresses(self, query: ServiceQuery, requester_owner: str) -> list[str]:
+        """Return the service's virtual address, or an instance's addresses if the query names one instance."""
+        if query.job:
+            return self.instance_addresses(query, requester_owner)
+        return [self._address_of(service_key(owner, query.name)) for owner, _ in self._matching(query, requester_owner)]
+
+    def instance_addresses(self, query: ServiceQuery, requester_owner: str) -> list[str]:
+        """Return the addresses at which the requester can reach the ready instances that the query selects."""
+        return [
+            address
+            for _, served in self._matching(query, requester_owner)
+            for node, each in served
+            for address in self._reachable_addresses(node, each)
+        ]
+
+    def targets(self, query: ServiceQuery, requester_owner: str) -> list[SrvTarget]:
+        """Return the SRV targets of the instances for the published ports that the query selects."""
+        instances = [(owner, *each) for owner, served in self._matching(query, requester_owner) for each in served]
+        random.shuffle(instances)
+        return [
+            SrvTarget(f"job-{each.id.job}.{query.name}.{dns_name(owner)}.{DOMAIN}", port, tuple(addresses))
+            for owner, node, each in instances[:TARGETS_MAX]
+            for port, addresses in self._addresses_by_port(query, node, each).items()
+        ]
+
+    # --- internals
+
+    def _matching(self, query: ServiceQuery, requester_owner: str) -> Iterator[tuple[str, Served]]:
+        """Yield the one service that the query selects, if the requester may see it.
+
+        Several users can have the same DNS name. The requester takes precedence, then the user with exactly that name.
+        """
+        services = dict(self._services_named(query.name) or ())
+        if query.owner in (None, dns_name(requester_owner)):
+            owner = requester_owner
+        else:
+            owners = (each for each in services if dns_name(each) == query.owner)
+            owner = min(owners, key=lambda each: (each != query.owner, each), default="")
+        seen = [(node, each) for node, each in services.get(owner, ()) if owner == requester_owner or each.open]
+        if seen or (owner == requester_owner and owner in services):
+            yield owner, [each for each in seen if query.job in (0, each[1].id.job)]
+
+    def _reachable_addresses(self, node: str, instance: Instance) -> Iterator[str]:
+        """Yield one address per IP version from the first interface, since the requester may not be in other
+        networks.
+        """
+        is_remote = node != self._me
+        addresses = [each.address for each in instance.ports] if is_remote and not self._routed else instance.addresses
+        for six in (False, True):
+            usable = (
+                each
+                for each in addresses
+                if each and (":" in each) == six and not (is_remote and not has_route_to(each))
+            )
+            yield from islice(usable, 1)
+
+    def _addresses_by_port(self, query: ServiceQuery, node: str, instance: Instance) -> dict[int, list[str]]:
+        by_port: dict[int, list[str]] = {}
+        wanted = _ports(query, instance)
+        for (protocol, port), (address, at) in backends_of(instance, is_local=node == self._me):
+            if (protocol, port) in wanted and (node == self._me or has_route_to(address)):
+                by_port.setdefault(at, []).append(address)
+        return by_port
+
+
+def _ports(query: ServiceQuery, instance: Instance) -> list[tuple[str, int]]:
+    """Return the published ports that a query selects.
+
+    A port is selected by number or by well-known name. An unmatched name selects the first port, and a query without a
+    port selects all.
+    """
+    ports = [each for each in instance.ports if query.protocol in ("", each.protocol)]
+    if query.port:
+        number = int(query.port) if query.port.isdecimal() else 0
+        with suppress(OSError):
+            number = number or socket.getservbyname(query.port, query.protocol)
+        named = [each for each in ports if number in (each.port, each.container_port)]
+        ports = named[:1] if named or query.port.isdecimal() else ports[:1]
+    return [(each.protocol, each.port) for each in ports]

@@ -1,0 +1,72 @@
+"""Persist the last known state of the cluster's network: node pools, node addresses and service routes.
+
+Containers outlive their agent. Without this state, a restarted agent would load rules that omit the other nodes until
+gossip converges. Packets from containers to other nodes would then leave with this host's address, which other nodes
+trust.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from node.network.pools import PortKey
+from node.network.services.service_addresses import AddressRoutes
+from node.network.services.service_ports import Routes, ServiceRoute
+
+FILE, ROUTES_FILE, ADDRESSES_FILE, SEPARATION_FILE = "cluster", "services", "addresses", "separation"
+"""These files share a directory with the containers' records, whose names end in .json."""
+T = TypeVar("T")
+
+
+class KnownCluster(msgspec.Struct, frozen=True):
+    """The cluster's container pools and host addresses, both IPv4 and IPv6."""
+
+    pools: frozenset[str] = frozenset()
+    hosts: frozenset[str] = frozenset()
+
+
+def read(directory: Path) -> tuple[KnownCluster, Routes, AddressRoutes]:
+    """Load the saved cluster state, port routes and address routes. A missing or corrupt file counts as empty."""
+    routes = _load(directory / ROUTES_FILE, list[tuple[PortKey, ServiceRoute]])
+    addresses = _load(directory / ADDRESSES_FILE, AddressRoutes)
+    return _load(directory / FILE, KnownCluster) or KnownCluster(), dict(routes or ()), addresses or {}
+
+
+def _load(path: Path, type_: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=type_)
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return None
+
+
+def write(directory: Path, known: KnownCluster) -> None:
+    """Save the cluster state atomically. Raises OSError on failure.
+
+    The file is not synced, because containers do not survive a host crash either.
+    """
+    _replace(directory, FILE, msgspec.json.encode(known))
+
+
+def write_services(directory: Path, routes: Routes, addresses: AddressRoutes) -> None:
+    """Save the port routes and address routes, each atomically and without syncing. Raises OSError on failure."""
+    _replace(directory, ROUTES_FILE, msgspec.json.encode(list(routes.items())))
+    _replace(directory, ADDRESSES_FILE, msgspec.json.encode(addresses))
+
+
+def read_separation(directory: Path) -> frozenset[tuple[str, str]]:
+    return _load(directory / SEPARATION_FILE, frozenset[tuple[str, str]]) or frozenset()
+
+
+def write_separation(directory: Path, pairs: frozenset[tuple[str, str]]) -> None:
+    """Save the pairs of addresses that Compose networks keep apart. Raises OSError on failure."""
+    _replace(directory, SEPARATION_FILE, msgspec.json.encode(pairs))
+
+
+def _replace(directory: Path, name: str, content: bytes) -> None:
+    scratch = directory / f"{name}.tmp"
+    scratch.write_bytes(content)
+    os.replace(scratch, directory / name)

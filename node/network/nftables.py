@@ -1,0 +1,64 @@
+"""Load nftables rules, using libnftables in this process if it is installed.
+
+The library is about 40 times cheaper than running `nft`. Each script is applied atomically.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import shutil
+import subprocess
+import threading
+from contextlib import suppress
+
+from node.network.bridges import RulesRefused
+
+LIBRARY = "libnftables.so.1"
+TIMEOUT_S = 30
+ERROR_LENGTH_MAX = 400
+
+
+class Nftables:
+    """Runs scripts as `nft -f` would, one at a time. Each call blocks for a few hundred microseconds."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._library, self._context = _open_library()
+
+    def run(self, text: str) -> None:
+        """Apply a script atomically. Raises RulesRefused with the first error."""
+        error_text = self._run_with_library(text) if self._library is not None else _run_with_command(text)
+        if error_text is not None:
+            raise RulesRefused(f"nftables rejected a rule: {' '.join(error_text.split())[:ERROR_LENGTH_MAX]}")
+
+    def _run_with_library(self, text: str) -> str | None:
+        assert self._library is not None
+        with self._lock:
+            failed = self._library.nft_run_cmd_from_buffer(self._context, text.encode())
+            error_text = self._library.nft_ctx_get_error_buffer(self._context)
+        return error_text.decode(errors="replace") if failed else None
+
+
+def _open_library() -> tuple[ctypes.CDLL | None, int | None]:
+    with suppress(OSError, AttributeError):
+        library = ctypes.CDLL(LIBRARY)
+        library.nft_ctx_new.restype = ctypes.c_void_p
+        library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
+        for name in ("nft_ctx_buffer_error", "nft_ctx_buffer_output", "nft_ctx_get_error_buffer"):
+            getattr(library, name).argtypes = [ctypes.c_void_p]
+        library.nft_run_cmd_from_buffer.argtypes = [ctypes.c_void_p, ctypes.c_char_p]
+        context = library.nft_ctx_new(0)
+        if context:
+            library.nft_ctx_buffer_error(context)
+            library.nft_ctx_buffer_output(context)
+            return library, context
+    return None, None
+
+
+def _run_with_command(text: str) -> str | None:
+    if shutil.which("nft") is None:
+        return "neither libnftables nor nft is installed. Install the nftables package."
+    done = subprocess.run(
+        ["nft", "-f", "-"], input=text, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+    return done.stderr or "nft failed" if done.returncode else None

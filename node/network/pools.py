@@ -1,0 +1,172 @@
+"""Allocate container addresses and host ports. This module performs no I/O, and `records.py` persists the result.
+
+A released address is quarantined before it is reused, because neighbours may still cache its previous MAC address and
+clients may still have connections to it. A container's IPv6 address has the same offset in its pool as its IPv4
+address, so one record covers both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
+from typing import NamedTuple
+
+from node.network.bridges import NetworkError, PoolExhausted
+
+QUARANTINE_S = 10.0
+QUARANTINE_MIN_S = 3.0
+"""The minimum quarantine, which applies even if no other address is free.
+
+By then other nodes have learned that the previous holder is gone (node/network/known_cluster.py).
+"""
+
+
+class AddressRange(NamedTuple):
+    """An IPv4 network and an optional IPv6 network. The first address of each belongs to the bridge."""
+
+    network: IPv4Network
+    network6: IPv6Network | None = None
+
+    @classmethod
+    def parse(cls, network: str, network6: str = "") -> AddressRange:
+        """Parse networks such as "10.77.1.0/24" and "fd77:0:0:1::/64". Raises NetworkError if either is invalid."""
+        try:
+            four, six = ip_network(network), ip_network(network6) if network6 else None
+        except ValueError as error:
+            raise NetworkError(f"The address pool {network} {network6} is not valid: {error}.") from None
+        if not isinstance(four, IPv4Network) or four.num_addresses < 4:
+            raise NetworkError(f"The address pool {network} is not valid. Use an IPv4 network of size /30 or larger.")
+        if six is not None and (not isinstance(six, IPv6Network) or six.num_addresses < four.num_addresses):
+            raise NetworkError(
+                f"The address pool {network6} is not valid. Use an IPv6 network at least as large as {network}."
+            )
+        return cls(four, six)
+
+    @property
+    def gateway(self) -> str:
+        return str(self.network[1])
+
+    @property
+    def gateway6(self) -> str:
+        """The bridge's IPv6 address, or "" without IPv6."""
+        return str(self.network6[1]) if self.network6 else ""
+
+    @property
+    def gateways(self) -> tuple[str, ...]:
+        """The bridge's addresses in CIDR notation."""
+        four = f"{self.gateway}/{self.network.prefixlen}"
+        return (four, f"{self.gateway6}/{self.network6.prefixlen}") if self.network6 else (four,)
+
+    def address6(self, address: str) -> str:
+        """Return the IPv6 address that corresponds to an IPv4 address, or "" without IPv6."""
+        return str(self.network6[int(IPv4Address(address)) - int(self.network[0])]) if self.network6 else ""
+
+
+class AddressPool:
+    """Allocates a network's addresses in round-robin order, so that a released address is reused as late as
+    possible.
+    """
+
+    def __init__(self, range_: AddressRange, held: Mapping[str, str], quarantined: Mapping[str, float]) -> None:
+        """`held` maps holders to addresses. `quarantined` maps addresses to the time at which they may be reused."""
+        self.range = range_
+        self._held = {name: int(IPv4Address(address)) for name, address in held.items()}
+        self._quarantined = {int(IPv4Address(address)): until_s for address, until_s in quarantined.items()}
+        self._taken = set(self._held.values()) | {int(range_.network[1])}
+        self._next = max((*self._held.values(), *self._quarantined), default=int(range_.network[1])) + 1
+
+    def allocate(self, name: str, now_s: float) -> str:
+        """Allocate an address for `name`, or return its existing one. Raises PoolExhausted if none is free."""
+        if name not in self._held:
+            address = self._find_free(now_s)
+            self._held[name] = address
+            self._taken.add(address)
+            self._quarantined.pop(address, None)
+            self._next = address + 1
+        return str(IPv4Address(self._held[name]))
+
+    def release(self, name: str, now_s: float) -> str | None:
+        """Release and quarantine the address of `name`, and return it. Idempotent."""
+        address = self._held.pop(name, None)
+        if address is None:
+            return None
+        self._taken.discard(address)
+        self._quarantined[address] = now_s + QUARANTINE_S
+        return str(IPv4Address(address))
+
+    def free_count(self, now_s: float) -> int:
+        """Return the number of addresses that `allocate` could return now."""
+        reusable_until_s = now_s + QUARANTINE_S - QUARANTINE_MIN_S
+        resting = sum(until_s > reusable_until_s for until_s in self._quarantined.values())
+        return max(0, self.range.network.num_addresses - 2 - len(self._taken) - resting)
+
+    def _find_free(self, now_s: float) -> int:
+        first, count = int(self.range.network[1]), self.range.network.num_addresses - 2
+        for step in range(count):
+            candidate = first + (self._next - first + step) % count
+            if candidate not in self._taken and self._quarantined.get(candidate, now_s) <= now_s:
+                return candidate
+        longest = min(self._quarantined, key=self._quarantined.__getitem__, default=None)
+        if longest is not None and self._quarantined[longest] - now_s <= QUARANTINE_S - QUARANTINE_MIN_S:
+            return longest
+        quarantined = sum(until_s > now_s for until_s in self._quarantined.values())
+        rest = f", and {quarantined} will be available again in a few seconds" if quarantined else ""
+        raise PoolExhausted(
+            f"No address is free in {self.range.network}: {len(self._held)} are in use by containers{rest}."
+        )
+
+
+PortKey = tuple[str, int]
+"""A protocol and a host port."""
+
+
+class PortPool:
+    def __init__(self, allowed: range, dynamic: range, held: Iterable[PortKey]) -> None:
+        """`allowed` holds the ports that users may request.
+
+        `dynamic` holds the ports that the node assigns automatically.
+        """
+        self._allowed = allowed
+        self._dynamic = dynamic
+        self._held = set(held)
+        self._next = 0
+
+    def allocate(
+        self, protocol: str, wanted: int, in_use: Iterable[PortKey] = (), services: Collection[PortKey] = ()
+    ) -> int:
+        """Allocate the port `wanted`, or a dynamic port if `wanted` is 0. Raises NetworkError if that is impossible.
+
+        `in_use` lists the ports on which the host listens. `services` lists the ports of services, which are reserved
+        on every node.
+        """
+        busy = self._held | set(in_use) | set(services)
+        if wanted:
+            if wanted not in self._allowed:
+                bounds = f"{self._allowed.start} to {self._allowed.stop - 1}"
+                raise NetworkError(f"Cannot publish port {wanted}: this node allows only ports {bounds}.")
+            if (protocol, wanted) in self._held:
+                raise PoolExhausted(f"Port {wanted}/{protocol} is in use by another task on this node.")
+            if (protocol, wanted) in services:
+                raise PoolExhausted(f"Port {wanted}/{protocol} is reserved for a service on all nodes.")
+            if (protocol, wanted) in busy:  # a host program may never release it
+                raise NetworkError(f"Port {wanted}/{protocol} is in use by a program on this node's host.")
+            port = wanted
+        else:
+            port = self._pick(protocol, busy)
+        self._held.add((protocol, port))
+        return port
+
+    def release(self, keys: Iterable[PortKey]) -> None:
+        self._held.difference_update(keys)
+
+    def _pick(self, protocol: str, busy: set[PortKey]) -> int:
+        """Pick ports in round-robin order, so that clients of a port's previous holder do not reach another
+        container.
+        """
+        for step in range(len(self._dynamic)):
+            port = self._dynamic[(self._next + step) % len(self._dynamic)]
+            if (protocol, port) not in busy:
+                self._next = port - self._dynamic.start + 1
+                return port
+        bounds = f"{self._dynamic.start} to {self._dynamic.stop - 1}"
+        raise PoolExhausted(f"No {protocol} port in the range {bounds} is free on this node.")

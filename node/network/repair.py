@@ -1,0 +1,121 @@
+"""Repair a node's network after other programs have modified it.
+
+Reloading the host's firewall removes the agent's rules, and a service manager that reconfigures links removes addresses
+and routes that it does not manage. A cheap check runs every two seconds. If anything is missing, the whole network is
+rebuilt, including that of running containers.
+"""
+
+from __future__ import annotations
+
+import time
+from ipaddress import ip_interface
+from math import inf
+
+import trio
+
+from node.base import logs
+from node.network import docker
+from node.network.bridges import NetworkError, NetworkMissing, disabled_forwarding_sysctls, is_up
+from node.network.container_network import ContainerNetwork
+from node.network.host_networks import AGENTS_PROTOCOL
+from node.network.netlink import count_routes, has_address, table_handle
+from node.network.peer_networks import PeerNetworks
+
+CHECK_INTERVAL_S = 2.0
+RETRY_S = 10.0
+"""The delay after a failed repair."""
+DOCKER_CHECK_INTERVAL_S = 5.0
+"""The interval between checks of Docker's rules, which take a few milliseconds."""
+ROUTE_RETRY_S = 60.0
+"""The interval between attempts to install routes that the kernel rejected."""
+KERNEL_PROTOCOL = 2
+"""The protocol number of routes to directly connected networks."""
+_INET, _BRIDGE = 1, 7
+"""Table families from linux/netfilter.h."""
+
+log = logs.get("network")
+
+
+def _missing(network: ContainerNetwork) -> str:
+    """Describe a missing bridge, address or forwarding setting, or return "". Raises OSError on failure."""
+    for bridge, addresses in network.links.items():
+        if not is_up(bridge):
+            return f"bridge {bridge}"
+        for address in addresses:
+            if not has_address(bridge, ip_interface(address).ip):
+                return f"{address} on {bridge}"
+    return ", ".join(
+        disabled_forwarding_sysctls(any(":" in each for addresses in network.links.values() for each in addresses))
+    )
+
+
+def check(network: ContainerNetwork, since_s: float) -> None:
+    """Raise NetworkMissing if part of the network is missing now or has been since the monotonic time `since_s`.
+
+    Raises OSError if the check fails.
+    """
+    if missing := "its firewall rules" if 0 in _tables(network) else _missing(network):
+        raise NetworkMissing(f"This host's network is missing {missing}. The agent is restoring it.")
+    if network.last_missing_s >= since_s:
+        raise NetworkMissing("This host's container network was rebuilt while the container was starting.")
+
+
+def _tables(network: ContainerNetwork) -> tuple[int, int]:
+    return table_handle(_BRIDGE, network.table), table_handle(_INET, network.table)
+
+
+class NetworkRepairer:
+    def __init__(self, network: ContainerNetwork, peer_networks: PeerNetworks) -> None:
+        self._network = network
+        self._peer_networks = peer_networks
+        self._loaded = (network.load_count, _tables(network))
+        self._routes = (0, 0)
+        self._routes_synced_s = self._docker_s = -inf
+
+    async def run(self) -> None:
+        while True:
+            await trio.sleep(CHECK_INTERVAL_S)
+            try:
+                if missing := self._find_missing():
+                    await self._restore(missing)
+                self._check_routes()
+                await self._check_docker()
+            except (NetworkError, OSError) as error:
+                log.error("cannot restore the container network", why=str(error))
+                await trio.sleep(RETRY_S)
+
+    def _find_missing(self) -> str:
+        """Describe the missing part of the network, or return "". Old rules restored by another program count as
+        missing.
+        """
+        previous, self._loaded = self._loaded, (self._network.load_count, _tables(self._network))
+        if 0 in self._loaded[1] or (previous[0] == self._loaded[0] and previous != self._loaded):
+            return "its firewall rules"
+        return _missing(self._network)
+
+    async def _restore(self, missing: str) -> None:
+        """Restore the rules first, because they isolate owners.
+
+        The rules are loaded on the event loop, where containers are attached and detached, and not in a thread.
+        """
+        log.warning("part of the container network is missing, restoring it", lacks=missing)
+        self._network.last_missing_s = time.monotonic()
+        self._network.load_rules()
+        await trio.to_thread.run_sync(self._network.restore_links)
+        self._peer_networks.request_sync()
+
+    async def _check_docker(self) -> None:
+        if time.monotonic() > self._docker_s + DOCKER_CHECK_INTERVAL_S:
+            self._docker_s = time.monotonic()
+            if await trio.to_thread.run_sync(docker.allow_bridges, [*self._network.links]):
+                log.info("allowed container traffic in Docker's firewall", chain=docker.CHAIN)
+
+    def _check_routes(self) -> None:
+        """Retry missing routes. A link that comes back up may make previously rejected routes possible."""
+        wanted = self._peer_networks.routes
+        installed = count_routes(AGENTS_PROTOCOL) if wanted else 0
+        previous, self._routes = self._routes, (installed, count_routes(KERNEL_PROTOCOL) if installed < wanted else 0)
+        late = time.monotonic() > self._routes_synced_s + ROUTE_RETRY_S
+        if installed < wanted and (self._routes != previous or late):
+            self._routes_synced_s = time.monotonic()
+            self._peer_networks.request_sync()

@@ -1,0 +1,84 @@
+"""Install routes from this node to other nodes' containers, where the underlying network provides none.
+
+The agent's routes have their own protocol number, so the agent can identify them after a crash. Other routes are never
+modified.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Iterable, Mapping
+
+from node.network.bridges import run_ip
+from node.network.host_networks import AGENTS_PROTOCOL as PROTOCOL
+from node.network.host_networks import HostRoute, host_routes
+
+Routes = Mapping[str, str]
+"""Maps each pool to the address of its node."""
+
+
+def changes(current: Routes, wanted: Routes) -> list[str]:
+    """Return the `ip -batch` commands that turn `current` into `wanted`."""
+    lines = [f"route del {pool} via {node} proto {PROTOCOL}" for pool, node in current.items() if pool not in wanted]
+    lines += [
+        f"route replace {pool} via {node} proto {PROTOCOL}"
+        for pool, node in wanted.items()
+        if current.get(pool) != node
+    ]
+    return sorted(lines)
+
+
+def usable(routes: Routes) -> dict[str, str]:
+    """Drop impossible routes, where the pool and the node have different IP versions or the node is on loopback."""
+    result = {}
+    for pool, node in routes.items():
+        network, address = ipaddress.ip_network(pool), ipaddress.ip_address(node)
+        if network.version == address.version and not address.is_loopback:
+            result[pool] = node
+    return result
+
+
+def without_conflicts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str, str]:
+    """Drop pools that lie in a network connected to the host, or to which the host already has a route.
+
+    The agent's route would replace the host's, so a node with a misconfigured pool could cut off other hosts.
+    """
+    others = [each for each in existing if each.protocol != str(PROTOCOL)]
+    taken = {str(each.network) for each in others}
+    near = [each.network for each in others if each.connected]
+    result = {}
+    for pool, node in routes.items():
+        network = ipaddress.ip_network(pool)
+        around = (each for each in near if each.version == network.version and each.prefixlen <= network.prefixlen)
+        if pool not in taken and not any(each.overlaps(network) for each in around):
+            result[pool] = node
+    return result
+
+
+def sync_routes(wanted: Routes) -> dict[str, str]:
+    """Install as many of the `wanted` routes as possible, and return them. Raises NetworkError on failure."""
+    existing = host_routes()
+    possible = without_conflicts(usable(wanted), existing)
+    apply(changes({str(each.network): each.via for each in existing if each.protocol == str(PROTOCOL)}, possible))
+    return possible
+
+
+def has_route_to(pool: str) -> bool:
+    """Return whether the host has any route to a pool or an address. No packet is sent."""
+    network = ipaddress.ip_network(pool)
+    family = socket.AF_INET if network.version == 4 else socket.AF_INET6
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((str(network[min(1, network.num_addresses - 1)]), 9))
+    except OSError:
+        return False
+    return True
+
+
+def apply(lines: list[str]) -> None:
+    """Apply every change that is possible. Raises NetworkError for the changes that failed."""
+    for version, mark in (("-4", "."), ("-6", ":")):
+        batch = [line for line in lines if mark in line.split()[2]]
+        if batch:
+            run_ip(version, "-force", "-batch", "-", text="\n".join(batch) + "\n")

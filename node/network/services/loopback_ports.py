@@ -1,0 +1,83 @@
+"""Proxy the published ports of services on loopback, so that `localhost:8088` on a node reaches the instances.
+
+The kernel's rules redirect all other addresses, but loopback packets cannot leave the host. The agent therefore accepts
+these connections and copies their bytes. Only TCP is supported, and the ports are unavailable while the agent restarts.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import count
+
+import trio
+
+from node.base import logs
+from node.network.services.service_ports import Backend, Routes
+
+ADDRESSES = ("127.0.0.1", "::1")
+CONNECTIONS_MAX = 256
+"""The limit on concurrent connections per port and address."""
+CONNECT_S = 3.0
+READ_BYTES = 1 << 16
+
+log = logs.get("services")
+
+
+class LoopbackPorts:
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._backends: dict[int, tuple[Backend, ...]] = {}
+        self._scopes: dict[int, trio.CancelScope] = {}
+        self._turn = count()
+
+    def update_routes(self, routes: Routes) -> None:
+        """Listen on exactly the TCP ports in `routes`."""
+        self._backends = {
+            port: (*route.four, *route.six) for (protocol, port), route in routes.items() if protocol == "tcp"
+        }
+        for port in set(self._scopes) - set(self._backends):
+            self._scopes.pop(port).cancel()
+        for port in set(self._backends) - set(self._scopes):
+            self._scopes[port] = trio.CancelScope()
+            self._nursery.start_soon(self._serve, port, self._scopes[port])
+
+    async def _serve(self, port: int, scope: trio.CancelScope) -> None:
+        with scope:
+            async with trio.open_nursery() as nursery:
+                for address in ADDRESSES:
+                    nursery.start_soon(self._listen, address, port)
+
+    async def _listen(self, address: str, port: int) -> None:
+        semaphore = trio.Semaphore(CONNECTIONS_MAX)
+
+        async def handle(client: trio.SocketStream) -> None:
+            async with client, semaphore:
+                await self._proxy(client, port)
+
+        try:
+            await trio.serve_tcp(handle, port, host=address)
+        except OSError as error:  # the port is in use, or there is no IPv6
+            log.info("cannot serve a service's port on loopback", address=address, port=port, why=str(error))
+
+    async def _proxy(self, client: trio.SocketStream, port: int) -> None:
+        backends, turn = self._backends.get(port, ()), next(self._turn)
+        for attempt in range(len(backends)):
+            address, backend_port = backends[(turn + attempt) % len(backends)]
+            with suppress(OSError), trio.move_on_after(CONNECT_S):
+                instance = await trio.open_tcp_stream(address, backend_port)
+                break
+        else:
+            return
+        async with instance, trio.open_nursery() as nursery:
+            nursery.start_soon(_copy, client, instance, nursery.cancel_scope)
+            nursery.start_soon(_copy, instance, client, nursery.cancel_scope)
+
+
+async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
+    """Copy bytes in one direction until EOF, leaving the other direction open. An error cancels both directions."""
+    try:
+        while data := await source.receive_some(READ_BYTES):
+            await target.send_all(data)
+        await target.send_eof()
+    except (trio.BrokenResourceError, trio.ClosedResourceError):
+        both.cancel()

@@ -1,0 +1,118 @@
+"""The permanent virtual address of each service, and its backends on this node.
+
+Every node derives the same address from the service's owner and name, without coordination. No container has this
+address. Each node translates it for its own containers to the service's ready instances in round-robin order. The
+kernel pins each connection to its first instance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from ipaddress import IPv4Network, IPv6Network
+
+import msgspec
+
+from node.network.pools import PortKey
+from node.network.services.service_ports import Backend, round_robin, syn_timeout_rule
+from scheduler.model.service import Instance
+
+POOL, POOL6 = "240.0.0.0/4", "fdf0:f0ca::/64"
+"""The default pools for nodes with IPv4 and IPv6 addresses. The IPv4 range is reserved and unused by real networks."""
+POOL_SIZE_MIN = 1 << 16
+"""Far more addresses than there can be services."""
+ADDRESS_CACHE_SIZE = 8192
+
+
+class AddressRoute(msgspec.Struct, frozen=True):
+    """The backends of a service address. Ports in `ports` have their own backends, and all others go to `instances`."""
+
+    instances: tuple[str, ...] = ()
+    ports: tuple[tuple[PortKey, tuple[Backend, ...]], ...] = ()
+
+    @property
+    def backends(self) -> Iterator[Backend]:
+        """All backends. Port 0 stands for every port."""
+        yield from ((each, 0) for each in self.instances)
+        yield from (each for _, targets in self.ports for each in targets)
+
+
+AddressRoutes = dict[str, AddressRoute]
+
+
+class ServiceAddresses:
+    def __init__(self, pool: IPv4Network | IPv6Network) -> None:
+        self._pool = pool
+        self._known: dict[str, str] = {}
+        self._taken: set[str] = set()
+        self.displaced: dict[str, int] = {}
+        """The steps of services that collided in the last `follow`. They must be stored in the definitions."""
+
+    def assign(self, steps: Mapping[str, int]) -> Mapping[str, str]:
+        """Assign addresses to services, given the oldest first and each with its stored `address_step`.
+
+        Each service has its own sequence of candidate addresses, and gets the first free one from its step on.
+        """
+        self._known, self._taken, self.displaced = {}, set(), {}
+        for key, stored in steps.items():
+            step, address = self._first_free(key, stored)
+            self._known[key] = address
+            self._taken.add(address)
+            if step != stored:
+                self.displaced[key] = step
+        return self._known
+
+    def address_of(self, key: str) -> str:
+        """Return a service's address, even if the service was created after the last `follow`."""
+        return self._known.get(key) or self._first_free(key, 0)[1]
+
+    def _first_free(self, key: str, step: int) -> tuple[int, str]:
+        while (address := _address(self._pool, key, step)) in self._taken:
+            step += 1
+        return step, address
+
+
+@lru_cache(ADDRESS_CACHE_SIZE)
+def _address(pool: IPv4Network | IPv6Network, key: str, step: int) -> str:
+    digest = blake2b(f"{key}/{step}".encode(), digest_size=8).digest()
+    return str(pool[1 + int.from_bytes(digest, "big") % (pool.num_addresses - 2)])
+
+
+def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str, *, routed: bool) -> AddressRoute:
+    """Return the backends of a service address on the node `me`.
+
+    Without `routed`, instances on other nodes are reachable only on published ports. Such a port can be addressed by
+    its container port number or by its published port number.
+    """
+    six = ":" in address
+    instances = [
+        next((each for each in instance.addresses if (":" in each) == six), "")
+        for node, instance in served
+        if routed or node == me
+    ]
+    container_ports: dict[PortKey, set[Backend]] = {}
+    published: dict[PortKey, set[Backend]] = {}
+    for node, instance in served if not routed else ():
+        for port in (each for each in instance.ports if node == me or not each.loopback):
+            targets = (
+                [(each, port.container_port) for each in instance.addresses]
+                if node == me
+                else [(port.address, port.target_port)]
+            )
+            at = {target for target in targets if (":" in target[0]) == six}
+            container_ports.setdefault((port.protocol, port.container_port), set()).update(at)
+            published.setdefault((port.protocol, port.port), set()).update(at)
+    ports = {key: tuple(sorted(targets)) for key, targets in {**published, **container_ports}.items() if targets}
+    return AddressRoute(tuple(sorted({each for each in instances if each})), tuple(sorted(ports.items())))
+
+
+def address_rules(address: str, route: AddressRoute, *, has_syn_timeout: bool) -> Iterator[str]:
+    """Yield the rules of the chain that handles packets to a service address."""
+    family = "ip6" if ":" in address else "ip"
+    if has_syn_timeout:
+        yield syn_timeout_rule(family)
+    for (protocol, port), targets in route.ports:
+        yield f"{protocol} dport {port} dnat {family} to {round_robin(f'{host} . {at}' for host, at in targets)}"
+    if route.instances:
+        yield f"dnat {family} to {round_robin(route.instances)}"

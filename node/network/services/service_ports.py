@@ -1,0 +1,167 @@
+"""Route connections to a service's published port on any node to its ready instances.
+
+This module converts instances to routes, and routes to nftables text. Each port has a chain that selects instances in
+round-robin order, using only local instances if there are any. Chains are replaced atomically, so no connection sees a
+partial list. A connection that is forwarded to another node is masqueraded, so that replies take the same path back.
+
+The conntrack entry of an unanswered connection expires within a second. A client that retransmits after a second
+therefore reaches another instance, even before the failure of the first instance's host is detected.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+import msgspec
+
+from node.network.pools import PortKey
+from scheduler.model.service import Instance
+
+Backend = tuple[str, int]
+K = TypeVar("K", PortKey, str)
+V = TypeVar("V")
+
+
+class ServiceRoute(msgspec.Struct, frozen=True):
+    """The backends of a published port, by IP version. `remote` lists the backends on other nodes."""
+
+    four: tuple[Backend, ...] = ()
+    six: tuple[Backend, ...] = ()
+    remote: tuple[Backend, ...] = ()
+
+
+Routes = dict[PortKey, ServiceRoute]
+
+SYN_TIMEOUTS = """
+  ct timeout hurry4 {
+    protocol tcp; l3proto ip; policy = { syn_sent : 1 };
+  }
+  ct timeout hurry6 {
+    protocol tcp; l3proto ip6; policy = { syn_sent : 1 };
+  }"""
+"""Short conntrack timeouts for unanswered connections. They are added to the table if the kernel supports them."""
+
+
+def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> Routes:
+    """Return the routes to the ready instances. If two services publish the same port, the older service gets it."""
+    by_port: dict[PortKey, list[tuple[str, Backend]]] = {}
+    ordered = sorted((each for each in served.values() if each), key=lambda each: each[0][1].born)
+    for instances in ordered:
+        taken = set(by_port)
+        for node, instance in instances:
+            closed = {(each.protocol, each.port) for each in instance.ports if each.local and node != me}
+            for key, backend in backends_of(instance, is_local=node == me):
+                if key not in taken and key not in closed:
+                    by_port.setdefault(key, []).append((node, backend))
+    return {key: _route(backends, me) for key, backends in by_port.items()}
+
+
+def loopback_ports(served: Mapping[str, Sequence[tuple[str, Instance]]]) -> set[PortKey]:
+    """Return the ports that the kernel must not publish, because the agent serves them on loopback only."""
+    ports = (port for instances in served.values() for _, each in instances for port in each.ports)
+    return {(each.protocol, each.port) for each in ports if each.loopback}
+
+
+def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
+    """Return the backends of each published UDP port."""
+    return {port: {*route.four, *route.six} for (protocol, port), route in routes.items() if protocol == "udp"}
+
+
+def backends_of(instance: Instance, *, is_local: bool) -> Iterator[tuple[PortKey, Backend]]:
+    """Yield the backends of an instance's ports, one per IP version.
+
+    Remote instances are reached on published ports.
+    """
+    seen = set()
+    for port in instance.ports:
+        targets = (
+            [(address, port.container_port) for address in instance.addresses]
+            if is_local
+            else [(port.address, port.target_port)]
+        )
+        for address, target_port in targets:
+            key = (port.protocol, port.port, ":" in address)
+            if address and key not in seen:
+                seen.add(key)
+                yield (port.protocol, port.port), (address, target_port)
+
+
+def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
+    """Prefer local instances, because they see the client's real address."""
+    backends = sorted({(backend, node) for node, backend in pairs})
+    backends = [each for each in backends if each[1] == me] or backends
+    return ServiceRoute(
+        four=tuple(each for each, _ in backends if ":" not in each[0]),
+        six=tuple(each for each, _ in backends if ":" in each[0]),
+        remote=tuple(each for each, node in backends if node != me),
+    )
+
+
+def routes_changed(table: str, before: Routes, after: Routes, *, has_syn_timeout: bool = False) -> str:
+    """Return a script that updates the routes. A port without instances behaves as if it were not published.
+
+    `has_syn_timeout` means that the table contains `SYN_TIMEOUTS`.
+    """
+
+    def rules(key: PortKey, route: ServiceRoute) -> Iterator[str]:
+        for version, family, backends in (("ipv4", "ip", route.four), ("ipv6", "ip6", route.six)):
+            if backends:
+                if has_syn_timeout and key[0] == "tcp":
+                    yield syn_timeout_rule(family)
+                targets = round_robin(f"{address} . {target_port}" for address, target_port in backends)
+                yield f"meta nfproto {version} meta l4proto {key[0]} dnat {family} to {targets}"
+
+    lines = [*chains_changed(table, "services", before, after, rules)]
+    remote = {backend for route in after.values() for backend in route.remote}
+    if remote != {backend for route in before.values() for backend in route.remote}:
+        lines += _remote(table, remote)
+    return "\n".join(lines)
+
+
+def chains_changed(
+    table: str, map_name: str, before: Mapping[K, V], after: Mapping[K, V], rules: Callable[[K, V], Iterable[str]]
+) -> Iterator[str]:
+    """Yield the commands that update a verdict map and its chains.
+
+    There is one chain per key, and it is replaced as a whole.
+    """
+    for key in before.keys() - after.keys():
+        element, chain = _names(map_name, key)
+        yield f"delete element inet {table} {map_name} {{ {element} }}"
+        yield f"flush chain inet {table} {chain}"
+        yield f"delete chain inet {table} {chain}"
+    for key, route in after.items():
+        if before.get(key) != route:
+            element, chain = _names(map_name, key)
+            yield f"add chain inet {table} {chain}"
+            yield f"flush chain inet {table} {chain}"
+            yield from (f"add rule inet {table} {chain} {rule}" for rule in rules(key, route))
+            yield f"add element inet {table} {map_name} {{ {element} : jump {chain} }}"
+
+
+def _names(map_name: str, key: PortKey | str) -> tuple[str, str]:
+    element = key if isinstance(key, str) else f"{key[0]} . {key[1]}"
+    return element, f"{map_name}_{re.sub(r'[^0-9a-z]', '_', element)}"
+
+
+def round_robin(targets: Iterable[str]) -> str:
+    """Return an expression that selects the next of `targets` for each connection."""
+    numbered = [f"{number} : {target}" for number, target in enumerate(targets)]
+    return f"numgen inc mod {len(numbered)} map {{ {', '.join(numbered)} }}"
+
+
+def syn_timeout_rule(family: str) -> str:
+    """Return the rule that makes unanswered connections expire quickly."""
+    version = "6" if family == "ip6" else "4"
+    return f'meta nfproto ipv{version} meta l4proto tcp ct timeout set "hurry{version}"'
+
+
+def _remote(table: str, remote: Iterable[Backend]) -> Iterator[str]:
+    for version in ("4", "6"):
+        targets = sorted(each for each in remote if (":" in each[0]) == (version == "6"))
+        yield f"flush set inet {table} remote{version}"
+        if targets:
+            elements = ", ".join(f"{address} . {target_port}" for address, target_port in targets)
+            yield f"add element inet {table} remote{version} {{ {elements} }}"

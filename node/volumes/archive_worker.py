@@ -1,0 +1,275 @@
+"""Write a volume to stdout as a tar archive, or extract an archive from stdin into a volume.
+
+    python -I -S archive_worker.py pack|unpack DIRECTORY
+
+Archives are untrusted, and tasks can change a volume concurrently. The process therefore makes the volume its root
+directory, and retains only the capabilities that it needs to restore files. It uses only the standard library and
+`fofoca.tar`, and loads them first, because a later import would read from the volume.
+
+The last line on stderr is the error if the exit code is 1. The other lines are warnings.
+"""
+
+import ctypes
+import errno
+import os
+import resource
+import stat
+import struct
+import sys
+import tarfile
+from collections import Counter
+from collections.abc import Iterator
+from typing import IO
+
+if __name__ == "__main__":  # With -I and -S, the path contains only the standard library.
+    sys.path.append(os.path.normpath(os.path.join(__file__, "../../..")))
+
+from fofoca.tar.extraction import create, decode_path, temporary_beside
+from fofoca.tar.members import ArchiveMember, EntryKind, NotATar, TarError
+from fofoca.tar.reader import TarReader
+
+BLOCK_BYTES = 256 << 10
+MEMORY_BYTES_MAX = 2 << 30
+SEGMENTS_MAX = 32_000_000
+"""The limit on the data regions of a sparse file. Disk images can have millions."""
+ID_MAX, NOBODY = 65_535, 65_534
+XATTR = "SCHILY.xattr."
+XATTR_PREFIXES = ("user.", "system.posix_acl_", "security.capability")
+"""The extended attributes that a container can set."""
+CAPABILITIES = sum(1 << each for each in (0, 1, 3, 4, 31))
+"""CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID and CAP_SETFCAP."""
+CAPABILITY_VERSION, PR_SET_PDEATHSIG, SIGKILL = 0x20080522, 1, 9
+TYPES = {
+    stat.S_IFREG: tarfile.REGTYPE,
+    stat.S_IFDIR: tarfile.DIRTYPE,
+    stat.S_IFLNK: tarfile.SYMTYPE,
+    stat.S_IFIFO: tarfile.FIFOTYPE,
+    stat.S_IFCHR: tarfile.CHRTYPE,
+    stat.S_IFBLK: tarfile.BLKTYPE,
+}
+
+warnings: Counter[str] = Counter()
+
+
+class TransferError(Exception):
+    """The archive cannot be written or extracted. The message is shown to the user."""
+
+
+def confine(directory: str) -> None:
+    """Restrict this process to `directory`, and make it exit with the agent."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
+    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    os.chroot(directory)
+    os.chdir("/")
+    sys.path.clear()
+    header = ctypes.create_string_buffer(struct.pack("Ii", CAPABILITY_VERSION, 0))
+    if libc.capset(header, struct.pack("6I", CAPABILITIES, CAPABILITIES, 0, 0, 0, 0)):
+        raise OSError(ctypes.get_errno(), "cannot drop capabilities")
+
+
+def pack(output: IO[bytes]) -> None:
+    """Write the current directory as a POSIX tar archive, with GNU tar's extensions for holes and attributes."""
+    links: dict[tuple[int, int], str] = {}
+    pending, size = ["."], 0
+    while pending:
+        path = pending.pop()
+        try:
+            status = os.lstat(path)
+            if stat.S_ISDIR(status.st_mode):
+                pending += [f"{path}/{name}" for name in sorted(os.listdir(path), reverse=True)]
+            if stat.S_IFMT(status.st_mode) in TYPES:  # tar cannot represent sockets
+                size += sum(map(output.write, _member(path, status, links)))
+        except FileNotFoundError:  # raised before any part of the member is written
+            warnings["files that were deleted during the export are omitted"] += 1
+    end = 2 * tarfile.BLOCKSIZE
+    output.write(bytes(end + -(size + end) % tarfile.RECORDSIZE))
+    output.flush()
+
+
+def _member(path: str, status: os.stat_result, links: dict[tuple[int, int], str]) -> Iterator[bytes]:
+    entry = tarfile.TarInfo(path)
+    entry.type, entry.mode = TYPES[stat.S_IFMT(status.st_mode)], stat.S_IMODE(status.st_mode)
+    entry.uid, entry.gid, entry.mtime = status.st_uid, status.st_gid, int(status.st_mtime)
+    entry.devmajor, entry.devminor = os.major(status.st_rdev), os.minor(status.st_rdev)
+    seconds, nanoseconds = divmod(abs(status.st_mtime_ns), 10**9)
+    headers = {"mtime": f"{'-' * (status.st_mtime_ns < 0)}{seconds}.{nanoseconds:09}"} if nanoseconds else {}
+    entry.pax_headers = headers | _read_attributes(path)
+    inode = (status.st_dev, status.st_ino)
+    if inode in links:
+        entry.type, entry.linkname = tarfile.LNKTYPE, links[inode]
+    elif entry.issym():
+        entry.linkname = os.readlink(path)
+    if entry.isreg():
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as file:
+            yield from _regular_file(entry, file.fileno(), status.st_size)
+    else:
+        yield entry.tobuf(tarfile.PAX_FORMAT, "utf-8")
+    if status.st_nlink > 1 and not entry.isdir():
+        links.setdefault(inode, path)
+
+
+def _read_attributes(path: str) -> dict[str, str]:
+    try:
+        return {
+            XATTR + name: os.getxattr(path, name, follow_symlinks=False).decode("utf-8", "surrogateescape")
+            for name in os.listxattr(path, follow_symlinks=False)
+            if name.startswith(XATTR_PREFIXES)
+        }
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return {}
+
+
+def _regular_file(entry: tarfile.TarInfo, file: int, size: int) -> Iterator[bytes]:
+    extents, table = list(_extents(file, size)), b""
+    entry.size = sum(length for _, length in extents)
+    if entry.size < size:
+        extents.append((size, 0))
+        table = "".join([f"{len(extents)}\n", *(f"{start}\n{length}\n" for start, length in extents)]).encode()
+        table += bytes(-len(table) % tarfile.BLOCKSIZE)
+        sparse = {"major": "1", "minor": "0", "name": entry.name, "realsize": str(size)}
+        entry.pax_headers = {**entry.pax_headers, **{f"GNU.sparse.{key}": value for key, value in sparse.items()}}
+        entry.name, entry.size = "./GNUSparseFile.0/data", entry.size + len(table)
+        # Python misreads a sparse member whose size is in a PAX record, so the size goes into a GNU header.
+        records = tarfile.TarInfo.create_pax_global_header(entry.pax_headers)[tarfile.BLOCKSIZE :]
+        extended = tarfile.TarInfo("./PaxHeader")
+        extended.type, extended.size = tarfile.XHDTYPE, len(records.rstrip(b"\0"))
+        header = entry.tobuf(tarfile.USTAR_FORMAT if entry.size < 8**11 and entry.mtime >= 0 else tarfile.GNU_FORMAT)
+        yield extended.tobuf(tarfile.USTAR_FORMAT) + records + header + table
+    else:
+        yield entry.tobuf(tarfile.PAX_FORMAT, "utf-8")
+    for start, length in extents:
+        for offset in range(start, start + length, BLOCK_BYTES):
+            count = min(BLOCK_BYTES, start + length - offset)
+            if len(block := os.pread(file, count, offset)) < count:
+                warnings["parts of files that shrank during the export are filled with zeros"] += 1
+            yield block.ljust(count, b"\0")
+    yield bytes(-entry.size % tarfile.BLOCKSIZE)
+
+
+def _extents(file: int, size: int) -> Iterator[tuple[int, int]]:
+    """Yield the offset and length of each part of a file that is not a hole."""
+    end = 0
+    while end < size:
+        try:
+            start = os.lseek(file, end, os.SEEK_DATA)
+            end = min(size, os.lseek(file, start, os.SEEK_HOLE))
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # the rest is a hole
+                raise
+            return
+        if start < end:
+            yield start, end - start
+
+
+def unpack(source: IO[bytes]) -> None:
+    """Extract an archive into the current directory, and flush it to disk."""
+    directories: list[tuple[str, ArchiveMember]] = []
+    for member in TarReader(source, segments_max=SEGMENTS_MAX).members():
+        path = _relative(member.name)
+        try:
+            os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
+            if member.kind is EntryKind.DIRECTORY:
+                _make_directory(path)
+                directories.append((path, member))
+            else:
+                _replace(member, path)
+        except OSError as error:
+            raise TransferError(f"{path}: {error.strerror}") from None
+    for path, member in directories:  # last, because new entries change a directory's time and inherit its ACL
+        _restore_metadata(path, member)
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.syncfs(os.open(".", os.O_RDONLY)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _relative(name: bytes) -> str:
+    path = os.path.normpath(decode_path(name).lstrip("/"))
+    if path.split("/")[0] == "..":
+        raise TransferError(f"{decode_path(name)} would be extracted outside the volume")
+    return path
+
+
+def _is_directory(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def _make_directory(path: str) -> None:
+    if not _is_directory(path):
+        if os.path.lexists(path):
+            os.unlink(path)
+        os.mkdir(path)
+
+
+def _replace(member: ArchiveMember, path: str) -> None:
+    """Create an entry under a temporary name and then rename it, so that a failure leaves the old file intact."""
+    if _is_directory(path):
+        raise TransferError(
+            f"{path} is a file in the archive, but a directory in the volume. Remove the directory, or import into a "
+            "new volume"
+        )
+    if member.kind is EntryKind.BLOCK_DEVICE or any(member.device):  # overlayfs marks a deleted file with device 0:0
+        warnings["devices are omitted, because a volume cannot contain them"] += 1
+        return
+    with temporary_beside(path) as temporary:
+        if member.kind is EntryKind.HARD_LINK:
+            create(member, temporary, _relative(member.target))
+        else:
+            create(member, temporary)
+            _restore_metadata(temporary, member)
+        os.replace(temporary, path)
+
+
+def _restore_metadata(path: str, member: ArchiveMember) -> None:
+    ids, mode = [each if 0 <= each <= ID_MAX else NOBODY for each in (member.uid, member.gid)], member.mode
+    if ids != [member.uid, member.gid]:
+        warnings[f"owners and groups above {ID_MAX} are replaced by {NOBODY}"] += 1
+        mode &= ~(stat.S_ISUID | stat.S_ISGID)
+    os.lchown(path, *ids)
+    if member.kind is not EntryKind.SYMLINK:
+        os.chmod(path, mode)
+    for name, value in member.xattrs.items():
+        _restore_attribute(path, decode_path(name), value)
+    if member.has_text_acl and not any(name.startswith(b"system.posix_acl_") for name in member.xattrs):
+        warnings["ACLs in text form are omitted. To keep them, use `tar --xattrs --xattrs-include='*'`"] += 1
+    os.utime(path, ns=(member.mtime_ns, member.mtime_ns), follow_symlinks=False)
+
+
+def _restore_attribute(path: str, name: str, value: bytes) -> None:
+    if not name.startswith(XATTR_PREFIXES):
+        warnings["extended attributes that a container cannot set are omitted"] += 1
+        return
+    try:
+        os.setxattr(path, name, value, follow_symlinks=False)
+    except OSError as error:
+        if error.errno not in (errno.ENOTSUP, errno.EPERM, errno.EINVAL):
+            raise
+        warnings["extended attributes that the file system refused are omitted"] += 1
+
+
+def main(action: str, directory: str) -> int:
+    os.umask(0o022)
+    try:
+        confine(directory)
+        pack(sys.stdout.buffer) if action == "pack" else unpack(sys.stdin.buffer)
+    except OSError as error:
+        reason = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
+    except TransferError as error:
+        reason = str(error)
+    except NotATar:
+        reason = "the input is not a tar archive. Check the archive with `tar -t`"
+    except TarError as error:
+        reason = str(error)[:1].lower() + str(error)[1:].removesuffix(".")
+    except (ValueError, OverflowError, MemoryError, RecursionError) as error:
+        reason = f"the archive is truncated or damaged ({error or type(error).__name__})"
+    else:
+        sys.stderr.writelines(f"{text} ({count:,})\n" for text, count in warnings.items())
+        return 0
+    print(" ".join(reason[:1000].splitlines()), file=sys.stderr)
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,101 @@
+"""Archives are private, limited by a quota, expire, and survive the loss of a node."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from node.base.errors import InvalidValue, NotFound, TooLarge
+from node.files.exchange import READ_BYTES, FileExchange
+from node.files.store import FileStore
+from tests.node.shell import Wire
+
+NAMES = ("n1", "n2", "n3")
+
+
+async def chunks_of(content: bytes) -> AsyncIterator[bytes]:
+    await trio.lowlevel.checkpoint()
+    yield content
+
+
+def cluster(directory: Path, wire: Wire, nursery: trio.Nursery) -> dict[str, FileExchange]:
+    def node(name: str) -> FileExchange:
+        def alive() -> list[str]:
+            return [each for each in NAMES if each != name and each not in wire.cut]
+
+        return FileExchange(FileStore(directory / name, 1 << 30, 3600), wire.join(name), alive, nursery)
+
+    return {name: node(name) for name in NAMES}
+
+
+async def test_download_continues_and_second_copy_returns_after_a_node_fails(
+    tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    wire, content = Wire(), os.urandom(READ_BYTES + 10)
+    nodes = cluster(tmp_path, wire, nursery)
+    digest, (_, second) = await nodes["n1"].add("ana", chunks_of(content))
+    (third,) = set(NAMES) - {"n1", second}
+    _, stream = await nodes[third].open("ana", digest)
+    wire.cut.add(second)
+    assert b"".join([chunk async for chunk in stream]) == content
+    await nodes["n1"].repair()
+    wire.cut.add("n1")
+    assert (await nodes[third].fetch("ana", digest)).read_bytes() == content
+
+
+async def test_digest_gives_no_access_to_another_users_archive(tmp_path: Path, nursery: trio.Nursery) -> None:
+    nodes = cluster(tmp_path, Wire(), nursery)
+    digest, _ = await nodes["n1"].add("ana", chunks_of(b"data"))
+    for node in nodes.values():
+        assert (await node.missing("ana", [digest]), await node.missing("eve", [digest])) == ([], [digest])
+        with pytest.raises(NotFound):
+            await node.fetch("eve", digest)
+
+
+async def test_rejected_archive_uses_no_quota_and_quota_survives_a_restart(tmp_path: Path) -> None:
+    store = FileStore(tmp_path, 20_000, 3600)
+    with pytest.raises(InvalidValue):
+        await store.add("ana", chunks_of(bytes(15_000)), f"sha256:{'0' * 64}")
+    digest = await store.add("ana", chunks_of(bytes(15_000)))
+    store = FileStore(tmp_path, 20_000, 3600)
+    with pytest.raises(TooLarge):
+        await store.add("ana", chunks_of(bytes(10_000)))
+    await store.add("ben", chunks_of(bytes(10_000)))
+    store.remove("ana", digest)
+    await store.add("ana", chunks_of(bytes(10_000)))
+    assert not list((tmp_path / "incoming").iterdir())
+
+
+async def test_archive_expires_unless_it_is_used(tmp_path: Path, nursery: trio.Nursery) -> None:
+    nodes = cluster(tmp_path, Wire(), nursery)
+    used, unused = [(await nodes["n1"].add("ana", chunks_of(each)))[0] for each in (b"a", b"b")]
+    for path in await trio.Path(tmp_path).glob("*/user-ana/*"):
+        os.utime(path, (1, 1))
+    assert await nodes["n3"].missing("ana", [used]) == []
+    for node in nodes.values():
+        await node.store.remove_expired()
+    located = await nodes["n2"].locate("ana", [used, unused])
+    assert {digest: len(copies) for digest, copies in located.items()} == {used: 2}
+
+
+async def test_single_copies_are_listed_by_owner_and_node(tmp_path: Path, nursery: trio.Nursery) -> None:
+    nodes = cluster(tmp_path, Wire(), nursery)
+    await nodes["n1"].add("ana", chunks_of(b"two copies"))
+    await nodes["n2"].store.add("ben", chunks_of(b"one copy"))
+    assert (await nodes["n1"].single_copies(), await nodes["n1"].single_copies("ana")) == ([("ben", "n2")], [])
+
+
+async def test_repaired_copy_expires_with_its_source(tmp_path: Path, nursery: trio.Nursery) -> None:
+    nodes = cluster(tmp_path, Wire(), nursery)
+    digest, (_, second) = await nodes["n1"].add("ana", chunks_of(b"data"))
+    nodes[second].store.remove("ana", digest)
+    nodes["n1"].store.shorten("ana", digest, expires_unix_s := time.time() + 100)
+    await nodes["n1"].repair()
+    assert nodes[second].store.expires_unix_s("ana", digest) == pytest.approx(expires_unix_s, abs=1)
+    await nodes[second].fetch("ana", digest)
+    assert nodes[second].store.expires_unix_s("ana", digest) > expires_unix_s + 3000

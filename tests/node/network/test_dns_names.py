@@ -1,0 +1,172 @@
+"""Tests for the DNS names of tasks, their visibility, and the minimal DNS implementation that serves them."""
+
+from __future__ import annotations
+
+import struct
+
+import dns.message
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from node.network.dns.messages import (
+    AAAA,
+    NO_ERROR,
+    NO_NAME,
+    SERVER_FAILED,
+    SRV,
+    A,
+    SrvTarget,
+    build_response,
+    build_srv_response,
+    parse,
+)
+from node.network.dns.names import NameQuery, Requester, ServiceQuery, TaskAddresses, find, parse_service
+from node.network.dns.names import parse as parse_name
+from node.network.dns.server import Resolver, upstream_of
+from node.network.dns.service_names import ServiceNames
+
+HEADER = struct.Struct("!HHHHHH")
+ANN = [TaskAddresses("ann", 7, index, (f"10.0.0.{index}", f"fd00::{index}")) for index in (1, 2)]
+BOB = TaskAddresses("bob", 7, 1, ("10.0.0.9",))
+NO_SERVICES = ServiceNames("n1", lambda _: [], str)
+REQUESTERS = {"10.0.0.1": Requester("ann", 7), "10.0.0.9": Requester("bob", 7)}
+
+
+def query(name: str, kind: int = A) -> bytes:
+    labels = b"".join(bytes([len(part)]) + part.encode() for part in name.split(".")) + b"\0"
+    return HEADER.pack(99, 0x0100, 1, 0, 0, 0) + labels + struct.pack("!HH", kind, 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "wanted"),
+    [
+        ("task-3.job-7.fofoca", NameQuery(7, 3)),
+        ("rank-3.job-7.fofoca", NameQuery(7, 3)),
+        ("job-7.fofoca", NameQuery(7, None)),
+        ("job7-3.fofoca", NameQuery(7, 3)),
+        ("job7-3.job-7.fofoca", NameQuery(7, 3)),
+        ("job7-3.job-8.fofoca", None),
+        ("job7.job-7.fofoca", None),
+        ("task-3.job-7.fofoca.org", None),
+        ("task-x.job-7.fofoca", None),
+        ("fofoca", None),
+    ],
+)
+def test_name_parses_to_task_job_or_none(name: str, wanted: NameQuery | None) -> None:
+    assert parse_name(name) == wanted
+
+
+def test_owner_resolves_only_their_own_tasks() -> None:
+    assert find(NameQuery(7, 1), "ann", [*ANN, BOB]) == ["10.0.0.1", "fd00::1"]
+    assert find(NameQuery(7, None), "bob", [*ANN, BOB]) == ["10.0.0.9"]
+    assert find(NameQuery(7, 2), "bob", [*ANN, BOB]) == []
+
+
+@pytest.mark.parametrize("cut", range(37))
+def test_truncated_query_is_not_parsed(cut: int) -> None:
+    whole = query("task-1.job-7.fofoca")
+    assert parse(whole) is not None
+    assert cut >= len(whole) or parse(whole[:cut]) is None
+
+
+def test_node_name_resolves_to_gang_member_on_that_node() -> None:
+    requester = Requester("ann", 7, 4, ("n2", "N1"))
+    assert requester.member_on("n1.job-7.fofoca") == NameQuery(7, 2)
+    assert [requester.member_on(name) for name in ("n3.job-7.fofoca", "n1.job-8.fofoca", "n1", "n1.fofoca")] == [
+        None
+    ] * 4
+    assert REQUESTERS["10.0.0.1"].member_on("n1.job-7.fofoca") is None
+
+
+async def test_response_matches_query_type_and_unknown_clients_are_ignored() -> None:
+    resolver = Resolver(REQUESTERS.get, lambda _: [*ANN, BOB], list, NO_SERVICES)
+    for kind, packed in ((A, b"\x0a\x00\x00\x02"), (AAAA, b"\xfd" + bytes(14) + b"\x02")):
+        response = await resolver.resolve(query("task-2.job-7.fofoca", kind), "10.0.0.1", 512)
+        assert response is not None
+        assert response.endswith(packed)
+        assert HEADER.unpack_from(response)[1] & 0xF == NO_ERROR
+    assert await resolver.resolve(query("task-2.job-7.fofoca"), "10.0.0.77", 512) is None
+
+
+async def test_missing_task_of_own_job_is_awaited_before_nxdomain(
+    autojump_clock: trio.abc.Clock, nursery: trio.Nursery
+) -> None:
+    tasks = list(ANN)
+    resolver = Resolver(REQUESTERS.get, lambda _: tasks, list, NO_SERVICES)
+    before = trio.current_time()
+    response = await resolver.resolve(query("task-5.job-7.fofoca"), "10.0.0.1", 512)
+    assert response is not None
+    assert HEADER.unpack_from(response)[1] & 0xF == NO_NAME
+    assert trio.current_time() - before > 2
+    response = await resolver.resolve(query("task-5.job-8.fofoca"), "10.0.0.1", 512)
+    assert trio.current_time() - before < 4
+
+    async def appear() -> None:
+        await trio.sleep(1)
+        tasks.append(TaskAddresses("ann", 7, 5, ("10.0.0.5",)))
+
+    nursery.start_soon(appear)
+    response = await resolver.resolve(query("task-5.job-7.fofoca"), "10.0.0.1", 512)
+    assert response is not None
+    assert response.endswith(b"\x0a\x00\x00\x05")
+
+
+async def test_missing_gang_member_gives_servfail_and_invalid_rank_gives_nxdomain(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    resolver = Resolver({"10.0.0.1": Requester("ann", 7, gang_size=6)}.get, lambda _: ANN, list, NO_SERVICES)
+    for name, code, waits in (
+        ("job7-5", SERVER_FAILED, True),
+        ("rank-5.job-7", SERVER_FAILED, True),
+        ("rank-6.job-7", NO_NAME, False),
+        ("rank-5.job-8", NO_NAME, False),
+        ("job7-2", NO_ERROR, False),
+    ):
+        before = trio.current_time()
+        response = await resolver.resolve(query(f"{name}.fofoca"), "10.0.0.1", 512)
+        assert response is not None
+        assert HEADER.unpack_from(response)[1] & 0xF == code, name
+        assert (trio.current_time() - before > 2) == waits, name
+
+
+def test_oversized_response_is_truncated_and_flagged() -> None:
+    question = parse(query("job-7.fofoca"))
+    assert question is not None
+    short = build_response(question, NO_ERROR, [f"10.0.1.{last}" for last in range(1, 200)])
+    assert len(short) <= 512
+    assert HEADER.unpack_from(short)[1] & 0x0200
+    assert HEADER.unpack_from(build_response(question, NO_ERROR, [f"10.0.1.{n}" for n in range(200)], 65_535))[3] == 200
+
+
+def test_upstream_servers_come_from_host_and_exclude_this_resolver() -> None:
+    text = "# x\nnameserver 10.77.1.1\nnameserver 1.1.1.1\nsearch a\nnameserver nonsense\nnameserver fd00::1\n"
+    assert upstream_of(text, ["10.77.1.1"]) == ["1.1.1.1", "fd00::1"]
+
+
+def test_service_is_resolved_by_its_compose_name():
+    assert parse_service("my_db.fofoca") == ServiceQuery("my-db", None)
+    assert parse_service("_http._tcp.my_db.ana.fofoca") == ServiceQuery("my-db", "ana", 0, "http", "tcp")
+
+
+def test_response_keeps_address_order_and_the_case_of_the_question() -> None:
+    question, addresses = parse(query("Job-7.FOFOCA")), [f"10.0.1.{last}" for last in range(20, 0, -1)]
+    assert question is not None
+    assert question.name == "job-7.fofoca"
+    (records,) = dns.message.from_wire(build_response(question, NO_ERROR, addresses)).answer
+    assert (str(records.name), [str(each) for each in records]) == ("Job-7.FOFOCA.", addresses)
+
+
+def test_srv_target_is_not_compressed_and_an_invalid_target_gives_servfail() -> None:
+    question = parse(query("web.fofoca", SRV))
+    assert question is not None
+    assert b"\x05job-2\x03web\x06fofoca\0" in build_srv_response(question, [SrvTarget("job-2.web.fofoca", 80, ())])
+    response = build_srv_response(question, [SrvTarget("job-2.web.a..b.fofoca", 80, ())])
+    assert dns.message.from_wire(response).rcode() == SERVER_FAILED
+
+
+@given(st.integers(0, 0xFFFF), st.one_of(st.binary(max_size=40), st.just(b"\1a\0\0\6\0\1")))
+def test_arbitrary_query_is_rejected_or_answered(flags: int, body: bytes) -> None:
+    question = parse(HEADER.pack(1, flags, 1, 0, 0, 0) + body)
+    assert question is None or build_response(question, NO_NAME).startswith(b"\0\1")

@@ -1,0 +1,196 @@
+"""Tests for generated firewall rules, routes and rate limits.
+
+Every addition can be undone, and the host's own configuration is not modified.
+"""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+import sys
+from ipaddress import ip_network
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from node.network.bridges import has_ipv6
+from node.network.host_networks import HostRoute
+from node.network.listening_ports import listening_ports
+from node.network.pools import AddressRange
+from node.network.rates import script
+from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
+from node.network.routes import changes, usable, without_conflicts
+from node.network.rules import (
+    RemoteContainer,
+    RuleContext,
+    add_attachment,
+    all_rules,
+    link_local,
+    remove_attachment,
+)
+
+INTERFACE = Interface("", "ffabc", "10.77.1.2", "fd77::2", "02:00:00:00:00:02")
+PORT = PublishedPort("tcp", 8080, 80)
+ANN = Attachment("1.0.1", "ann", 100_000, (INTERFACE,), (PORT,), True, 1_000_000, "1:10")
+SETTING = RuleContext("fofoca_test", ("br0",), (AddressRange.parse("10.77.1.0/24", "fd77::/64"),), range(1024, 2048))
+LOAD = """
+import sys
+from node.network.nftables import Nftables
+SOURCE
+from node.network.rules import remotes_changed, remove_all
+tables, remote = Nftables(), (RemoteContainer(100_000, "10.77.2.2", "fd77:1::2"),)
+import subprocess
+listing = lambda: subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
+tables.run(all_rules(SETTING, [], []))
+empty = listing()
+tables.run(add_attachment("fofoca_test", ANN))
+tables.run(remotes_changed("fofoca_test", (), remote))
+full = listing()
+tables.run(remotes_changed("fofoca_test", remote, ()))
+tables.run(remove_attachment("fofoca_test", ANN))
+assert listing() == empty, listing()
+tables.run(all_rules(SETTING, [ANN], remote))
+assert listing() == full, listing()
+tables.run(remove_all("fofoca_test"))
+assert listing() == "", listing()
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
+def test_kernel_accepts_all_rules_and_removal_restores_state() -> None:
+    command = ["unshare", "--net", sys.executable, "-c", LOAD.replace("SOURCE", SOURCE)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+ADVERTISED = """
+mount -t sysfs sysfs /sys
+ip link add up0 type veth peer name up1; ip link add br8 type bridge; ip link add br9 type bridge
+for each in up0 br8 br9; do ip link set $each up; done
+ip -6 route add default via fe80::1 dev br8 proto ra
+exec "$@"
+"""
+"""A script that creates a host link, a bridge with a route from a router advertisement, and a bridge for containers."""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(not has_ipv6(), reason="no IPv6")
+def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
+    program = (
+        "from node.network.bridges import *; enable_forwarding(True); enable_forwarding(True)\nfor name in "
+        "('up0', 'br8', "
+        "'br9'): "
+    )
+    program += "print((SYSCTL_NET / 'ipv6/conf' / name / 'accept_ra').read_text().strip())"
+    command = ["unshare", "--net", "--mount", "sh", "-ec", ADVERTISED, "sh", sys.executable, "-c", program]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.stdout.split() == ["2", "2", "1"], done.stderr
+
+
+SOURCE = f"""
+from node.network.pools import AddressRange
+from node.network.records import Attachment, Interface, PublishedPort
+from node.network.rules import RemoteContainer, RuleContext, add_attachment, all_rules, remove_attachment
+INTERFACE = {INTERFACE!r}
+PORT = {PORT!r}
+ANN = {ANN!r}
+SETTING = RuleContext("fofoca_test", ("br0",), (AddressRange.parse("10.77.1.0/24", "fd77::/64"),), range(1024, 2048))
+"""
+
+
+def test_removing_container_firewall_rules_undoes_each_addition_in_reverse_order() -> None:
+    additions, removals = add_attachment("t", ANN).splitlines(), remove_attachment("t", ANN).splitlines()
+    assert len(additions) == len(removals)
+    assert [line.split()[1:5] for line in additions] == [line.split()[1:5] for line in removals[::-1]]
+    assert all(line.startswith("delete ") for line in removals)
+
+
+def test_rules_refer_only_to_agent_tables() -> None:
+    text = all_rules(SETTING, [ANN], [RemoteContainer(100_000, "10.77.2.2")])
+    assert {line.split()[2] for line in text.splitlines() if line.startswith(("table", "delete", "flush"))} <= {
+        "fofoca_test",
+        "set",
+        "inet",
+        "bridge",
+    }
+
+
+def test_link_local_address_is_derived_like_the_kernel() -> None:
+    assert link_local("02:68:72:b1:4d:94") == "fe80::68:72ff:feb1:4d94"
+
+
+def test_route_changes_match_node_pools() -> None:
+    now = {"10.77.2.0/24": "10.78.0.2", "10.77.3.0/24": "10.78.0.3"}
+    wanted = {"10.77.2.0/24": "10.78.0.9", "10.77.4.0/24": "10.78.0.4"}
+    assert changes(now, wanted) == [
+        "route del 10.77.3.0/24 via 10.78.0.3 proto 247",
+        "route replace 10.77.2.0/24 via 10.78.0.9 proto 247",
+        "route replace 10.77.4.0/24 via 10.78.0.4 proto 247",
+    ]
+    assert changes(now, now) == []
+    assert usable({"fd77::/64": "10.78.0.2", "10.77.2.0/24": "10.78.0.2", "10.77.3.0/24": "127.0.0.1"}) == {
+        "10.77.2.0/24": "10.78.0.2"
+    }
+
+
+def test_pool_that_conflicts_with_host_network_gets_no_route() -> None:
+    def route(network: str, protocol: str, via: str = "") -> HostRoute:
+        return HostRoute(ip_network(network), "eth0", via, protocol, protocol == "kernel")
+
+    existing = [
+        route("192.168.0.0/16", "kernel"),
+        route("10.77.1.0/24", "kernel"),
+        route("10.0.0.0/8", "static", "192.168.0.1"),
+        route("10.77.5.0/24", "static", "192.168.0.1"),
+        route("10.77.6.0/24", "247", "192.168.0.6"),
+        route("10.77.7.128/25", "kernel"),
+    ]
+    pools = ["192.168.0.0/16", "192.168.7.0/24", *(f"10.77.{number}.0/24" for number in (1, 5, 6, 7, 8)), "fd77::/64"]
+    assert [*without_conflicts(dict.fromkeys(pools, "192.168.0.9"), existing)] == [
+        "10.77.6.0/24",
+        "10.77.7.0/24",
+        "10.77.8.0/24",
+        "fd77::/64",
+    ]
+
+
+def test_bandwidth_limit_is_passed_to_tc_in_bits_with_burst_for_one_packet() -> None:
+    assert script("/sbin/tc", "ffabc", 1000).endswith("root tbf rate 8000bit burst 16384 latency 100ms\n")
+
+
+def test_network_attachment_survives_restart_and_released_address_is_quarantined(tmp_path: Path) -> None:
+    records = AttachmentRecords(tmp_path)
+    records.put(ANN)
+    assert AttachmentRecords(tmp_path).attachments == {"1.0.1": ANN}
+    records.drop("1.0.1")
+    again = AttachmentRecords(tmp_path)
+    assert again.attachments == {}
+    assert list(again.quarantined()) == ["10.77.1.2"]
+
+
+def test_network_attachment_is_dropped_even_if_its_record_cannot_be_written(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    records = AttachmentRecords(tmp_path / "data")
+    records.put(ANN)
+    (tmp_path / "data").rename(tmp_path / "away")
+    records.shrink(msgspec.structs.replace(ANN, members=("1.0.1",), left=("1.1.1",)))
+    assert records.attachments["1.0.1"].left == ("1.1.1",)
+    records.drop("1.0.1")
+    assert not records.attachments
+
+
+@pytest.mark.parametrize("content", [b"", b"\0" * 300])
+def test_record_emptied_by_power_loss_does_not_prevent_startup(tmp_path: Path, content: bytes) -> None:
+    records = AttachmentRecords(tmp_path)
+    records.put(ANN)
+    records.put(msgspec.structs.replace(ANN, name="2.0.1"))
+    (tmp_path / "2.0.1.json").write_bytes(content)
+    assert AttachmentRecords(tmp_path).attachments == {"1.0.1": ANN}
+
+
+def test_listening_host_ports_are_detected() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert ("tcp", server.getsockname()[1]) in listening_ports()
