@@ -21,6 +21,7 @@ import trio
 from node.base.config.sections import ImagesSection
 from node.base.errors import InvalidValue
 from node.base.plain_text import printable
+from node.base.processes import Process, start_process
 from node.images.errors import ImageError
 
 PACKAGES_MAX = 500
@@ -83,7 +84,7 @@ async def build(
     await trio.Path(scratch).mkdir(mode=0o700)
     build_log = _BuildLog()
     command = _command(program, request, target, settings)
-    process = await trio.lowlevel.open_process(
+    process = await start_process(
         command,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
@@ -106,7 +107,7 @@ async def build(
             await trio.to_thread.run_sync(lambda: shutil.rmtree(scratch, ignore_errors=True))
 
 
-async def _read_stderr(process: trio.Process, deadline: float, timeout_s: float) -> bytes:
+async def _read_stderr(process: Process, deadline: float, timeout_s: float) -> bytes:
     assert process.stderr is not None, "the process was started with stderr=PIPE"
     with trio.move_on_at(deadline):
         return bytes(await process.stderr.receive_some(4096))

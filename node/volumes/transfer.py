@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from node.base.errors import Conflict
+from node.base.processes import Process, start_process
 
 NO_TRANSFER = "The transfer does not exist. It has expired, or the node's agent was restarted."
 CHUNK_BYTES = 1 << 20
@@ -106,7 +107,7 @@ class Transfer:
 async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]]) -> list[str]:
     """Pass a directory's archive to `send` in chunks, and return the warnings. Raises Conflict on failure."""
 
-    async def forward(process: trio.Process) -> None:
+    async def forward(process: Process) -> None:
         assert process.stdout is not None
         chunk = bytearray()
         while block := await process.stdout.receive_some(CHUNK_BYTES - len(chunk)):
@@ -123,7 +124,7 @@ async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]]) -> l
 async def unpack(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
     """Extract an archive into a directory, and return the warnings. Raises Conflict on failure."""
 
-    async def feed(process: trio.Process) -> None:
+    async def feed(process: Process) -> None:
         assert process.stdin is not None
         with suppress(trio.BrokenResourceError):  # the worker has failed, and reports the reason
             async for chunk in chunks:
@@ -143,25 +144,25 @@ async def flush(directory: Path) -> None:
     await _run(["sync", "--file-system", str(directory)])
 
 
-async def _run(command: list[str], communicate: Callable[[trio.Process], Awaitable[None]] | None = None) -> list[str]:
+async def _run(command: list[str], communicate: Callable[[Process], Awaitable[None]] | None = None) -> list[str]:
     """Run a worker, and return the lines of its stderr. Raises Conflict with the last line if the worker fails."""
     pipe = subprocess.PIPE
-    process = await trio.lowlevel.open_process(command, stdin=pipe, stdout=pipe, stderr=pipe, env={"LC_ALL": "C.UTF-8"})
-    assert process.stdio is not None
+    process = await start_process(command, stdin=pipe, stdout=pipe, stderr=pipe, env={"LC_ALL": "C.UTF-8"})
+    assert process.stdin is not None
+    assert process.stdout is not None
     assert process.stderr is not None
     try:
         if communicate is not None:
             await communicate(process)
-        await process.stdio.send_eof()
+        await process.stdin.aclose()
         lines = b"".join([each async for each in process.stderr]).decode(errors="replace").splitlines()
         if code := await process.wait():
             raise Conflict(lines[-1] if lines else f"its worker process failed with status {code}")
         return lines
     finally:
         with trio.CancelScope(shield=True):
-            await process.stdio.aclose()  # at the end of its input, a worker deletes its incomplete file
+            await process.stdout.aclose()
+            await process.stdin.aclose()  # at the end of its input, a worker deletes its incomplete file
             with trio.move_on_after(CLEANUP_S if "unpack" in command else 0):
                 await process.wait()
-            process.kill()
-            await process.wait()
-            await process.stderr.aclose()
+            await process.aclose()

@@ -13,6 +13,7 @@ import trio
 
 from node.agent.notify.web import DeliveryError
 from node.base.plain_text import printable
+from node.base.processes import run_process
 
 SENDMAIL = "/usr/sbin/sendmail"
 TIMEOUT_S = 30.0
@@ -44,9 +45,7 @@ async def send(program: str | None, to: str, subject: str, lines: Sequence[str])
     content = message(to, subject, lines)
     try:
         with trio.fail_after(TIMEOUT_S):
-            done = await trio.run_process(
-                [path, "-i", "--", to], stdin=content, capture_stdout=True, capture_stderr=True, check=False
-            )
+            done = await run_process([path, "-i", "--", to], stdin=content)
     except trio.TooSlowError:
         raise DeliveryError(f"{path} timed out after {TIMEOUT_S:g} s", retryable=True) from None
     except OSError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from cluster.volume_backups import Backup
 from node.backup.volumes.repositories import RemoteRepository
 from node.base.errors import Conflict
 from node.base.plain_text import printable
+from node.base.processes import run_process
 
 TOP = "volume"
 """The volume's name within a snapshot. restic stores no owner or mode for a snapshot's root directory."""
@@ -34,31 +34,11 @@ async def run_program(
     command: Sequence[str], env: Mapping[str, str], cwd: Path | None = None, *, captures: bool = True
 ) -> tuple[int, bytes, str]:
     """Run a program, and return its exit code, the end of its output, and its last error lines. Raises OSError."""
-    output, errors = bytearray(), bytearray()
-
-    async def collect(stream: trio.abc.ReceiveStream | None, tail: bytearray, bytes_max: int) -> None:
-        if stream is not None:
-            async with stream:
-                async for chunk in stream:
-                    tail += chunk
-                    del tail[:-bytes_max]
-
-    stdout = subprocess.PIPE if captures else subprocess.DEVNULL
-    process = await trio.lowlevel.open_process(
-        command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=subprocess.PIPE, env=env, cwd=cwd
-    )
-    try:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(collect, process.stdout, output, OUTPUT_BYTES_MAX)
-            nursery.start_soon(collect, process.stderr, errors, ERROR_BYTES_MAX)
-        await process.wait()
-    finally:
-        process.kill()
-        with trio.CancelScope(shield=True):
-            code = await process.wait()
-    lines = errors.decode(errors="replace").strip().splitlines()
+    bytes_max = OUTPUT_BYTES_MAX if captures else 0
+    result = await run_process(command, env=env, cwd=cwd, stdout_bytes_max=bytes_max, stderr_bytes_max=ERROR_BYTES_MAX)
+    lines = result.stderr.decode(errors="replace").strip().splitlines()
     fatal = [each for each in lines if each.startswith("Fatal: ")]
-    return code, bytes(output), printable(" ".join(fatal or lines[-3:]))[:400]
+    return result.returncode, result.stdout, printable(" ".join(fatal or lines[-3:]))[:400]
 
 
 class Restic:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import trio
+from node.base.processes import run_process
 
 
 async def usage_by_directory(root: Path, *, files: bool = False, depth: int = 1) -> dict[str, int]:
@@ -15,6 +15,6 @@ async def usage_by_directory(root: Path, *, files: bool = False, depth: int = 1)
     unit = "--inodes" if files else "--block-size=1"
     # Use a separate process, so that maliciously deep directory trees cannot harm the agent.
     command = ["du", "--one-file-system", f"--max-depth={depth}", unit, str(root)]
-    result = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+    result = await run_process(command)
     rows = (line.split("\t") for line in result.stdout.decode(errors="replace").splitlines())
     return {path.removeprefix(f"{root}/"): int(amount) for amount, path in rows}

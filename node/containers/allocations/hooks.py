@@ -17,6 +17,7 @@ import trio
 from node.base import logs
 from node.base.config.hooks import HooksSection
 from node.base.errors import NodeError
+from node.base.processes import start_process
 from node.containers.allocations.container_spec import runs_script
 from node.containers.allocations.slurm_variables import file_values
 from node.containers.runtime.spec import DEFAULT_PATH
@@ -111,7 +112,7 @@ async def _run_program(program: str, variables: Mapping[str, str], timeout_s: fl
     """Run a program, and describe its failure or return "". Raises OSError if it cannot be started."""
     # A pipe would stay open for as long as any background process of the program runs.
     with tempfile.TemporaryFile() as output:
-        process = await trio.lowlevel.open_process(
+        process = await start_process(
             [program],
             stdin=subprocess.DEVNULL,
             stdout=output,
@@ -124,7 +125,7 @@ async def _run_program(program: str, variables: Mapping[str, str], timeout_s: fl
             with trio.move_on_after(timeout_s):
                 await process.wait()
         finally:
-            if (code := process.poll()) is None:
+            if (code := process.returncode) is None:
                 # Do not wait for the exit. A program that is stuck on a dead file server cannot be killed.
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)

@@ -6,6 +6,7 @@ import msgspec
 import trio
 
 from node.base.plain_text import printable
+from node.base.processes import run_process
 from node.images.reference import HUB
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
 
@@ -42,9 +43,7 @@ async def from_helper(helper: str, host: str, node_suffix: str = "") -> Credenti
     server = HUB_SERVER if host == HUB else host
     try:
         with trio.fail_after(TIMEOUT_S):
-            result = await trio.run_process(
-                [program, "get"], stdin=server.encode(), capture_stdout=True, capture_stderr=True, check=False
-            )
+            result = await run_process([program, "get"], stdin=server.encode())
     except trio.TooSlowError:
         raise RegistryUnavailable(f"{failure} did not exit within {TIMEOUT_S:g} s.") from None
     except OSError as error:

@@ -16,6 +16,7 @@ from pathlib import Path
 import trio
 
 from node.base.host.process_tree import kill_tree
+from node.base.processes import Process, start_process
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.spec import DEFAULT_UMASK
@@ -108,7 +109,7 @@ async def request_status(stream: trio.SocketStream, request: bytes) -> tuple[int
 async def _probe_command(runtime: Runtime, container: str, argv: tuple[str, ...]) -> str:
     try:
         attach = runtime.attach_command(container)
-        process = await trio.lowlevel.open_process(
+        process = await start_process(
             [*attach.command, *argv],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -136,14 +137,14 @@ async def _probe_command(runtime: Runtime, container: str, argv: tuple[str, ...]
     return f"exit code {process.returncode}{': ' if text else ''}{text}"
 
 
-async def _wait_and_capture(process: trio.Process, output: bytearray) -> None:
+async def _wait_and_capture(process: Process, output: bytearray) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_capture_tail, process, output, nursery.cancel_scope)
         await process.wait()
         nursery.cancel_scope.deadline = trio.current_time() + QUIET_S
 
 
-async def _capture_tail(process: trio.Process, output: bytearray, done: trio.CancelScope) -> None:
+async def _capture_tail(process: Process, output: bytearray, done: trio.CancelScope) -> None:
     assert process.stdout is not None
     async for chunk in process.stdout:
         output += chunk

@@ -11,6 +11,7 @@ import msgspec
 import trio
 
 from node.base.errors import Busy, NotFound
+from node.base.processes import run_process
 from node.containers.runtime import session_holder
 from node.containers.runtime.session_holder import REQUEST, RESPONSE, SOCKET_PATH
 from node.containers.runtime.spec import DEFAULT_UMASK
@@ -84,11 +85,10 @@ class SessionHolders:
         size = (request.rows, request.columns) if request.tty and not request.copy else (0, 0)
         holder = [sys.executable, "-I", "-S", "-c", HOLDER_BOOTSTRAP, session_holder.__file__, str(self._path), token]
         try:
-            result = await trio.run_process(
+            result = await run_process(
                 [*holder, session.about, *map(str, size), f"{DEFAULT_UMASK:o}", *command],
                 env={},
-                capture_stderr=True,
-                check=False,
+                stdout_bytes_max=0,
             )
         except OSError as error:
             raise Busy(f"Cannot start a session: {error.strerror}.") from None

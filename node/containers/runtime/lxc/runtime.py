@@ -27,6 +27,7 @@ from node.base.host.errors import HostError
 from node.base.host.inventory import Pressure, read_pressure
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import MountError
+from node.base.host.pidfds import open_pidfd
 from node.base.host.process_tree import find_by_command_prefix, find_init_process, is_child_of, kill_tree, reap
 from node.containers.runtime import launcher, session_holder, steps, supervisor
 from node.containers.runtime.directory import ContainerDirectory, all_directories
@@ -489,7 +490,7 @@ class LxcRuntime(Runtime):
             raise EnterError(name, "the process is outside the agent's PID namespace")
         for group in self._cgroups.directories(directory.name):
             (group / PAYLOAD / CONTAINER_GROUP / "cgroup.procs").write_text(str(pid))
-        return None if spec.login is None else os.pidfd_open(first)
+        return None if spec.login is None else open_pidfd(first)
 
     def _open_for_entry(self, name: str) -> tuple[ContainerDirectory, ContainerSpec, int]:
         """Return the directory of the container that runs a task, the task's spec and the container's first process."""
