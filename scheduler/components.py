@@ -5,6 +5,7 @@ This module only wires up dependencies. `scheduler/scheduler.py` dispatches even
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import Any
 
@@ -33,6 +34,12 @@ from scheduler.settings.store import ClusterSettings
 from scheduler.sites.controller import SiteController
 from scheduler.sites.site_state import HomeJobs
 
+UNEXPLAINED = "the reason is unknown because of an internal error, which the log of the job's home node describes"
+
+
+def _raise(_job_id: int, bug: Exception) -> None:
+    raise bug
+
 
 class Components:
     """The components of one scheduler.
@@ -43,6 +50,8 @@ class Components:
     def __init__(
         self, config: SchedulerConfig, node: str, number: int, boot_epoch: int, version: int = CURRENT
     ) -> None:
+        self.on_unexplained: Callable[[int, Exception], None] = _raise
+        """Receives a bug in the explanation of a job. An agent logs it and continues, and a simulation fails."""
         self.version = ActiveVersion(version)
         self.node, self.config, self.timers = node, config, Timers()
         self.view = ClusterView(node, number, POLICIES[config.policy], config.near_equal_permille)
@@ -77,6 +86,10 @@ class Components:
         if leader.leading:
             position, waiting = leader.position(job_id), leader.waitlist.waiting
         reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now)) if job.waiting else NO_RESERVED_NODES
-        return explain(
-            job, self.diagnoses, position, waiting, now, self.home.describe_unavailable, policy.settings, reserved
-        )
+        try:
+            return explain(
+                job, self.diagnoses, position, waiting, now, self.home.describe_unavailable, policy.settings, reserved
+            )
+        except Exception as bug:  # noqa: BLE001 (views and controllers must continue without the explanation)
+            self.on_unexplained(job_id, bug)
+            return Explanation(job_id, job.state, UNEXPLAINED, job.waiting, nodes=0, fitting=0)

@@ -7,18 +7,19 @@ from math import inf
 
 from msgspec.structs import replace
 
-from scheduler.components import Components
+from scheduler.components import UNEXPLAINED, Components
 from scheduler.executor.learning import TaskNeed
 from scheduler.executor.orphans import ORPHANED_REASON
 from scheduler.forecast import Forecast, QuotaHeadroom, earliest_start, find_stranded, places_now
 from scheduler.held_jobs import held_jobs
 from scheduler.home.dependencies import format_dependency
-from scheduler.home.explain import explain, main_unschedulable_reason, unschedulable_reasons
+from scheduler.home.explain import explain, unschedulable_reasons
 from scheduler.home.history import EndedPage, ended_tasks
 from scheduler.home.jobs import Job
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.home.usage import JobUsage
 from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
+from scheduler.listed_reasons import ListedReasons
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
@@ -39,7 +40,6 @@ from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.services.segments import are_separated
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
-from scheduler.settings.job_policy import RESERVED_AS
 from scheduler.settings.quotas import describe_exceeded_quotas, describe_whole_budget, quota_demands, units_within
 from scheduler.shares_view import SharesView, shares_view
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
@@ -58,9 +58,6 @@ from scheduler.views import (
     queue_view,
     startable_wait_s,
 )
-
-DIAGNOSED_SHAPES_MAX = 32
-"""The number of different requests that one batch of a job list checks against all nodes."""
 
 
 class Queries:
@@ -105,7 +102,7 @@ class Queries:
         `tasks` and `states` filter the tasks by index and by state. An empty filter matches all tasks.
         """
         job = self.parts.home.job(job_id)
-        reason = "" if job.finished else self.explain(job_id).summary
+        reason = "" if job.finished or count == 0 else self.explain(job_id).summary
         return job_view(job, self.parts.node, reason, chosen_tasks(job, tasks, states), first, count)
 
     def element(self, id_: int) -> tuple[int, int] | None:
@@ -128,14 +125,8 @@ class Queries:
             yield list(self._summaries(batch, job_filter))
 
     def _summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
-        """Yield a summary of each job.
-
-        A job that is blocked only by other users' reservations gets that as its reason.
-        """
-        policy, diagnoses = self.parts.job_policy, self.parts.diagnoses
-        now = policy.wall.now
-        blocked_by_reservation: dict[object, bool] = {}  # One node scan serves all jobs with equal requirements.
-        unschedulable: dict[object, str] = {}
+        policy = self.parts.job_policy
+        reasons = ListedReasons(policy, self.parts.diagnoses)
         for job in jobs:
             summary, spec = job_summary(job, self.parts.node, job_filter.tasks), job.spec
             if not policy.settings.empty:
@@ -146,23 +137,11 @@ class Queries:
                 if former := {each.partition for each in job.record.former_terms} - {spec.queueing.partition}:
                     by_partition = {each: dict(billing_weights(policy.settings, each)) for each in former}
                     summary = replace(summary, former_billing_weights=by_partition)
-            if summary.waits_for in ("resources", "priority") and not exclude_unfit_nodes(job):
-                shape = (spec.request, requirements(spec), spec.gang, spec.placement.depends_on_siblings and job.id)
-                if shape not in unschedulable and len(unschedulable) < DIAGNOSED_SHAPES_MAX:
-                    unschedulable[shape] = main_unschedulable_reason(job, diagnoses)
-                if reason := unschedulable.get(shape):
-                    summary = replace(summary, unschedulable=reason)
-            if summary.waits_for in ("resources", "priority") and (names := policy.conflicting_reservations(spec, now)):
-                key = (names, spec.request, requirements(spec), spec.gang)
-                if key not in blocked_by_reservation:
-                    reserved = policy.reserved_nodes(spec, now)
-                    blocked_by_reservation[key] = bool(
-                        unschedulable_reasons(job, diagnoses, reserved)
-                    ) and not unschedulable_reasons(job, diagnoses)
-                if blocked_by_reservation[key]:
-                    summary = replace(
-                        summary, waits_for="reservation", why=f"its nodes are {RESERVED_AS} {', '.join(names)}"
-                    )
+            try:
+                summary = reasons.add_to(summary, job)
+            except Exception as bug:  # noqa: BLE001 (one job must not fail the list)
+                self.parts.on_unexplained(job.id, bug)
+                summary = replace(summary, why=UNEXPLAINED)
             yield summary
 
     def sites(self, now: float) -> list[SiteView]:

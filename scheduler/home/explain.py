@@ -294,6 +294,8 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -
         affinity = affinity_constraints(job.spec)
         lasting = {describe_missing(each) for each in requirements(job.spec) if each not in affinity}
         return f"no {node} meets the job's requirements" if diagnosis.excluded.keys() <= lasting else ""
+    if diagnosis.large_enough:  # Only the topology rule excludes these nodes.
+        return f"the job needs {_describe_needed_nodes(job)}, and no such set of nodes can run it"
     short = diagnosis.exhausted()[0]
     if short.never < candidates:
         return f"no {node} has enough of all the requested resources"

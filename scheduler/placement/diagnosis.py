@@ -88,6 +88,8 @@ class Diagnosis:
         self._short: dict[str, list[tuple[Shortage, bool]]] = {}
         self._disabled: dict[tuple[str, str], tuple[int, list[str]]] = {}
         self.nodes = self.able = self.fitting = 0
+        self.large_enough = 0
+        """The value of `able` before the topology rule is applied."""
         self.excluded: dict[str, int] = {}
         self.largest: dict[str, int] = {}
         """For each insufficient resource, the most that one of the affected nodes could provide when empty."""
@@ -132,6 +134,7 @@ class Diagnosis:
                 )
                 self._short.setdefault(each.dimension, []).append((each, never))
             self.able += able
+            self.large_enough += able
 
     def _disable(self, node: Node, reason: str, detail: str) -> None:
         if reason in (CORDONED, RESERVED):

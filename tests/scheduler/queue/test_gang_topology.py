@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from node.base.config.topology_file import read_topology_labels
 from node.base.errors import InvalidConfig
+from scheduler.components import UNEXPLAINED
 from scheduler.model.events import CancelJob, ResourcesMeasured
 from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.resources import Resources
@@ -109,3 +110,22 @@ def test_gang_waits_for_the_node_that_it_must_include(cluster: Cluster) -> None:
     assert "2 nodes including n6" in cluster.agent("n1").explain(gang).summary
     cluster.world.hosts["n1"].request(CancelJob(blocker, 0.0), lambda _: None)
     assert racks_of(cluster, gang) in ("ac", "bc")
+
+
+def test_gang_that_names_an_ineligible_node_is_listed_and_explained(cluster: Cluster) -> None:
+    spec = replace(SPEC, gang=Gang(nodes=2, including=("n3",)), constraints=(Constraint("rack", Operator.IN, ("b",)),))
+    job = cluster.submit("n1", spec)
+    assert racks_of(cluster, job) == ""
+    assert "including n3" in cluster.agent("n1").explain(job).unschedulable
+    assert "including n3" in cluster.agent("n1").jobs()[0].unschedulable
+
+
+def test_bug_in_an_explanation_is_reported_and_fails_no_view(cluster: Cluster, monkeypatch) -> None:
+    job = cluster.submit("n1", whole_nodes(cluster, Gang(nodes=4, within="rack")))
+    home = cluster.agent("n1")
+    reported = []
+    home.parts.on_unexplained = lambda job_id, _bug: reported.append(job_id)
+    monkeypatch.setattr("scheduler.home.explain._describe_unschedulable", lambda *_: 1 / 0)
+    assert home.jobs()[0].why == UNEXPLAINED
+    assert home.job(job).tasks[0].reason == UNEXPLAINED
+    assert reported == [job, job]
