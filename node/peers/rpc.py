@@ -1,7 +1,7 @@
 """RPC between nodes: encrypted, size-limited calls that execute at most once.
 
-A call is a method name and a payload of bytes, and its result is bytes too. `Peers` holds the method table and the
-address book, which the agent fills from gossip.
+A `Method` declares the request and the response of a call. `Peers` holds the method table and the address book, which
+the agent fills from gossip.
 
 Each call is an HTTP request whose body is encrypted like a gossip packet, and each response is cryptographically bound
 to its request. Without a cluster key, bodies are plaintext and the node listens only on loopback.
@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TypeVar
+from typing import Any, TypeVar, overload
 
 import msgspec
 import trio
@@ -40,6 +40,7 @@ from node.base.errors import (
     PeerUnreachable,
 )
 from node.peers.connections import ConnectionPool
+from node.peers.method import Method, Request, Response
 from node.peers.state_digest import StateDigest
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.timeline import HomeIndex, Timeline
@@ -99,13 +100,12 @@ class _Call(msgspec.Struct, frozen=True, array_like=True):
 class _Response(msgspec.Struct, frozen=True, array_like=True):
     refusal: str  # the error; empty on success
     payload: bytes
-    code: str = ""  # the error's code, which release cf70c6c neither sends nor reads
+    code: str = ""  # the error's code
 
     def error(self, node: str) -> PeerError:
         if self.code == OutcomeUnknown.error_code:
             return PeerOutcomeUnknown(node, self.refusal)
-        is_unknown_method = not self.code and self.refusal.startswith("there is no method")  # release cf70c6c
-        return PeerRefused(node, self.refusal, UNKNOWN_METHOD if is_unknown_method else self.code)
+        return PeerRefused(node, self.refusal, self.code)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -174,12 +174,27 @@ class Peers:
 
     # --- Outgoing calls
 
-    async def call(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
+    @overload
+    async def call(
+        self, node: str, method: Method[Request, Response], request: Request, timeout_s: float
+    ) -> Response: ...
+    @overload
+    async def call(self, node: str, method: str, request: bytes, timeout_s: float) -> bytes: ...
+    async def call(self, node: str, method: Any, request: Any, timeout_s: float) -> Any:
         """Call a method on a node and return its result.
 
-        Raises PeerUnreachable if there is no response, PeerRefused if the node rejects the call, and Busy if too many
-        calls to it are pending.
+        Raises PeerUnreachable if there is no response, PeerRefused if the node rejects the call or its response is
+        malformed, and Busy if too many calls to it are pending.
         """
+        if isinstance(method, str):
+            return await self._call_encoded(node, method, request, timeout_s)
+        response = await self._call_encoded(node, method.name, method.request.encode(request), timeout_s)
+        try:
+            return method.response.decode(response)
+        except (ValueError, msgspec.DecodeError) as error:
+            raise PeerRefused(node, f"cannot decode its response to {method.name}: {error}") from None
+
+    async def _call_encoded(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         call = _Call(node, method, timeout_s, payload)
         with _limit_concurrency(
@@ -217,14 +232,31 @@ class Peers:
 
     # --- Incoming calls
 
-    def register(self, method: str, handler: Handler) -> None:
-        """Register `handler(sender, payload)` for a method.
+    @overload
+    def register(
+        self, method: Method[Request, Response], handler: Callable[[str, Request], Awaitable[Response]]
+    ) -> None: ...
+    @overload
+    def register(self, method: str, handler: Handler) -> None: ...
+    def register(self, method: Any, handler: Any) -> None:
+        """Register `handler(sender, request)` for a method.
 
         An error from the handler becomes PeerRefused with the same `error_code` at the caller. OutcomeUnknown becomes
         PeerOutcomeUnknown.
         """
-        assert method not in self._methods, method
-        self._methods[method] = handler
+        if isinstance(method, str):
+            self._methods[method] = handler
+            return
+
+        async def handle_encoded(sender: str, payload: bytes) -> bytes:
+            try:
+                request = method.request.decode(payload)
+            except ValueError as error:
+                raise msgspec.DecodeError(str(error)) from None
+            return method.response.encode(await handler(sender, request))  # type: ignore[no-any-return]
+
+        assert method.name not in self._methods, method.name
+        self._methods[method.name] = handle_encoded
 
     def register_later(self, register_rest: Callable[[], Awaitable[object]]) -> None:
         """Set a function that registers the remaining methods when an unregistered method is first called."""

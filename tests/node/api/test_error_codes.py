@@ -2,7 +2,6 @@
 
 import json
 
-import msgspec
 import pytest
 
 import fofoca
@@ -69,17 +68,6 @@ async def test_code_survives_a_call_between_nodes():
     with pytest.raises(PeerUnreachable) as unknown:
         await caller.call("n2", "fail", b"unknown", 1)
     assert as_seen_by_client(unknown.value).code == "outcome-unknown"
-
-
-def test_replies_are_compatible_with_the_previous_release():
-    class Released(msgspec.Struct, array_like=True):
-        refusal: str
-        payload: bytes
-
-    new = msgspec.msgpack.encode(rpc._Response("No.", b"", "busy"))
-    assert msgspec.msgpack.decode(new, type=Released) == Released("No.", b"")
-    old = rpc._decode_response(msgspec.msgpack.encode(Released("there is no method 'x'", b"")))
-    assert old.error("n2").error_code == rpc.UNKNOWN_METHOD
 
 
 def test_unknown_outcome_does_not_invite_a_retry():

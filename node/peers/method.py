@@ -1,0 +1,64 @@
+"""Declare the calls between nodes. The caller and the handler share one `Method`, so mypy checks both against it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Generic, TypeVar, overload
+
+import msgspec
+
+T = TypeVar("T")
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+
+
+@dataclass(frozen=True)
+class Codec(Generic[T]):
+    """The form of a value on the wire. `decode` raises ValueError or msgspec.DecodeError for malformed input."""
+
+    encode: Callable[[T], bytes]
+    decode: Callable[[bytes], T]
+
+
+@dataclass(frozen=True)
+class Method(Generic[Request, Response]):
+    """A call between nodes. The previous release depends on its name and on the bytes that its codecs produce."""
+
+    name: str
+    request: Codec[Request]
+    response: Codec[Response]
+
+
+@overload
+def msgpack(kind: type[T]) -> Codec[T]: ...
+@overload
+def msgpack(kind: object) -> Codec[Any]: ...
+def msgpack(kind: Any) -> Codec[Any]:
+    """Return the MessagePack codec of a type. mypy cannot infer a union, so annotate a `Method` that has one."""
+
+    @cache  # Most methods are rarely called, so building every decoder at import would only delay the agent's start.
+    def decoder() -> msgspec.msgpack.Decoder[Any]:
+        return msgspec.msgpack.Decoder(kind)
+
+    return Codec(msgspec.msgpack.encode, lambda data: decoder().decode(data))
+
+
+def optional(codec: Codec[T]) -> Codec[T | None]:
+    """Extend a codec that never produces empty bytes, so that empty bytes stand for None."""
+    return Codec(
+        lambda value: b"" if value is None else codec.encode(value), lambda data: codec.decode(data) if data else None
+    )
+
+
+def flag(true: bytes) -> Codec[bool]:
+    """Return a codec that encodes True as the given bytes, and False as empty bytes."""
+    return Codec(lambda value: true if value else b"", bool)
+
+
+NOTHING: Codec[None] = Codec(lambda _: b"", lambda _: None)
+TEXT: Codec[str] = Codec(str.encode, bytes.decode)
+DECIMAL: Codec[int] = Codec(lambda number: b"%d" % number, int)
+BYTES: Codec[bytes] = Codec(bytes, bytes)
+"""Opaque data, such as a chunk of a file."""
