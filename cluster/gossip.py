@@ -255,12 +255,6 @@ class Gossip:
             core.assert_identity(core.identity.boot_epoch, core.identity.incarnation + 1)
         return self._take_effects()
 
-    def exclude(self, now: float, name: str) -> list[Effect]:
-        """Forget a member whose release is not supported, and do not admit it again before it restarts."""
-        self._advance_time(now)
-        self._membership.exclude(name)
-        return self._take_effects()
-
     # -- Queries
 
     def members(self) -> Sequence[Member]:

@@ -82,18 +82,7 @@ class MemberStateMachine:
 
     def accepts(self, alive: wire.Alive) -> bool:
         """Return whether the agent that sent `alive` may be a member."""
-        excluded = self.excluded.get(alive.name)
-        if excluded is not None and excluded.session == alive.session:
-            return False
         return self._core.supports(alive.protocol_min, alive.protocol_max)
-
-    def exclude(self, name: str) -> None:
-        """Forget a member, and do not admit it again before it restarts."""
-        if (entry := self._core.table.get(name)) is not None:
-            self._record_exclusion(entry.alive)
-            if entry.live:  # Subscribers expect a member to depart before it is forgotten.
-                self._change(entry, Status.FAILED, "its release is not supported", self._core.identity.name)
-            self._forget(entry, entry.status, entry.since_s)
 
     def _record_exclusion(self, alive: wire.Alive) -> None:
         self.excluded[alive.name] = alive

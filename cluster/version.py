@@ -84,6 +84,10 @@ class VersionView:
         return any(blockers.get(name) is Blocker.NOT_UPGRADED for name in self.hosts)
 
     def _first_step(self) -> Step:
-        if self.held or any(agent.active != UNDECIDED for agent in self.agents.values()):
+        me = self.agents[self.me]
+        # Another host has already decided, or is new too but runs the previous release.
+        if self.held or any(
+            agent.active != UNDECIDED or agent.supported < me.supported for agent in self.agents.values()
+        ):
             return Step.JOIN
         return Step.RISE if self.is_founder or len(self.agents) > 1 else Step.WAIT

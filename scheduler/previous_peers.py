@@ -12,7 +12,6 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import SCHEDULES, SERVICES, SETTINGS
 from scheduler.core.versioned_map import version_key
 from scheduler.model.actions import Publish
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.messages import ScheduleUpdate, ScheduleVersions, ServiceUpdate, ServiceVersions, SettingsSync
 from scheduler.settings.objects import ObjectTable
 from scheduler.settings.shared import Component, Shared
@@ -33,7 +32,7 @@ class PreviousPeers(Component):
 
     @property
     def _is_needed(self) -> bool:
-        return not self._cluster_version.allows(CURRENT)
+        return not self._cluster_version.allows(5)
 
     def on_gossip(self, fx: Effects, node: str, table: str, digest: bytes) -> None:
         if self._is_needed:

@@ -16,7 +16,6 @@ from scheduler.executor.executor import Executor
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import FINAL, phase_of
 from scheduler.home.usage import UsageCounters
-from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import JobRecord, JobSpec
 from scheduler.model.previous_release import encodable
@@ -130,7 +129,7 @@ def _allocations(executor: Executor, now: float) -> tuple[tuple[AllocationCopy, 
 
 def _copy(job: Job) -> JobCopy:
     record = msgspec.structs.replace(job.record, spec=_without_secrets(job.spec), key="")
-    record = encodable(record, PREVIOUS)  # The command line of the previous release decodes snapshots too.
+    record = encodable(record, 4)  # The command line of the previous release decodes snapshots too.
     included = list(job.live)[:TASKS_PER_PAGE_MAX]
     waiting = [i for i, task in job.unpacked.items() if i not in job.live and phase_of(task) not in FINAL]
     included += waiting[: TASKS_PER_PAGE_MAX - len(included)]

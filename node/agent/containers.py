@@ -49,7 +49,6 @@ from node.driver.demand import DemandSampler
 from node.driver.usage import UsageMeter
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS
 from scheduler.model.task_range import RANGES, RANGES_FOR_ALL
@@ -163,7 +162,7 @@ class NodeContainers:
         settings, offered = self._config.runtime, base.inventory.allocatable
         root, has_mounts = self._directory.root, "rootfs" in base.runtime.features
         # The previous release, to which a rollback is possible until then, cannot adopt a layered work directory.
-        may_share = partial(base.version.allows, CURRENT)
+        may_share = partial(base.version.allows, 5)
         layers = LayerCache(self._directory.layers, files.store, self._config.files.cache_bytes, may_share)
         return RunnerServices(
             node=self._name,

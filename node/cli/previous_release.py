@@ -11,9 +11,8 @@ from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
 from node.command_support import connect
 from node.operations.program import Request, is_too_new
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.job import JobParts, JobSpec, format_constraint
-from scheduler.model.previous_release import downgrade_spec, inexpressible_feature
+from scheduler.model.previous_release import downgrade_spec
 from scheduler.model.resources import Resources
 
 T = TypeVar("T")
@@ -26,7 +25,7 @@ _TYPED_FIELD = re.compile(
 def is_upgraded() -> bool:
     """Return whether the cluster accepts the features of this release."""
     try:
-        return int(connect.agents().get("/v1/cluster/version").json()["active"]) >= CURRENT
+        return int(connect.agents().get("/v1/cluster/version").json()["active"]) >= 5
     except ApiProblem as problem:
         if not is_too_new(problem):
             raise
@@ -69,7 +68,7 @@ def _previous_form(body: Body, is_service: bool) -> Body | None:
     except msgspec.ValidationError:
         return None
     spec = JobSpec("", (), Resources(), env=tuple(sorted(body.get("env", {}).items())), **parts)
-    if inexpressible_feature(spec, is_service):
+    if downgrade_spec(spec, is_service) is spec:
         return None
     old = downgrade_spec(spec, is_service)
     converted = {name: value for name, value in body.items() if name not in ("project", "deploy")}

@@ -17,7 +17,6 @@ from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler import Scheduler
 from scheduler.job_list import JobFilter
-from scheduler.model.cluster_version import CURRENT
 
 BUSY_UNTIL = Kind("home-activity", float)
 NODES_CALLED_MAX = 16
@@ -36,13 +35,13 @@ class HomeActivity:
         self._table = Table(store, BUSY_UNTIL)
         self._changed_s = trio.current_time()
         self._checks = 0
-        """The checks since the cluster version allowed this record. By the fourth, every home has written its own."""
+        """The checks since the agent started. By the fourth, every home has written its own."""
         self._is_announced = False
         self._announcing = trio.Lock()
 
     def on_job_changed(self) -> None:
         self._changed_s = trio.current_time()
-        if self._table.get(self._node) != inf and self._machine.parts.version.allows(CURRENT):
+        if self._table.get(self._node) != inf:
             self._table.offer_soon(self._node, inf, announce=True)
             self._is_announced = False
 
@@ -59,8 +58,7 @@ class HomeActivity:
     async def run(self) -> None:
         """Keep this home's record up to date, until cancelled."""
         while True:
-            if self._machine.parts.version.allows(CURRENT):
-                self._check()
+            self._check()
             await aligned_sleep(CHECK_S)
 
     def _check(self) -> None:

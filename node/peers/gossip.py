@@ -164,10 +164,6 @@ class GossipService:
         """Stop admitting agents that lack a protocol version. See `Gossip.require_protocol`."""
         self._perform(self.machine.require_protocol(trio.current_time(), version))
 
-    def exclude(self, name: str) -> None:
-        """Forget a member whose release is not supported. See `Gossip.exclude`."""
-        self._perform(self.machine.exclude(trio.current_time(), name))
-
     def members(self) -> Sequence[Member]:
         """Return all members, with this node first. `since_s` is the trio time of the last state change."""
         return self.machine.members()

@@ -22,7 +22,7 @@ from node.base.host.errors import HostError
 from node.peers.rpc import Peers, call_all
 from node.store.exchange import SEND_TIMEOUT_S
 from node.store.store import Store
-from scheduler.model.cluster_version import CURRENT, ActiveVersion
+from scheduler.model.cluster_version import ActiveVersion
 
 INTERVAL_S = 2.0
 
@@ -64,7 +64,7 @@ class PreviousReleaseBridge:
 
     def serves(self, node: str) -> bool:
         """Return whether a node needs the earlier calls, because it takes no part in the store's own replication."""
-        return not self._version.allows(CURRENT) and node not in self._store.exchange.digests
+        return not self._version.allows(5) and node not in self._store.exchange.digests
 
     async def send(self, records: Sequence[Record], node: str) -> bool:
         """Send records to a node, merge its own, and return whether it responded. Without records, fetch all kinds."""
@@ -76,7 +76,7 @@ class PreviousReleaseBridge:
 
     async def run(self) -> None:
         """Serve the previous release until the cluster version rises, and then delete its files."""
-        while not self._version.allows(CURRENT):
+        while not self._version.allows(5):
             changed = self._store.cache.changed
             await self._write_files()
             self._unsent = {

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cluster.config import GREETING_PROTOCOL, PROTOCOL_MIN
+from cluster.config import GREETING_PROTOCOL
 from cluster.version import UNDECIDED
 from node.base.errors import NodeError
 from node.base.host.durable_file import write_durably
 from scheduler.model.cluster_version import CURRENT, PREVIOUS, ActiveVersion
 
 FILE_NAME = "cluster-version"
+LAST_VERSION_WITHOUT_FILE = 4
 HOLD_FILE_NAME = "hold-version"
-"""An operator creates this file to hold the version before the first agent that supports a hold is installed."""
+"""An operator creates this file to hold the version while the agent is stopped."""
 
 
 class UnsupportedVersion(NodeError):
@@ -30,10 +31,10 @@ class LocalVersion:
         self.hold_file = directory / HOLD_FILE_NAME
         stored = self._read()
         self.is_stored = stored is not None
-        """Whether this release has run in the directory before."""
-        self.number = stored if stored is not None else PREVIOUS if has_data else UNDECIDED
+        without_file = LAST_VERSION_WITHOUT_FILE if has_data else UNDECIDED
+        self.number = without_file if stored is None else stored
         self.active = ActiveVersion(max(self.number, PREVIOUS))
-        """The version that the other components use. An undecided host behaves as in the previous version."""
+        """The version that the other components use. It is never below the previous version."""
 
     def _read(self) -> int | None:
         try:
@@ -57,7 +58,7 @@ class LocalVersion:
         """The lowest gossip protocol that this agent announces, from which peers derive its active version."""
         if self.number == UNDECIDED:
             return GREETING_PROTOCOL
-        return self.number if self.number > PREVIOUS else PROTOCOL_MIN
+        return self.number
 
     def write(self, number: int) -> None:
         """Store a version without activating it. This call blocks. Raises OSError on failure."""

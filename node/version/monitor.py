@@ -16,6 +16,7 @@ from cluster.version import UNDECIDED, Blocker, Step, VersionView
 from node.base import logs
 from node.base.errors import Busy, NodeError, PeerError
 from node.peers.gossip import HOST_ID_KEY, GossipService
+from node.peers.method import DECIMAL, Method, flag
 from node.peers.rpc import Peers, call_all
 from node.store.store import Store
 from node.store.tables import Kind, Table
@@ -25,7 +26,7 @@ from scheduler.model.cluster_version import CURRENT, PREVIOUS
 from scheduler.model.events import ClusterVersionChanged
 from scheduler.model.formatting import abbreviate_list
 
-CONSENT_METHOD = "version.consent"
+CONSENT_METHOD = Method("version.consent", DECIMAL, flag(b"yes"))
 CONSENT_TIMEOUT_S = 5.0
 FIRST_SYNC_TIMEOUT_S, FIRST_SYNC_POLL_S = 3.0, 0.01
 UNDECIDED_POLL_S, UPGRADE_POLL_S, IDLE_POLL_S = 0.05, 0.5, 5.0
@@ -106,29 +107,37 @@ class VersionMonitor:
                 while not self._gossip.machine.has_synchronized:  # noqa: ASYNC110 (gossip has no event for this)
                     await trio.sleep(FIRST_SYNC_POLL_S)
         self._refuse_unsupported_cluster()
-        if self._local.number > PREVIOUS:
+        if self._local.number >= PREVIOUS:
             await self._protect_ledger(self._local.number)  # The ledger may be a restored backup.
         task_status.started()
         while not self._has_joined:
-            await trio.sleep(IDLE_POLL_S if self._local.is_stored else UPGRADE_POLL_S)
+            await trio.sleep(IDLE_POLL_S if self._local.number >= PREVIOUS else UPGRADE_POLL_S)
             self._refuse_unsupported_cluster()
 
     def _refuse_unsupported_cluster(self) -> None:
-        self._exclude_older_agents()
+        self._log_exclusions()
         excluded = self._gossip.machine.excluded()
         others = [agent for name, agent in self._view().agents.items() if name != self._peers.name]
-        if self._has_joined or any(agent.supported >= CURRENT for agent in others):
+        if self._has_joined or any(agent.active >= PREVIOUS for agent in others):
             self._has_joined = True
-        elif newer := [each for each in excluded.values() if releases.is_newer(each)]:
-            raise UnsupportedVersion(releases.describe_newer_cluster(newer[0]))
-        elif excluded and (not self._local.is_stored or self._local.number == UNDECIDED):
+            return
+        for agent in excluded.values():
+            if releases.is_newer(agent):
+                raise UnsupportedVersion(releases.describe_newer_cluster(agent))
+        if self._local.number >= PREVIOUS:
+            return
+        if excluded:
             raise UnsupportedVersion(releases.describe_older_cluster(abbreviate_list(sorted(excluded), NAMES_MAX)))
+        if any(map(releases.is_mid_upgrade, others)):
+            raise UnsupportedVersion(releases.describe_unfinished_upgrade())
 
     async def settle(self, *, is_founder: bool) -> None:
         """Adopt the version before the scheduler starts. `is_founder` means that no other cluster can exist."""
         self._refuse_unsupported_cluster()
         await self._follow(self._view(is_founder=is_founder and self._is_host).next_step())
-        if not self._local.is_stored:
+        if UNDECIDED < self._local.number < PREVIOUS:
+            await self._store(PREVIOUS)  # This release cannot write the formats of older versions.
+        elif not self._local.is_stored:
             await self._store(self._local.number)
 
     # --- Running
@@ -137,7 +146,7 @@ class VersionMonitor:
         """Keep the version up to date until cancelled, and post each rise to the scheduler."""
         while self._local.number < CURRENT:
             await trio.sleep(UNDECIDED_POLL_S if self._local.number == UNDECIDED else UPGRADE_POLL_S)
-            self._exclude_older_agents()
+            self._log_exclusions()
             await self._update_store()
             await self._follow(await self._decide())
         post(ClusterVersionChanged(CURRENT))
@@ -171,13 +180,13 @@ class VersionMonitor:
 
     async def _request_consent(self, host: str) -> bool:
         try:
-            return bool(await self._peers.call(host, CONSENT_METHOD, b"%d" % CURRENT, CONSENT_TIMEOUT_S))
+            return await self._peers.call(host, CONSENT_METHOD, CURRENT, CONSENT_TIMEOUT_S)
         except (PeerError, Busy) as error:
             log.debug("a host has not consented to the next cluster version", host=host, why=str(error))
             return False
 
-    async def _on_consent(self, _sender: str, version: bytes) -> bytes:
-        return b"yes" if self._is_host and version == b"%d" % CURRENT and not self._is_held() else b""
+    async def _on_consent(self, _sender: str, version: int) -> bool:
+        return self._is_host and version == CURRENT and not self._is_held()
 
     async def _follow(self, step: Step) -> None:
         if step in (Step.JOIN, Step.RISE):
@@ -186,7 +195,7 @@ class VersionMonitor:
     async def _store(self, number: int) -> None:
         """Make a version durable and then active. After a failure, the version stays as it is."""
         try:
-            if number > PREVIOUS:
+            if number >= PREVIOUS:
                 await self._protect_ledger(number)
             await trio.to_thread.run_sync(self._local.write, number)
         except (OSError, NodeError) as error:
@@ -197,14 +206,6 @@ class VersionMonitor:
             log.info("the cluster version has risen; a rollback is no longer possible", version=number)
         self._local.activate(number)
         self._gossip.require_protocol(self._local.protocol_min)
-
-    def _exclude_older_agents(self) -> None:
-        for member in self._gossip.members():
-            if member.state <= Status.SUSPECT and releases.is_older_than_previous(
-                member, self._gossip.state_of(member.name)
-            ):
-                self._gossip.exclude(member.name)
-        self._log_exclusions()
 
     def _log_exclusions(self) -> None:
         excluded = set(self._gossip.machine.excluded())

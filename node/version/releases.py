@@ -5,37 +5,24 @@ An agent announces its versions as the range of its gossip protocols.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
-import msgspec
-
 from cluster import Member
-from cluster.config import GREETING_PROTOCOL, PROTOCOL_MIN
+from cluster.config import GREETING_PROTOCOL
 from cluster.version import UNDECIDED, AgentVersion
 from cluster.wire import Alive
-from scheduler.model.cluster_version import CURRENT, PREVIOUS, RELEASES
+from scheduler.model.cluster_version import CURRENT, PREVIOUS, release_name
 
 ANNOUNCEMENT_KEY = "card"
-_ANNOUNCEMENT_FIELDS = 6
-"""The length of the previous release's announcement. Older releases have the same gossip protocol, but send fewer."""
 
 
 def version_of(member: Member) -> AgentVersion:
     """Return the versions of a member, which runs this release or the previous one."""
-    if member.protocol_max <= PROTOCOL_MIN:
-        return AgentVersion(PREVIOUS, PREVIOUS)
     is_undecided = member.protocol_min == GREETING_PROTOCOL
-    return AgentVersion(member.protocol_max, UNDECIDED if is_undecided else max(member.protocol_min, PREVIOUS))
+    return AgentVersion(member.protocol_max, UNDECIDED if is_undecided else member.protocol_min)
 
 
-def is_older_than_previous(member: Member, state: Mapping[str, bytes]) -> bool:
-    """Return whether a member's gossiped state shows that its release is older than the previous one."""
-    if member.protocol_max > PROTOCOL_MIN or ANNOUNCEMENT_KEY not in state:
-        return False
-    try:
-        return len(msgspec.msgpack.decode(state[ANNOUNCEMENT_KEY], type=list[msgspec.Raw])) < _ANNOUNCEMENT_FIELDS
-    except msgspec.DecodeError:
-        return True
+def is_mid_upgrade(agent: AgentVersion) -> bool:
+    """Return whether an agent runs the previous release, but still uses the formats of the release before that."""
+    return agent.supported == PREVIOUS and UNDECIDED < agent.active < PREVIOUS
 
 
 def is_newer(excluded: Alive) -> bool:
@@ -46,8 +33,16 @@ def is_newer(excluded: Alive) -> bool:
 def describe_older_cluster(names: str) -> str:
     return (
         f"Cannot join the cluster: the release on {names} is too old to run beside this one. Upgrade every host to "
-        f"release {RELEASES[PREVIOUS]} first. Alternatively, stop all agents, upgrade every host to this release, and "
-        "start them again."
+        f"release {release_name(PREVIOUS)} first. Alternatively, stop all agents, upgrade every host to this "
+        "release, and start them again."
+    )
+
+
+def describe_unfinished_upgrade() -> str:
+    return (
+        f"Cannot join the cluster: its version has not risen to {PREVIOUS} yet. Install release "
+        f"{release_name(PREVIOUS)} on this host again, and finish that upgrade first. `fofoca cluster version` shows "
+        "what it is waiting for."
     )
 
 

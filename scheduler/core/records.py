@@ -35,7 +35,6 @@ from typing import TypeVar
 import msgspec
 
 from scheduler.core.effects import Effects
-from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.condition import FreezeTotals, FrozenFor
 from scheduler.model.job import JobRecord
 from scheduler.model.migrations import upgrade, upgrade_job_row
@@ -111,7 +110,7 @@ def put_allocation(fx: Effects, record: AllocationRecord) -> None:
 
 def encode_allocation(record: AllocationRecord) -> bytes:
     """Encode a row outside the scheduler, in a form that is readable at every supported cluster version."""
-    return _encoder.encode(encodable(record, PREVIOUS))
+    return _encoder.encode(encodable(record, 4))
 
 
 def delete_allocation(fx: Effects, id_: AllocationId) -> None:

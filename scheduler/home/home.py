@@ -56,7 +56,6 @@ from scheduler.home.unfit_nodes import UnfitNodes
 from scheduler.home.updates import JobUpdates, is_longer
 from scheduler.home.usage import UsageCounters
 from scheduler.home.volume_moves import VolumeMoves
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import JobBusy, OperationNotAllowed, UnknownJob
 from scheduler.model.events import ArchivedJobs, BeginTimeline, CancelJob, HoldJob, ReleaseJob, UpdateJob, WithdrawJobs
 from scheduler.model.job import CANCELLED_BY, JobSpec, OnLost
@@ -357,7 +356,6 @@ class Home(Component):
             check_no_time_limit(event.spec)
         self.eligibility.check_change(job, event.spec)
         if (event.spec.queueing.account, event.spec.queueing.qos) != (job.spec.queueing.account, job.spec.queueing.qos):
-            self._cluster_version.require(CURRENT, "a change of account or QOS")
             if job.slots:
                 raise OperationNotAllowed(f"Cannot change the account or QOS of job {job.id}: it is running.")
             spec = self._job_policy.change_account(job.record.owner, event.spec, job.spec)

@@ -21,7 +21,6 @@ from scheduler.core.records import META, METER, Rows
 from scheduler.home.jobs import Job
 from scheduler.home.usage import Payer, UsageCounters, interval_usage
 from scheduler.model.allocated import task_request
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.condition import NO_CONDITION, FreezeTotals
 from scheduler.model.job import State, terms_at
 from scheduler.model.resources import NOTHING, Resources
@@ -141,10 +140,9 @@ class Meters(Component):
 
     def _close(self, fx: Effects, id_: AllocationId, request: Resources | None = None) -> Job:
         job, meter = self._jobs[id_.job], self._live[id_]
-        if self._cluster_version.allows(CURRENT):  # After a rollback, the previous release would count this time again.
-            meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), None, attempts=0)
-            self._set_stored(job, id_, replace(meter, request=request or meter.request))
-            fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
+        meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), None, attempts=0)
+        self._set_stored(job, id_, replace(meter, request=request or meter.request))
+        fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
         return job
 
     def _set_stored(self, job: Job, id_: AllocationId, meter: Meter) -> None:
@@ -167,7 +165,7 @@ class Meters(Component):
     def estimate(self, now: float, job: Job, id_: AllocationId, reason: str) -> Result | None:
         """Return the result of a live attempt that its home gives up, or None if it is not known to have started."""
         meter, held_s = self._live.get(id_), self.held_s(now, job, id_)
-        if meter is None or not self._cluster_version.allows(CURRENT):  # The previous release would assume an exit.
+        if meter is None:
             return None
         condition, stood = job.conditions.get(id_.index, NO_CONDITION), None
         if condition.frozen_for or condition.freeze_totals:
@@ -210,9 +208,8 @@ class Meters(Component):
         self._forget(fx, id_)
         if may_have_run:
             self._awaited.setdefault(job.id, {})[id_] = meter
-            if self._cluster_version.allows(CURRENT):
-                self._stored.add(id_)
-                fx.put(META, f"{METER}{id_}", _encode(meter))
+            self._stored.add(id_)
+            fx.put(META, f"{METER}{id_}", _encode(meter))
 
     def ended_late(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
         """Correct the estimate for an attempt that was cancelled, released or given up before its result arrived."""

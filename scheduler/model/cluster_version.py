@@ -4,6 +4,9 @@ Each release has a number, and an agent supports its own number and the previous
 which only rises. While the active version is `PREVIOUS`, agents of the previous release can be members, and an operator
 can roll back. An agent must then send and store only what the previous release can read.
 
+A gate names the number of the version that introduced its feature, as in `version.allows(6)`. It must not name
+`CURRENT`, which would turn the feature off again during every later upgrade.
+
 `cluster/version.py` decides when the active version rises.
 """
 
@@ -11,10 +14,15 @@ from __future__ import annotations
 
 from scheduler.model.errors import OperationNotAllowed
 
-RELEASES = {1: "cec102d", 2: "c555c3f", 3: "496f168", 4: "cf70c6c"}
+RELEASES = {1: "cec102d", 2: "c555c3f", 3: "496f168", 4: "cf70c6c", 5: "2ca7c2c"}
 """The commit of each earlier release, by cluster version."""
 PREVIOUS = max(RELEASES)
 CURRENT = PREVIOUS + 1
+
+
+def release_name(version: int) -> str:
+    """Return the name of the release that introduced a cluster version, such as 0.5."""
+    return f"0.{version}"
 
 
 class VersionTooLow(OperationNotAllowed):
@@ -32,6 +40,11 @@ class ActiveVersion:
     @property
     def number(self) -> int:
         return self._number
+
+    @property
+    def is_current(self) -> bool:
+        """Whether every gate is open. Use this only to skip the search for gated features."""
+        return self._number >= CURRENT
 
     def rise_to(self, number: int) -> None:
         """Raise the version. A lower number is outdated and has no effect."""

@@ -13,11 +13,9 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from scheduler.model import migrations as old
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.job import Constraint, JobParts, JobSpec, Operator
-from scheduler.model.service import IMPLICIT_RULES
 from scheduler.model.spec.files import ROOT_TARGET, Secret
-from scheduler.model.spec.placement import LABEL_LENGTH_MAX, RULES_MAX
+from scheduler.model.spec.placement import LABEL_LENGTH_MAX
 from scheduler.model.spec_converter import SpecConverter
 
 T = TypeVar("T")
@@ -25,19 +23,7 @@ T = TypeVar("T")
 
 def encodable(value: T, version: int) -> T:
     """Return a record, message or definition in the form that every agent of this cluster version can decode."""
-    return value if version >= CURRENT else _downgrade(value)
-
-
-def inexpressible_feature(spec: JobSpec, is_service: bool) -> str:
-    """Describe the use of typed fields that the previous release cannot store, or return "" if there is none."""
-    if (converted := _to_previous_form(spec)) is spec:
-        return ""
-    labels, labels_max = converted.placement.labels, RULES_MAX - IMPLICIT_RULES * (is_service and not spec.service)
-    if len(labels) > labels_max or any(len(each) > LABEL_LENGTH_MAX for each in labels):
-        return "this many labels, aliases, external volumes and secret modes together"
-    if old.upgrade_spec(converted, is_service) != spec:
-        return "an external volume that is not mounted, or an instance volume with ':' in its path"
-    return ""
+    return value if version >= 5 else _downgrade(value)
 
 
 def downgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:

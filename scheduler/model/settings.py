@@ -451,11 +451,16 @@ def later_fields(value: Setting) -> dict[str, bool]:
     return {field: getattr(value, field) != getattr(default, field) for field in fields}
 
 
-def newest_features(value: Setting) -> list[str]:
-    """Name the parts of a setting that need the current cluster version."""
-    if isinstance(value, Safety | Policy):
-        return [f"the {value.__struct_config__.tag} setting"]
-    is_set = later_fields(value)
-    totals = ("resources_max", "user_resources_max")
-    nodes = [f"nodes in {each}" for each in totals if NODES in getattr(value, each, ())]
-    return [*(each for each in _NEWEST_FIELDS.get(type(value), ()) if is_set[each]), *nodes]
+FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {}
+"""The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
+
+
+def gated_fields(value: Setting) -> dict[str, int]:
+    """Return the cluster version of each field in FIELD_VERSIONS that differs from its default."""
+    used = {}
+    for field in msgspec.structs.fields(value):
+        since = FIELD_VERSIONS.get((type(value), field.name))
+        default = field.default_factory() if callable(field.default_factory) else field.default
+        if since is not None and getattr(value, field.name) != default:
+            used[field.name] = since
+    return used

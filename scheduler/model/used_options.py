@@ -8,11 +8,10 @@ from typing import Any
 
 import msgspec
 
-from scheduler.model.cluster_version import CURRENT, ActiveVersion
-from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.cluster_version import ActiveVersion
+from scheduler.model.job import JobSpec
 from scheduler.model.option_row import API_ONLY, RANGE, TEMPLATE, FastPath, Option
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
-from scheduler.model.previous_release import inexpressible_feature
 
 _SET_BY_THE_AGENT = (
     Option("", "request", API_ONLY, "The requested resources.", fast=TEMPLATE),
@@ -54,16 +53,10 @@ def option_preventing(path: FastPath, spec: JobSpec) -> str:
 
 def require_version(spec: JobSpec, version: ActiveVersion) -> None:
     """Raise VersionTooLow if the spec uses a feature that is newer than the cluster's active version."""
-    if version.allows(CURRENT):
+    if version.is_current:
         return
-    if spec.literal_labels:
-        version.require(CURRENT, "a label or variable that the previous release reserves, such as fofoca.mode=global")
-    if any(each.loopback for each in spec.networking.publish):
-        version.require(CURRENT, "a port on loopback")
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
-    if feature := inexpressible_feature(spec, spec.kind is JobKind.SERVICE):
-        version.require(CURRENT, feature)
 
 
 def _as_typed(row: Option) -> str:

@@ -14,7 +14,7 @@ from math import inf
 import msgspec
 from sortedcontainers import SortedList
 
-from scheduler.model.cluster_version import CURRENT, ActiveVersion
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.gossip import OverflowLabels, with_labels
 from scheduler.model.job import Constraint
 from scheduler.model.report import Report
@@ -146,7 +146,7 @@ class ClusterView:
         The previous release includes failover agents. Sites would move back and forth if nodes disagreed.
         """
         alive = self.alive_nodes()
-        return [name for name in alive if self.has_host(name) or not version.allows(CURRENT)] or alive
+        return [name for name in alive if self.has_host(name) or not version.allows(5)] or alive
 
     def _add_alive(self, node: Node) -> None:
         if node.report is None or not node.report.clock_off_s:

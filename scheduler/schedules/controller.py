@@ -9,7 +9,7 @@ waits. Votes also list the runs that are still active, whichever home node they 
 does not vote may still be active, so the next run is skipped.
 
 In a highly available cluster, the controller also claims the run in etcd, which grants one claim per scheduled time.
-The claim replaces the majority once no node runs the previous release, so runs start whenever etcd has a quorum.
+The claim replaces the majority, so runs start whenever etcd has a quorum.
 
 A node whose clock disagrees with the majority neither votes nor controls. See also `clock_jumps.py`.
 """
@@ -30,7 +30,6 @@ from scheduler.core.records import META, VOTE, Rows
 from scheduler.executor.executor import Executor
 from scheduler.home.jobs import Job
 from scheduler.model.actions import ClaimRun
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import RunClaimed, RunClaimsEnabled, SubmitJob
 from scheduler.model.job import JobSpec, State
@@ -416,9 +415,9 @@ class ScheduleController(Component):
         needed = len(voters) // 2 + 1
         if not ballot.votes[self._me] or ballot.is_claimed is False or votes.count(False) > len(voters) - needed:
             return False
-        if ballot.is_claimed and self._cluster_version.allows(CURRENT):
+        if ballot.is_claimed:
             return True
-        return True if sum(votes) >= needed and (ballot.is_claimed or not self._claims_runs) else None
+        return True if sum(votes) >= needed and not self._claims_runs else None
 
     def _start_approved(self, fx: Effects, schedule: Schedule, ballot: Ballot) -> None:
         """Start a run that a majority has approved, unless an earlier run may be active on a node that did not vote."""

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import OperationNotAllowed, OperatorRequired, SchedulerError
 from scheduler.model.events import ControlSchedule, ScheduleStep, SetSchedule, SubmitJob
 from scheduler.model.job import JobKind, JobSpec
@@ -58,8 +57,6 @@ class ScheduleRequests(Component):
             len(requested.every) <= TEXT_MAX, "every", requested.every[:TEXT_MAX], f"Use at most {TEXT_MAX} characters."
         )
         meaning = canonical(requested.every)
-        if not self._cluster_version.allows(CURRENT):  # The previous release cannot parse a range such as sat-sun.
-            requested = replace(requested, every=meaning)
         if old is not None and old.paused_by_operator:
             requested = replace(requested, paused=True, paused_by_operator=True)
         if old is not None and event.new:

@@ -31,7 +31,6 @@ from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.actions import Publish, ServiceChanged
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import Constraint, JobSpec, Operator, State
@@ -251,9 +250,9 @@ class ServiceController(Component):
                 return
 
     def publish(self, fx: Effects) -> None:
-        """Gossip whether this node has services. This does nothing until the cluster version has risen."""
+        """Gossip whether this node has services."""
         digest = NO_SERVICES if self.definitions.map.empty else SOME_SERVICES
-        if digest != self._published and self._cluster_version.allows(CURRENT):
+        if digest != self._published:
             self._published = digest
             fx.act(Publish(SERVICES, digest))
 

@@ -6,12 +6,11 @@ import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import SETTINGS
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
-from scheduler.model.settings import AnySetting, Reservation, SettingEntry, newest_features
+from scheduler.model.settings import AnySetting, Reservation, SettingEntry, gated_fields
 from scheduler.settings.associations import check_references
 from scheduler.settings.objects import ObjectTable, Proposal
 from scheduler.settings.shared import Shared
@@ -30,8 +29,9 @@ class SettingsTable(ObjectTable[SettingEntry]):
             self._check_nodes(event.value, old)
         entry = self.settings.new_entry(event.name, event.value, self._number, event.unix_s)
         check_references(self.settings, event.name, event.value)
-        for feature in newest_features(event.value) if event.value is not None else ():
-            self._cluster_version.require(CURRENT, feature)
+        if event.value is not None:
+            for field, since in gated_fields(event.value).items():
+                self._cluster_version.require(since, field)
         if event.value is None:
             fx.notify(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
         else:

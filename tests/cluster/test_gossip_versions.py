@@ -3,14 +3,14 @@
 import pytest
 
 from cluster import GossipConfig, Status
-from cluster.config import PROTOCOL_MAX
-from scheduler.model.cluster_version import CURRENT
+from cluster.config import PROTOCOL_MAX, PROTOCOL_MIN
+from scheduler.model.cluster_version import CURRENT, PREVIOUS
 from sim.gossip.world import GossipWorld
 from sim.kernel import Kernel
 from sim.network import Network
-from tests.cluster.test_gossip_guarantees import record, run, states
+from tests.cluster.test_gossip_guarantees import run, states
 
-PREVIOUS_RELEASE = GossipConfig(protocol_min=1, protocol_max=2)
+PREVIOUS_RELEASE = GossipConfig(protocol_min=PREVIOUS, protocol_max=PREVIOUS)
 
 
 def start(seed=1, **configs):
@@ -33,14 +33,14 @@ def apply(world, name, method, argument):
     node.perform(getattr(node.machine, method)(world.kernel.now, argument))
 
 
-def test_highest_protocol_is_the_current_cluster_version():
-    assert PROTOCOL_MAX == CURRENT
+def test_protocols_are_the_supported_cluster_versions():
+    assert (PROTOCOL_MIN, PROTOCOL_MAX) == (PREVIOUS, CURRENT)
 
 
 def test_previous_release_is_a_member_and_its_range_is_visible():
     world = start(new=GossipConfig(), old=PREVIOUS_RELEASE)
     assert states(world, "old") == states(world, "new") == {Status.ALIVE}
-    assert world.nodes["new"].machine.member("old").protocol_max == 2
+    assert world.nodes["new"].machine.member("old").protocol_max == PREVIOUS
     assert not any(node.machine.counters.packets_bad for node in world.nodes.values())
 
 
@@ -52,9 +52,9 @@ def test_agent_without_a_common_version_does_not_join_and_is_reported(old):
 
 
 def test_joining_agent_learns_the_version_of_a_newer_cluster():
-    world = start(newer=GossipConfig(protocol_min=7, protocol_max=8), joining=GossipConfig())
+    world = start(newer=GossipConfig(protocol_min=CURRENT + 1, protocol_max=CURRENT + 2), joining=GossipConfig())
     assert world.nodes["joining"].machine.has_synchronized
-    assert world.nodes["joining"].machine.excluded()["newer"].protocol_min == 7
+    assert world.nodes["joining"].machine.excluded()["newer"].protocol_min == CURRENT + 1
 
 
 def test_new_host_joins_a_cluster_that_has_raised_its_version():
@@ -71,20 +71,3 @@ def test_raising_the_version_cuts_off_a_running_agent_of_the_previous_release(se
     run(world, 300)
     assert [names(world, name) for name in "abc"] == [set("abc")] * 3
     assert names(world, "old") == {"old"}
-
-
-def test_excluded_member_is_admitted_again_only_after_a_restart():
-    world = start(a=GossipConfig(), b=PREVIOUS_RELEASE, old=PREVIOUS_RELEASE)
-    log = record(world)
-    apply(world, "a", "exclude", "old")
-    assert [event.new for _, _, event in log] == [Status.FAILED, None]
-    run(world, 120)
-    assert (names(world, "a"), names(world, "b")) == ({"a", "b"}, {"a", "b", "old"})
-
-    world.config = GossipConfig()
-    world.nodes["old"].kill()
-    world.nodes["old"].boot([world.nodes["a"].address])
-    run(world, 10)
-
-    assert "old" in names(world, "a")
-    assert not world.nodes["a"].machine.excluded()

@@ -31,6 +31,7 @@ def view(hosts="", me="a", **fields):
         (view(a=NEW), Step.WAIT),
         (view(a=NEW, b=NEW), Step.RISE),
         (view(a=NEW, b=NEW, c=OLD, is_founder=True), Step.JOIN),
+        (view(a=NEW, b=AgentVersion(4, UNDECIDED)), Step.JOIN),
         (view(a=NEW, b=UPGRADED), Step.JOIN),
         (view(a=NEW, b=RISEN), Step.RISE),
         (view("ab", a=RISEN, b=UPGRADED), Step.WAIT),

@@ -20,7 +20,6 @@ from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDoc
 from node.api.storage.images import list_cluster_images
 from node.base.errors import Conflict, InvalidValue, NotFound, shorten
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
@@ -146,7 +145,7 @@ async def _stop_previous_failover(context: RequestContext, name: str) -> Respons
     """
     services = context.services
     node = node_documents.document(services, name)
-    if services.cluster_version.allows(CURRENT) or name == services.node or node is None or not node.stand_in:
+    if services.cluster_version.allows(5) or name == services.node or node is None or not node.stand_in:
         return None
     response: Response = await at_node(context, trio.lowlevel.checkpoint)
     return None if response.status_code == HTTPStatus.ACCEPTED else response

@@ -21,7 +21,6 @@ from node.base.errors import InvalidValue, NotFound, PeerUnreachable
 from node.volumes import quotas
 from node.volumes.quotas import VolumeQuota
 from scheduler.model import settings
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job import format_constraint
 from scheduler.model.notice import NoticeKind
@@ -92,10 +91,9 @@ async def patch(context: RequestContext) -> Any:
         return {field: each for field, each in (old | body).items() if each is not None}
 
     merge = partial(_set, context, merged)
-    # Without high availability, a transaction is atomic only on one node. The previous release cannot merge.
-    if context.services.cluster_version.allows(CURRENT):
-        with suppress(PeerUnreachable):
-            return await at_leader(context, merge)
+    # Without high availability, a transaction is atomic only on one node.
+    with suppress(PeerUnreachable):
+        return await at_leader(context, merge)
     return await merge()
 
 

@@ -24,7 +24,6 @@ from node.api.storage.files import require_uploads
 from node.base.errors import InvalidValue, NotPermitted, WouldWait
 from node.base.host.accounts import is_in_groups
 from node.base.security.tokens import Role
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec, State
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
@@ -32,7 +31,7 @@ from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.settings import Allowed
 from scheduler.model.spec.files import Volume
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking, Protocol
-from scheduler.model.spec.user import GROUPS_MAX, GROUPS_MAX_IN_VERSION_4, HOST_IMAGE
+from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.settings import user_bounds
 from scheduler.settings.job_policy import NOT_A_MEMBER
@@ -92,7 +91,7 @@ async def admit(
     for index, requested in enumerate(() if kind in (Work.STORED, Work.MORE_INSTANCES, Work.EXTRA_RUN) else specs):
         spec, group_warnings = requested, list[JobWarning]()
         if kind in (Work.JOB, Work.SCHEDULE):
-            spec, group_warnings = _with_allowed_groups(context, _with_defaults(context, spec))
+            spec, group_warnings = _with_allowed_groups(_with_defaults(context, spec))
         if (
             spec.project
             and spec.networking.isolated is None
@@ -163,13 +162,12 @@ def _with_defaults(context: RequestContext, spec: JobSpec) -> JobSpec:
     return replace(spec, network=HOST_NETWORK if use_host_network else BRIDGE)
 
 
-def _with_allowed_groups(context: RequestContext, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
+def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
     """Return the spec with no more groups of its host account than all nodes accept, and a warning if it lacks some."""
-    groups_max = GROUPS_MAX if context.services.cluster_version.allows(CURRENT) else GROUPS_MAX_IN_VERSION_4
-    if spec.user is None or len(spec.user.groups) < groups_max:
+    if spec.user is None or len(spec.user.groups) < GROUPS_MAX:
         return spec, []
-    text = f"the job runs with only the first {groups_max} groups of your account, so it cannot access files of other"
-    user = replace(spec.user, groups=spec.user.groups[:groups_max])
+    text = f"the job runs with only the first {GROUPS_MAX} groups of your account, so it cannot access files of other"
+    user = replace(spec.user, groups=spec.user.groups[:GROUPS_MAX])
     return replace(spec, user=user), [JobWarning(f"{text} groups", "")]
 
 

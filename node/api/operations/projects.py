@@ -20,7 +20,6 @@ from node.base.errors import InvalidValue, NotFound
 from node.operations import projects
 from node.operations.project_versions import plan_rollback, recorded
 from node.operations.projects import ProjectBody, ProjectPlan, Selection
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.service import Service, ServiceView
 from scheduler.services.projects import project_of
 
@@ -76,7 +75,6 @@ async def show(context: RequestContext) -> ProjectDocument:
 )
 async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument | Response:
     """Check all services of a project, and then deploy them in order. If any would be refused, nothing changes."""
-    context.services.cluster_version.require(CURRENT, "stored operations")
     owner, name = owner_and_name(context)
     if len({each.name for each in body.services}) < len(body.services):
         raise InvalidValue("services", [each.name for each in body.services], "List each service only once.")
@@ -132,7 +130,6 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
 @route("POST /v1/projects/{name}/versions", OF_USER)
 async def record(context: RequestContext, body: VersionBody) -> ProjectDocument:
     """Store the current versions of a project's services as a version of the project. Each deployment does this."""
-    context.services.cluster_version.require(CURRENT, "versions of projects")
     owner, name = owner_and_name(context)
     views = _by_project(context, owner).get((owner, name), [])
     await operations(context).projects.update(

@@ -18,7 +18,6 @@ from node.api.framework.routes import ResponseType, route
 from node.base.errors import Conflict, NotFound, PeerError
 from node.operations.program import CANCELLED, Plan, Program
 from node.operations.runner import Caller, Operations, Output, drive
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.risk import Consent
 
 FORWARDED_WAIT_S_MAX = 5.0
@@ -69,7 +68,6 @@ async def evaluate(context: RequestContext, program: Program[T], output: Output 
 
 async def start(context: RequestContext, kind: str, subject: str, planning: Program[Plan] | Plan) -> OperationDocument:
     """Plan an operation and store it. From then on, it does not depend on the client or on this node."""
-    context.services.cluster_version.require(CURRENT, "stored operations")
     output, caller = Output(), _caller(context)
     owner = context.owner_named() if context.declares("owner") else context.principal.name
     before = {each.id for each in operations(context).all() if each.is_exclusive}

@@ -16,7 +16,6 @@ from node.api.operations.tracking import OperationDocument, start
 from node.api.storage.volumes import require_volume
 from node.base.errors import Conflict, InvalidValue
 from node.operations.restores import VOLUMES_MAX, RestoreBody, plan_restore
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
@@ -77,7 +76,6 @@ class BackupStorageDocument(msgspec.Struct, frozen=True):
 
 
 def _catalogue(context: RequestContext) -> BackupCatalogue:
-    context.services.cluster_version.require(CURRENT, "volume backups")
     assert context.services.volume_backups is not None, "every agent has them"
     return context.services.volume_backups.catalogue
 

@@ -15,7 +15,6 @@ from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.storage.volumes import require_volume
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
@@ -88,8 +87,6 @@ def _backups(context: RequestContext) -> VolumeBackups:
 
 
 def _check(context: RequestContext, body: TransferBody) -> None:
-    if body.kind in ("backup", "restore"):
-        context.services.cluster_version.require(CURRENT, "volume backups")
     if not re.fullmatch("[0-9a-f]{8,64}" if body.kind == "restore" else "", body.backup):
         raise InvalidValue("backup", body.backup[:80], "A restore needs the ID of a backup, and no other kind has one.")
     if body.node and body.kind not in ("import", "move", "restore"):

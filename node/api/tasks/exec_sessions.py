@@ -46,7 +46,6 @@ from node.base.errors import (
 from node.base.security.tokens import Principal, Role
 from node.containers.allocations.sessions.exec_process import IDLE_S, ExecRequest
 from node.containers.allocations.sessions.exec_sessions import INPUT_BYTES_MAX, ExecControl, ExecOutput, check
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.events import SuspendTask
@@ -226,7 +225,6 @@ async def freeze(context: RequestContext) -> FrozenDocument:
 @route("POST /v1/jobs/{id}/suspend", TASK, at=at_home, operators="suspend a job")
 async def suspend(context: RequestContext) -> FrozenDocument:
     """Freeze a task's processes, and stop its time limit and its charge. Only an operator can thaw it."""
-    context.services.cluster_version.require(CURRENT, "suspension")
     return await _set_frozen(context, True, suspends=True)
 
 

@@ -19,7 +19,6 @@ from node.base.security.tokens import check_user_name
 from node.gateway.ingress.caddy_config import Certificate
 from node.gateway.ingress.caddy_process import PORTS
 from node.gateway.ingress.directory import ROOT_CERTIFICATE, UPLOADED, expiry_unix_s
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.spec.ingress import HOST_NAME
 
@@ -79,7 +78,6 @@ class CertificateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _directory(context: RequestContext) -> IngressDirectory:
-    context.services.cluster_version.require(CURRENT, "the ingress")
     assert context.services.ingress is not None, "every agent has it"
     return context.services.ingress
 

@@ -20,7 +20,6 @@ from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
 from scheduler.model.allocated import exclusive_amount, whole_node
-from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.job import JobSpec
 from scheduler.model.migrations import upgrade
 from scheduler.model.previous_release import encodable
@@ -162,7 +161,7 @@ def _host(text: str) -> tuple[str, str]:
 
 def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
     """Return the labels that store an allocation with its container, for an agent that has lost its ledger."""
-    return ((ALLOCATION, b64encode(msgspec.msgpack.encode(encodable(allocation, PREVIOUS))).decode("ascii")),)
+    return ((ALLOCATION, b64encode(msgspec.msgpack.encode(encodable(allocation, 4))).decode("ascii")),)
 
 
 def allocation_of(spec: ContainerSpec | None) -> Allocation | None:

@@ -27,8 +27,6 @@ On large hosts, many programs start one thread per core.
 ID_MAX = (1 << 32) - 2
 GROUPS_MAX = 1023
 """The maximum number of supplementary groups. With the primary group, they fill the launcher's table."""
-GROUPS_MAX_IN_VERSION_4 = 128
-"""The maximum that nodes accept until the cluster version has risen."""
 
 
 class HostUser(Part, frozen=True):

@@ -15,7 +15,7 @@ from node.base.errors import InvalidValue
 from node.base.host.mounts.volumes import HOMES, SHARED_HOMES
 from node.base.security.tokens import Principal, Role
 from scheduler.core.clock import WallClock
-from scheduler.model.cluster_version import PREVIOUS, ActiveVersion, VersionTooLow
+from scheduler.model.cluster_version import ActiveVersion, VersionTooLow
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.resources import Resources
@@ -153,7 +153,7 @@ async def test_recipient_of_notifications_is_checked(cluster, kind):
 @pytest.mark.parametrize("kind", Work)
 async def test_feature_that_is_newer_than_the_cluster_is_refused(cluster, kind):
     with pytest.raises(VersionTooLow):
-        await admitted(cluster, kind, job(literal_labels=True), cluster_version=ActiveVersion(PREVIOUS))
+        await admitted(cluster, kind, job(literal_labels=True), cluster_version=ActiveVersion(4))
 
 
 def test_rerun_gets_the_effects_of_its_partition_only_once():

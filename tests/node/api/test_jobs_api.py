@@ -4,8 +4,6 @@ errors.
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import httpx
 import pytest
 import trio
@@ -15,11 +13,10 @@ from node.api.framework.job_list_cache import JobListCache
 from node.api.framework.parameters import Parameter, with_unix_times
 from node.api.jobs import admission
 from scheduler.job_list import JobFilter
-from scheduler.model.cluster_version import CURRENT, PREVIOUS, ActiveVersion
 from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
-from scheduler.model.spec.user import GROUPS_MAX, GROUPS_MAX_IN_VERSION_4, HostUser
+from scheduler.model.spec.user import GROUPS_MAX, HostUser
 from scheduler.views import HeldTask, JobSummary, TaskView
 
 JOB = {"name": "hello", "argv": ["echo", "hi"], "cpu_milli": 250, "memory_bytes": 64 << 20, "image": "busybox"}
@@ -430,15 +427,13 @@ async def test_dependency_on_unknown_job_of_other_home_gets_warning(cluster):
         assert warning is None if expected_text is None else expected_text in warning
 
 
-@pytest.mark.parametrize(("version", "groups_max"), [(CURRENT, GROUPS_MAX), (PREVIOUS, GROUPS_MAX_IN_VERSION_4)])
-def test_account_with_too_many_groups_gets_warning(version, groups_max):
-    caller = SimpleNamespace(services=SimpleNamespace(cluster_version=ActiveVersion(version)))
-    for count, expected in ((groups_max - 1, 0), (GROUPS_MAX, 1)):
+def test_account_with_too_many_groups_gets_warning():
+    for count, expected in ((GROUPS_MAX - 1, 0), (GROUPS_MAX, 1)):
         account = HostUser("ada", 1000, 1000, tuple(range(count)))
         spec = JobSpec(name="a", argv=("true",), request=Resources(), user=account)
-        allowed, warnings = admission._with_allowed_groups(caller, spec)
-        assert (allowed.user.groups, len(warnings)) == (account.groups[:groups_max], expected)
-        assert all(f"first {groups_max} groups" in each for each in warnings)
+        allowed, warnings = admission._with_allowed_groups(spec)
+        assert (allowed.user.groups, len(warnings)) == (account.groups[:GROUPS_MAX], expected)
+        assert all(f"first {GROUPS_MAX} groups" in each for each in warnings)
 
 
 async def test_job_id_of_unknown_node_is_not_found(cluster):

@@ -15,7 +15,7 @@ from node.store.previous_release import PreviousReleaseBridge
 from node.store.store import Store
 from node.store.suspensions import Suspension, Suspensions
 from node.store.token_registry import TokenRegistry
-from scheduler.model.cluster_version import CURRENT, PREVIOUS, ActiveVersion
+from scheduler.model.cluster_version import CURRENT, ActiveVersion
 from tests.node.shell import Wire
 from tests.node.store.nodes import eventually, lone_store
 
@@ -34,7 +34,7 @@ def users_in(data):
 
 async def test_files_are_imported_kept_for_a_rollback_and_deleted_after_the_rise(tmp_path, monkeypatch):
     monkeypatch.setattr("node.store.previous_release.INTERVAL_S", 0.01)
-    file, version = tmp_path / "suspensions", ActiveVersion(PREVIOUS)
+    file, version = tmp_path / "suspensions", ActiveVersion(4)
     file.write_bytes(encode([ANA]))
     store, bridge = upgraded_node(tmp_path, Wire(), version)
     async with trio.open_nursery() as nursery:
@@ -48,7 +48,7 @@ async def test_files_are_imported_kept_for_a_rollback_and_deleted_after_the_rise
 
 async def test_changes_flow_both_ways_with_a_node_of_the_previous_release(tmp_path):
     wire, received = Wire(), []
-    store, _ = upgraded_node(tmp_path, wire, ActiveVersion(PREVIOUS), ["n2"])
+    store, _ = upgraded_node(tmp_path, wire, ActiveVersion(4), ["n2"])
     old = wire.join("n2")
 
     async def on_suspended(sender, payload):

@@ -18,7 +18,7 @@ from node.base.errors import InvalidValue
 from node.containers.allocations.container_spec import allocation_of, labels_of
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, SERVICES, read_table
-from scheduler.model.cluster_version import CURRENT, PREVIOUS, ActiveVersion, VersionTooLow
+from scheduler.model.cluster_version import CURRENT
 from scheduler.model.job import ArrayRange, JobKind, JobRecord, JobSpec
 from scheduler.model.migrations import secrets_hash, upgrade, upgrade_spec
 from scheduler.model.option_row import RANGE, TEMPLATE
@@ -32,7 +32,7 @@ from scheduler.model.spec.life import Life
 from scheduler.model.spec.placement import Placement
 from scheduler.model.spec.service import ServiceMember
 from scheduler.model.task import Allocation, AllocationId
-from scheduler.model.used_options import option_preventing, require_version, used_options
+from scheduler.model.used_options import option_preventing, used_options
 from scheduler.model.volume_jobs import volume_pin
 from scheduler.placement.affinity import selectors_of
 
@@ -82,7 +82,7 @@ def test_previous_form_has_no_typed_fields_and_converts_back(spec):
 
 def test_rows_have_the_previous_form_only_until_the_version_rises():
     record = JobRecord(1001, "ana", replace(JOB, project="shop"), 0.0)
-    before, after = (Effects(0.0, version).row(record) for version in (PREVIOUS, CURRENT))
+    before, after = (Effects(0.0, version).row(record) for version in (4, CURRENT))
     assert (b"compose=shop" in before, b"compose=shop" in after) == (True, False)
     assert read_table({JOBS: {"1": before, "2": after}}, JOBS, JobRecord) == {"1": record, "2": record}
 
@@ -98,7 +98,7 @@ def test_container_stores_its_allocation_in_the_previous_form():
 def test_every_stored_version_of_a_service_is_converted():
     versions = tuple(ServiceVersion(number, replace(WEB, deploy=Deploy((f"v{number}",)))) for number in (1, 2))
     entry = ServiceEntry("ana/web", 1, 1, Service("ana", "web", 1, "n1", versions, 2))
-    row = Effects(0.0, PREVIOUS).row(entry)
+    row = Effects(0.0, 4).row(entry)
     assert (b"alias=v1" in row, b"alias=v2" in row, b"deploy" in row) == (True, True, False)
     assert read_table({SERVICES: {"ana/web": row}}, SERVICES, ServiceEntry) == {"ana/web": entry}
 
@@ -122,31 +122,18 @@ def test_labels_and_variables_of_services_are_plain_text_in_other_jobs():
     assert upgrade(spec) is spec
 
 
-def test_literal_label_is_only_a_label_and_needs_the_new_version():
+def test_literal_label_is_only_a_label():
     spec = requested(placement={"labels": ["fofoca.mode=global"]}, literal_labels=True, project="shop")
     assert (spec.deploy.is_global, spec.placement.labels) == (False, ("fofoca.mode=global",))
     assert upgrade_spec(spec, True) == downgrade_spec(spec, True) == spec
-    with pytest.raises(VersionTooLow, match="reserves"):
-        require_version(spec, ActiveVersion(PREVIOUS))
     assert requested(literal_labels=True) == requested()
     assert patched(spec, image="other").literal_labels
     assert not patched(spec, placement={"labels": ["tier=web"]}).literal_labels
 
 
-def test_too_many_labels_for_the_previous_form_are_refused_until_the_version_rises():
-    aliases = tuple(letter * 50 for letter in "abcdef")
-    require_version(replace(WEB, deploy=Deploy(aliases)), ActiveVersion(PREVIOUS))
-    spec = replace(WEB, deploy=Deploy(aliases), project="shop")
-    with pytest.raises(VersionTooLow, match="this many labels"):
-        require_version(spec, ActiveVersion(PREVIOUS))
-    require_version(spec, ActiveVersion(CURRENT))
-
-
-def test_spec_that_the_previous_form_would_change_is_refused_and_never_converted():
+def test_spec_that_the_previous_form_would_change_is_never_converted():
     spec = replace(WEB, deploy=Deploy(volumes=("/a:b",)))
     assert downgrade_spec(spec, True) is spec
-    with pytest.raises(VersionTooLow):
-        require_version(spec, ActiveVersion(PREVIOUS))
 
 
 def test_partial_update_keeps_typed_fields_and_translates_old_labels():
@@ -170,7 +157,7 @@ def test_placement_rule_still_selects_a_project_by_its_former_label():
 
 def test_encoding_of_a_plain_value_is_untouched():
     record = JobRecord(1001, "ana", JOB, 0.0)
-    assert encodable(record, PREVIOUS) is upgrade(record) is record
+    assert encodable(record, 4) is upgrade(record) is record
 
 
 def test_option_uses_no_fast_path_unless_its_row_allows_one():

@@ -23,7 +23,6 @@ from node.images import config as image_config
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, read_table
 from scheduler.model import codec
-from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.job import JobRecord, JobSpec
 from scheduler.model.messages import PendingJob
 from scheduler.model.migrations import upgrade_spec
@@ -71,7 +70,7 @@ JOB = JobSpec("job", ("true",), Resources(100, 1 << 24))
 @pytest.fixture(scope="module")
 def code(tmp_path_factory):
     """The code of the releases that have projects, by cluster version."""
-    directories = {number: tmp_path_factory.mktemp("release") for number in (3, PREVIOUS)}
+    directories = {number: tmp_path_factory.mktemp("release") for number in (3, 4)}
     for number, directory in directories.items():
         if reason := released.export(directory, released.COMMITS[number - 1]):
             pytest.skip(reason)
@@ -136,8 +135,8 @@ def test_stored_service_equals_its_redeployment_by_the_same_command_line(code, t
 
 def test_service_with_every_encoding_converts_both_ways(code, tmp_path):
     (file := tmp_path / "compose.yaml").write_text(FULL)
-    old_body = request_of(code[PREVIOUS], file)
-    stored = output_of(code[PREVIOUS], STORE, old_body)
+    old_body = request_of(code[4], file)
+    stored = output_of(code[4], STORE, old_body)
     spec = requested(request_of(released.REPOSITORY, file))
     assert msgspec.to_builtins(requested(old_body)) == msgspec.to_builtins(spec)
     assert upgrade_spec(msgspec.msgpack.decode(stored, type=JobSpec), True) == spec
@@ -147,7 +146,7 @@ def test_service_with_every_encoding_converts_both_ways(code, tmp_path):
     assert (spec.files.external_volumes, spec.deploy.volumes, spec.deploy.is_global) == (("rows",), ("/cache",), True)
     assert (spec.placement.labels, spec.constraints, dict(spec.env).keys()) == ((), (), {"A", "Z"})
     for_old_node = request_of(released.REPOSITORY, file, refuses_typed_fields=True)
-    assert output_of(code[PREVIOUS], STORE, for_old_node) == stored
+    assert output_of(code[4], STORE, for_old_node) == stored
 
 
 def test_previous_release_reads_and_rewrites_a_job_row(code):
@@ -165,7 +164,7 @@ sys.stdout.buffer.write(msgspec.msgpack.encode(msgspec.structs.replace(record, s
     files = Files(volumes=(Volume("own", "/", "box"),), shm_bytes=1 << 20)
     spec = replace(JOB, files=files, life=Life(init=True), constraints=(volume_pin("n2", ["box"]),), project="shop")
     record = JobRecord(1001, "ana", spec, 0.0)
-    row = output_of(code[PREVIOUS], script, Effects(0.0, PREVIOUS).row(record))
+    row = output_of(code[4], script, Effects(0.0, 4).row(record))
     assert b"stripped" in row
     assert read_table({JOBS: {"1001": row}}, JOBS, JobRecord) == {"1001": record}
 
@@ -185,16 +184,16 @@ sys.stdout.buffer.write(next(codec.encode([item])))
         2, within="rack", domains_max=2, components=(GangComponent(nodes=2, cpu_milli=500, memory_bytes=1 << 24),)
     )
     constraints = topology_constraints(gang) + component_constraints(replace(JOB, gang=gang))
-    item, fx = PendingJob(1001, 1, 1, 1, 1, 0, 0, 0.0, 0.0, JOB.request, constraints), Effects(0.0, PREVIOUS)
+    item, fx = PendingJob(1001, 1, 1, 1, 1, 0, 0, 0.0, 0.0, JOB.request, constraints), Effects(0.0, 4)
     fx.send("n2", item)
     (send,) = fx.outcome().actions
-    assert codec.decode(output_of(code[PREVIOUS], script, send.message)) == (item,)
+    assert codec.decode(output_of(code[4], script, send.message)) == (item,)
 
 
 def test_options_that_the_previous_release_lacks_are_marked_or_converted(code):
     script = "from scheduler.model.options import OPTIONS; print(*(each.field for each in OPTIONS))"
-    known = {*output_of(code[PREVIOUS], script, b"").decode().split(), *TYPED_FIELDS, "files.external_volumes"}
-    assert {each.field for each in OPTIONS if each.since <= PREVIOUS} == known
+    known = {*output_of(code[4], script, b"").decode().split(), *TYPED_FIELDS, "files.external_volumes"}
+    assert {each.field for each in OPTIONS if each.since <= 4} == known
 
 
 def test_health_check_of_an_image_keeps_the_bytes_that_its_digest_covers(code):
@@ -205,7 +204,7 @@ from scheduler.model.spec.health import Health
 check = Health(("look",), interval_s=30.0, start_period_s=float("10"))
 sys.stdout.buffer.write(encode(ImageConfig(env=(("Z", "1"),)).with_health(check)))
 """
-    stored = output_of(code[PREVIOUS], script, b"")
+    stored = output_of(code[4], script, b"")
     config = image_config.decode(stored)
     assert (config.env, config.health) == ((("Z", "1"),), Health(("look",), interval_s=30.0))
     assert image_config.encode(config) == stored
