@@ -31,6 +31,7 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
 from node.api.framework.tls import server_context
+from node.base import logs
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
 from node.base.errors import Busy, NodeError
@@ -107,6 +108,8 @@ from scheduler.needed_images import needed_images
 from scheduler.placement import requirements
 
 LEFT_GRACE_S = 600.0
+
+log = logs.get("agent")
 
 
 def _drain_for_hook(driver: SchedulerDriver, reason: str) -> None:
@@ -335,6 +338,7 @@ class Assembly:
         """
         boot_epoch, seed = build_base.gossip.boot_epoch, random.getrandbits(64)
         machine = Scheduler(self._scheduler_config(), self._name, number, boot_epoch, seed, self.version.number)
+        machine.parts.on_unexplained = lambda job, _bug: log.exception("cannot explain a job", job=job)
         driver = SchedulerDriver(machine, ledger, ledger_error)
         files = await self._files(build_base, nursery)
         services = await trio.to_thread.run_sync(self.containers.runner_services, build_base, files)

@@ -93,12 +93,22 @@ async def start_process(
     env: Mapping[str, str] | None = None,
     cwd: str | Path | None = None,
     start_new_session: bool = False,
+    close_fds: bool = True,
+    umask: int = -1,
 ) -> Process:
     """Start a program, with the options of `subprocess.Popen`. Raises OSError."""
 
     def spawn() -> subprocess.Popen[bytes]:
         return subprocess.Popen(
-            command, stdin=stdin, stdout=stdout, stderr=stderr, env=env, cwd=cwd, start_new_session=start_new_session
+            command,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            env=env,
+            cwd=cwd,
+            start_new_session=start_new_session,
+            close_fds=close_fds,
+            umask=umask,
         )
 
     await trio.lowlevel.checkpoint_if_cancelled()

@@ -96,7 +96,6 @@ class SchedulerDriver:
         unreachable etcd.
         """
         self.machine = machine
-        machine.parts.on_unexplained = lambda job, _bug: log.exception("cannot explain a job", job=job)
         self._write_error = write_error
         self._ledger = ledger
         self._queue: deque[_PendingOutcome] = deque()
