@@ -49,6 +49,7 @@ from node.base.config.node_address import with_node_address
 from node.base.errors import IdentityTaken, NodeError, first_leaf
 from node.base.host.boot import BootRecord
 from node.base.host.process_tree import child_pids, reap
+from node.base.supervision import start_supervised
 from node.containers.runtime.errors import ContainerError
 from node.driver.dependency_service import DependencyService
 from node.driver.driver import SchedulerDriver
@@ -437,9 +438,9 @@ class Agent:
         nursery.start_soon(_post_held_until, record, driver)
         nursery.start_soon(_record_boot, self._boot, driver)
         nursery.start_soon(parts.meter.run, driver.post)
-        nursery.start_soon(parts.task_history.run)
+        start_supervised(nursery, parts.task_history.run)
         if not self._failover_host:
-            nursery.start_soon(parts.hooks.check_health_forever)
+            start_supervised(nursery, parts.hooks.check_health_forever)
         return parts
 
     def _connect(self, base: BaseParts, parts: SchedulerParts, identity: HomeIdentity, nursery: trio.Nursery) -> None:
@@ -459,15 +460,15 @@ class Agent:
         base.members.connect(parts.sites.on_member_event, lambda name: nursery.start_soon(on_peer_up, name))
         nursery.start_soon(base.members.homes.persist_forever)
         self._follow_hosts(base, parts, nursery)
-        nursery.start_soon(base.volumes.run)
+        start_supervised(nursery, base.volumes.run)
         nursery.start_soon(base.volume_transfers.run)
-        nursery.start_soon(base.instance_volumes.run, parts.driver.machine.allocations)
+        start_supervised(nursery, base.instance_volumes.run, parts.driver.machine.allocations)
         nursery.start_soon(self._stop_on_number_conflict, base.members)
         nursery.start_soon(identity.publish_newest_sequence, base.gossip)
         self._announce_images(base, parts.driver)
         dependencies = DependencyService(parts.driver, base.peers, base.members.alive, base.gossip.key_ring)
         nursery.start_soon(dependencies.run, parts.files, base.key_rotation)
-        nursery.start_soon(base.images.garbage_collector.run)
+        start_supervised(nursery, base.images.garbage_collector.run)
         self._replicate_images(base, parts, nursery)
         if base.images.pulls is not None:
             nursery.start_soon(base.images.pulls.run)
@@ -478,7 +479,7 @@ class Agent:
             nursery.start_soon(base.protection.run)
         nursery.start_soon(parts.exec_sessions.run)
         nursery.start_soon(parts.notifier.run)
-        nursery.start_soon(parts.load.run)
+        start_supervised(nursery, parts.load.run)
         nursery.start_soon(parts.services.run, base.network)
         nursery.start_soon(self._assembly.containers.install_user_programs)
         nursery.start_soon(self._failover_manager(base).run)
@@ -538,7 +539,7 @@ class Agent:
             serving.start_soon(services.authenticator.watch)
             if listening.users_socket is not None:
                 logins = SshLogins(base.runtime, parts.driver.machine.running_allocations, base.peers.address_of)
-                serving.start_soon(logins.run, listening.users_socket.parent)
+                start_supervised(serving, logins.run, listening.users_socket.parent)
             base.members.publish(parts.number, base.gossip.boot_epoch, settled=True)
             log.info("ready", number=parts.number, api=self._assembly.api_address, runtime=base.runtime.name)
             self._ready = True
@@ -548,11 +549,11 @@ class Agent:
                 self._manager.notify("READY=1")
                 tune_garbage_collector()
                 serving.start_soon(collect_garbage_periodically)
-                serving.start_soon(backups.run)
+                start_supervised(serving, backups.run)
                 path, address_of = self._directory.ingress, parts.services.control.address_of
                 caddy = IngressController(path, ingress, machine, base.peers, address_of, parts.sites.config.listen)
-                serving.start_soon(caddy.run)
-                serving.start_soon(volume_backups.restore_automatically, base, backups, send)
+                start_supervised(serving, caddy.run)
+                start_supervised(serving, volume_backups.restore_automatically, base, backups, send)
             await self._stop.wait()
             base.events.finish()
             serving.cancel_scope.cancel()
