@@ -48,6 +48,23 @@ def is_within(host: str, domains: Iterable[str]) -> bool:
     return any(host == each or host.endswith(f".{each}") for each in domains)
 
 
+def host_name_problem(host: str) -> str:
+    """Return why no certificate can have this host name, or "". Caddy would reject its whole configuration for it."""
+    for label in host.split("."):
+        if label.startswith("xn--") and not _is_punycode(label.removeprefix("xn--").encode()):
+            return f"{label} is not valid Punycode"
+    return ""
+
+
+def _is_punycode(encoded: bytes) -> bool:
+    try:
+        decoded = encoded.decode("punycode")
+        decoded.encode()  # This rejects surrogates.
+    except UnicodeError:
+        return False
+    return not decoded.isascii() and decoded.encode("punycode") == encoded
+
+
 def active_routes(requested: Iterable[Route], owner_of: Callable[[str], str | None]) -> list[Route]:
     """Return the routes that receive requests, with the longest path of each host first.
 
@@ -55,7 +72,7 @@ def active_routes(requested: Iterable[Route], owner_of: Callable[[str], str | No
     """
     routes: dict[tuple[str, str], Route] = {}
     for route in requested:
-        if owner_of(route.host) == route.owner:
+        if owner_of(route.host) == route.owner and not host_name_problem(route.host):
             routes.setdefault((route.host, route.path.lower()), route)  # Caddy ignores the case of paths.
     return sorted(routes.values(), key=lambda each: (each.host, -len(each.path), each.path))
 

@@ -42,3 +42,9 @@ def test_domains_apply_to_whole_labels_and_have_a_default():
 def test_issuer_changes_only_after_a_long_outage():
     assert choose_issuer(["n1", "n2"], {"n1": 30}) == "n1"
     assert choose_issuer(["n1", "n2"], {"n1": 300}) == "n2"
+
+
+def test_mistyped_international_name_removes_only_its_own_route() -> None:
+    hosts = ("xn--bcher-kva.example", "xn--bcher-kv.example", "a.xn--0.example", "xn---abc.example", "xn--99999999.a")
+    routes = [Route(host, "", 80, "ana", "web") for host in hosts]
+    assert active_routes(routes, lambda _: "ana") == routes[:1]

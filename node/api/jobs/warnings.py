@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from cluster.ingress import host_name_problem
 from node.api.framework.forward import home_of, job_may_exist
 from node.api.framework.request import RequestContext
 from node.api.framework.services import Services
@@ -49,6 +50,9 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
     """Yield a warning for each option that is valid, but will not do what it says."""
     if spec.kind is JobKind.BATCH and spec.life.restart is Restart.ON_FAILURE:
         yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
+    for rule in spec.deploy.ingress_rules:
+        if problem := host_name_problem(rule.host):
+            yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
     # Local accounts have a higher limit, and a default is not the user's choice.
     if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.pids_max):
         limit = f"this node allows {services.pids_max} processes per task"

@@ -27,9 +27,11 @@ def ingress() -> None:
 
 
 def _target(route: dict[str, Any]) -> str:
-    shadowed = " (shadowed by an older service)" if route["shadowed"] else ""
+    remark = " (shadowed by an older service)" if route["shadowed"] else ""
+    if route.get("problem"):
+        remark = f" (not served: {route['problem']})"
     port = f":{route['port']}" if route["port"] else ""
-    return f"{route['service'] or 'unused'}{port}{shadowed}"
+    return f"{route['service'] or 'unused'}{port}{remark}"
 
 
 def _expiry(route: dict[str, Any]) -> str:
