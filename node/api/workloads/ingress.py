@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 
-from cluster.ingress import EVERYONE, IngressSettings, Route, active_routes
+from cluster.ingress import EVERYONE, IngressSettings, Route, active_routes, host_name_problem
 from node.api.framework import node_documents
 from node.api.framework.parameters import OWNER
 from node.api.framework.request import RequestContext
@@ -39,6 +39,7 @@ class HostNameDocument(msgspec.Struct, frozen=True, kw_only=True):
     """One route of a host name. `service` is empty if the name is unused, and `(sites)` if it leads to a site.
 
     `shadowed` means that an older service has the same rule. `certificate` is `none` if no node could obtain one.
+    `problem` is the reason why the ingress cannot serve the name, or empty.
     """
 
     host: str
@@ -50,6 +51,7 @@ class HostNameDocument(msgspec.Struct, frozen=True, kw_only=True):
     certificate: Literal["none", "pending", "valid", "expired"]
     issuer: Literal["internal", "acme", "operator"]
     expires_unix_s: float | None
+    problem: str = ""
 
 
 class IngressDocument(msgspec.Struct, frozen=True):
@@ -97,10 +99,12 @@ def _host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocumen
     for each in sorted(each for each in (*requested, *unused) if owner in ("", each.owner)):
         certificate = uploaded.get(each.host) or issued.get(each.host)
         expires_unix_s = expiry_unix_s(certificate) if certificate else None
-        absent: Literal["none", "pending"] = "pending" if each.service and settings.nodes else "none"
+        problem = host_name_problem(each.host)
+        absent: Literal["none", "pending"] = "pending" if each.service and settings.nodes and not problem else "none"
         document = HostNameDocument(
             **each._asdict(),
-            shadowed=bool(each.service) and each not in active,
+            shadowed=bool(each.service) and each not in active and not problem,
+            problem=problem,
             certificate=absent if expires_unix_s is None else "valid" if expires_unix_s > time.time() else "expired",
             issuer="operator" if each.host in uploaded else "acme" if settings.acme_url else "internal",
             expires_unix_s=expires_unix_s,
