@@ -26,6 +26,8 @@ from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.text_encoding import BadText
 
 DEFAULT_BUILDER, CACHE_VOLUME = "buildah", "build-cache"
+# Buildah does not start a build without netavark, but Debian only recommends that package.
+BUILDER_OPTIONS = "--suite trixie --include buildah,netavark,curl,ca-certificates"
 CPU_MILLI, MEMORY_BYTES, MEMORY_LIMIT_BYTES = 250, 512 << 20, 4 << 30
 SCRIPT = r"""
 set -eu
@@ -89,7 +91,7 @@ def check_build(build: Build) -> str:
     try:
         connect.agents().submit_job(_job(build, builder, text, []), test_only=1)
     except ApiProblem as problem:
-        hint = f" Create it with `fofoca image build {builder} --suite trixie --include buildah,curl,ca-certificates`."
+        hint = f" Create it with `fofoca image build {builder} {BUILDER_OPTIONS}`."
         raise CommandError(f"Cannot build {build.name}: {problem}{hint * (problem.code == 'unknown-image')}") from None
     return builder
 
