@@ -1,9 +1,10 @@
 # make demo   run a guided tour: three local nodes run jobs, survive an agent crash and a host failure, and are removed
-# make test   run all checks (ruff, mypy) and the main test suite
-# make test-long   run the long tests: upgrades, browsers, packages, conformance and load
+# make test   run the checks (ruff, mypy), the quick tests, and one real path through each main use
+# make test-long   run all other tests on this machine (as root, this installs servers, firewalls and a browser)
+# make test-hosts-short   install the package on one emulated host, use it, and reboot the host (needs root)
 # make test-hosts [DEBIAN=12] [SUITE=two_hosts|three_hosts|checkout]   test the package on emulated hosts that boot systemd (needs root)
 # make docs   build the manual as a searchable site in site/, and check its links
-# make test-fast   run all checks, and the quick tests that need neither root nor real agents or containers
+# make test-fast   run make test without its lab
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
 # make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
 # make test-compose-project   compare a project with PostgreSQL, Redis and nginx on Podman and in a running lab of two nodes
@@ -18,12 +19,10 @@ STAMP := $(VENV)/.complete
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
 DEBIAN ?= 13
 SUITE ?= one_host
-# These tests start real agents, containers or etcd servers.
-PROCESS_TESTS := tests/benchmarks tests/end_to_end tests/upgrade tests/node/lab tests/node/agent/test_memory.py \
-	tests/node/containers/allocations tests/node/containers/runtime tests/node/contract/test_runtime_contract.py \
-	tests/node/ledger/test_etcd_ledger.py tests/node/ledger/test_record_migration.py
+# Without cached bytecode, every pytest worker would compile every test file again.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo bench test-overload test test-fast test-references host-for-tests test-long test-hosts test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
+.PHONY: setup demo bench test-overload test test-fast test-references quick-tests long-tests host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -37,23 +36,35 @@ $(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(wildcard
 demo: setup
 	@$(BIN)/fofoca lab demo
 
-# The checks do not need the system packages for the tests, which can take minutes to install.
-test:
-	@$(MAKE) --no-print-directory --jobs=2 check docs host-for-tests
+# mypy uses only one core, so the tests run beside it.
+test: setup
+	@$(MAKE) --no-print-directory --jobs=2 --keep-going check quick-tests
+
+quick-tests: setup
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long"
 
-test-long: host-for-tests
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m long
-
-test-hosts: setup
-	@tools/prepare-host hosts
-	@FOFOCA_HOSTS_DEBIAN=$(DEBIAN) $(BIN)/python -m pytest -n0 -vv --durations=10 tests/hosts/test_$(SUITE).py
-
 test-fast: check
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not (slow or root or lxc or long)" $(PROCESS_TESTS:%=--ignore=%)
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" --ignore=tests/end_to_end
+
+test-long: setup
+	@$(MAKE) --no-print-directory --keep-going docs long-tests
+
+long-tests: host-for-tests
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long
 
 host-for-tests: setup
 	@tools/prepare-host test
+	@$(BIN)/python -m tests.downloads
+
+test-hosts: host-images
+	@FOFOCA_HOSTS_DEBIAN=$(DEBIAN) $(BIN)/python -m pytest -n0 -vv --durations=10 tests/hosts/test_$(SUITE).py
+
+test-hosts-short: host-images
+	@FOFOCA_HOSTS_DEBIAN=$(DEBIAN) $(BIN)/python -m pytest -n0 -vv --durations=10 tests/hosts/test_one_host.py -m short
+
+host-images: setup
+	@tools/prepare-host hosts
+	@$(BIN)/python -m tests.hosts build --debian $(DEBIAN)
 
 test-references: setup
 	@$(BIN)/python -m tests.node.slurm.conformance

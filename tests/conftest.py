@@ -21,7 +21,8 @@ from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests import suites
 from tests.flaky import FLAKY
-from tests.workers import WORKERS, OverlappingScheduling
+from tests.skips import SkipCheck
+from tests.workers import CORES, WORKERS, OverlappingScheduling
 
 # The "same" profile generates the same examples on every machine, so that a run fails only because of a change. The
 # "search" profile generates new examples each time. Select it with `--hypothesis-profile=search`, and repeat a run with
@@ -42,6 +43,11 @@ settings.load_profile("same")
 gc.set_threshold(50_000, 20, 20)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    if os.environ.get("CI") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(SkipCheck())
+
+
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Cache the bytecode of edited modules. With PYTHONDONTWRITEBYTECODE, every command would compile them again."""
     if sys.dont_write_bytecode and not hasattr(session.config, "workerinput"):
@@ -53,34 +59,38 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def _is_quick_run(config: pytest.Config) -> bool:
+    return config.getoption("markexpr") == "not long"
+
+
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Use more workers than cores, because end-to-end tests spend most of their time waiting."""
-    return WORKERS
+    return CORES + 1 if _is_quick_run(config) else WORKERS
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log) -> OverlappingScheduling | None:
-    return OverlappingScheduling(config, log) if config.getvalue("dist") == "loadfile" else None
+    if _is_quick_run(config) or config.getvalue("dist") != "loadfile":
+        return None
+    return OverlappingScheduling(config, log)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip the files without long tests under `-m long`, because each worker needs 20 seconds to import them."""
-    if config.getoption("markexpr") != "long" or not collection_path.match("test_*.py"):
-        return None
-    is_listed = suites.name_of(collection_path).startswith((*suites.LONG, *suites.LONG_IF_SLOW))
-    return None if is_listed or "mark.long" in collection_path.read_text() else True
+    """Do not import the long files in a quick run, because that would take each worker several seconds."""
+    if _is_quick_run(config) and collection_path.match("test_*.py") and suites.is_long_file(collection_path):
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the long and the flaky tests, and begin with files that take long, so that none is left alone at the end."""
     for item in items:
-        name = item.nodeid.removeprefix("tests/")
-        if name.startswith(suites.LONG) or (name.startswith(suites.LONG_IF_SLOW) and item.get_closest_marker("slow")):
+        if suites.is_long(item):
             item.add_marker(pytest.mark.long)
         if item.nodeid in FLAKY:
             item.add_marker(pytest.mark.flaky(reruns=1))
     slow = {item.path for item in items if item.get_closest_marker("slow") or "end_to_end" in item.path.parts}
-    items.sort(key=lambda item: item.path not in slow)
+    items.sort(key=lambda item: (suites.start_rank(item.path), item.path not in slow))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

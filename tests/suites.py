@@ -7,40 +7,47 @@ from __future__ import annotations
 
 from pathlib import Path
 
-LONG = (
-    "benchmarks/",
-    "upgrade/",
-    # Browsers.
-    "end_to_end/test_console_",
-    "end_to_end/test_report_in_browser.py",
-    # Conformance with other software.
-    "end_to_end/slurm/test_clients.py",
-    "end_to_end/slurm/test_slurm_conformance.py",
-    "end_to_end/test_alerts.py",
-    "end_to_end/test_docker_conformance.py",
-    "end_to_end/test_gateway_reverse_proxies.py",
-    "end_to_end/test_host_environments.py",
-    "end_to_end/test_openapi.py",
-    "end_to_end/test_podman_formats.py",
-    # Packages.
-    "end_to_end/test_debian_package.py",
-    "end_to_end/test_pip_install.py",
-    "end_to_end/test_three_machines.py",
-    # Load, and faults that wait for long timeouts.
-    "end_to_end/test_census.py",
-    "end_to_end/test_cluster_backup.py",
-    "end_to_end/test_etcd_space_recovery.py",
-    "end_to_end/test_fault_tolerance.py",
-    "end_to_end/test_full_disk.py",
-    "end_to_end/test_ha_cluster.py",
-    "end_to_end/test_ingress_and_backups.py",
-    "end_to_end/test_ledger_on_btrfs.py",
-    "end_to_end/test_memory_bombs.py",
-)
-"""These files run in `make test-long` instead of `make test`."""
+import pytest
 
-LONG_IF_SLOW = ("sim/",)
-"""Of these files, only the tests with the marker `slow` run in `make test-long`."""
+QUICK = ("cluster/", "fofoca/", "node/", "scheduler/", "sim/", "style/", "end_to_end/test_main_uses.py")
+"""`make test` runs these files, except for those in `LONG` and the tests that `is_long` finds by their markers.
+
+`make test-long` runs all other tests.
+"""
+
+LONG = (
+    # These files start real agents, containers or etcd servers.
+    "node/agent/test_memory.py",
+    "node/containers/allocations/",
+    "node/containers/runtime/",
+    "node/contract/",
+    "node/lab/",
+    "node/ledger/test_etcd_ledger.py",
+    "node/ledger/test_record_migration.py",
+    "node/store/test_store_contract.py",
+    # These files need programs or data that `make setup` does not install.
+    "fofoca/test_tar_reader.py",
+    "node/api/test_http_server.py",
+    "node/images/test_images_of_other_tools.py",
+    "node/images/test_registries.py",
+    "node/slurm/test_mpi_detection.py",
+    "scheduler/schedules/test_schedule_times.py",
+    "sim/test_replay_nodes.py",
+    "sim/test_replay_published.py",
+    # These files take several seconds each.
+    "sim/faults/",
+    "sim/purchase/",
+)
+
+STARTED_FIRST = (
+    "end_to_end/test_backup_scenarios.py",
+    "end_to_end/test_fault_tolerance.py",
+    "end_to_end/test_three_machines.py",
+    "upgrade/",
+    "benchmarks/",
+    "end_to_end/",
+)
+"""The longest files start in this order, so that no worker is still busy with one when the others have finished."""
 
 SHARED_LABS = ("end_to_end/slurm/",)
 """The files of each of these directories run on one worker, so that they start one lab."""
@@ -66,3 +73,23 @@ NODE_CHANGES = {
 def name_of(path: Path) -> str:
     """Return a test file's path in the form of the entries above."""
     return path.as_posix().removeprefix(f"{Path(__file__).parent}/")
+
+
+def is_long_file(path: Path) -> bool:
+    """Return whether all tests of a file belong to `make test-long`."""
+    name = name_of(path)
+    return name.startswith(LONG) or not name.startswith(QUICK)
+
+
+def is_long(test: pytest.Item) -> bool:
+    markers = {marker.name for marker in test.iter_markers()}
+    return is_long_file(test.path) or bool(markers & {"long", "slow", "root", "lxc"})
+
+
+def start_rank(path: Path) -> int:
+    """Return a file's position in `STARTED_FIRST`. Unlisted files come last."""
+    name = name_of(path)
+    for rank, entry in enumerate(STARTED_FIRST):
+        if name.startswith(entry):
+            return rank
+    return len(STARTED_FIRST)

@@ -1,9 +1,8 @@
-"""Long scenarios of backups and the ingress. CONTRIBUTING.md lists the variables that enable them."""
+"""Long scenarios of backups and the ingress."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import time
@@ -12,10 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from node.containers.runtime.factory import lxc_problems
+from tests.downloads import POSTGRES, SEAWEEDFS
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 from tests.end_to_end.https_lab import CURL, fetch, pebble
 
-POSTGRES, WEED = os.environ.get("FOFOCA_TEST_POSTGRES"), os.environ.get("FOFOCA_TEST_WEED")
+MISSING = [*lxc_problems(), *(f"no {name}" for name in ("restic", "caddy", "pebble") if shutil.which(name) is None)]
+pytestmark = pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "32M")
 COMPOSE = """
 name: shop
@@ -75,9 +77,9 @@ def node_of(lab: CommandLine, volume: str) -> str:
     return str(next(each["node"] for each in lab.ok("volume", "ls", "--json").json if each["name"] == volume))
 
 
-@pytest.mark.skipif(not POSTGRES, reason="FOFOCA_TEST_POSTGRES is not set")
+@pytest.mark.skipif(not POSTGRES.path.exists(), reason=POSTGRES.skip_reason)
 def test_site_with_postgresql_survives_the_loss_of_the_database_host(lab: CommandLine, tmp_path: Path) -> None:
-    lab.ok("image", "import", "postgres", POSTGRES, timeout_s=300)
+    lab.ok("image", "import", "postgres", POSTGRES.path, timeout_s=300)
     (tmp_path / "compose.yaml").write_text(COMPOSE)
     with pebble(lab, tmp_path, validated_node=2) as root:
         lab.ok("compose", "-f", tmp_path / "compose.yaml", "up", "--detach", timeout_s=300)
@@ -114,13 +116,13 @@ def rotate_key(lab: CommandLine) -> None:
         lab.ok("lab", "start", node)
 
 
-@pytest.mark.skipif(not WEED, reason="FOFOCA_TEST_WEED is not set")
+@pytest.mark.skipif(not SEAWEEDFS.path.exists(), reason=SEAWEEDFS.skip_reason)
 def test_container_is_restored_automatically_from_s3_after_a_key_rotation(lab: CommandLine, tmp_path: Path) -> None:
     identity = {"name": "a", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]}
     (tmp_path / "s3.json").write_text(json.dumps({"identities": [identity]}))
     options = ("-ip=10.78.0.1", f"-dir={tmp_path}", "-master.telemetry=false", "-master.volumeSizeLimitMB=64")
     s3 = ("-s3", f"-s3.config={tmp_path}/s3.json")
-    server = lab.start("lab", "exec", "n1", "--", WEED, "server", *options, *s3, output=tmp_path / "weed.log")
+    server = lab.start("lab", "exec", "n1", "--", SEAWEEDFS.path, "server", *options, *s3, output=tmp_path / "weed.log")
     try:
         keys = CommandLine(lab.lab, {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"})
         keys.ok("volume", "backup", "storage", "http://10.78.0.1:8333/backups")
@@ -144,7 +146,6 @@ def test_container_is_restored_automatically_from_s3_after_a_key_rotation(lab: C
         stop(server)
 
 
-@pytest.mark.skipif(not (POSTGRES or WEED), reason="no variable enables the long scenarios")
 def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     lab: CommandLine, tmp_path: Path
 ) -> None:
@@ -179,7 +180,6 @@ def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     assert ((restored / "x").read_text(), (restored / "large").stat().st_size) == ("precious\n", 30_000_000)
 
 
-@pytest.mark.skipif(not (POSTGRES or WEED), reason="no variable enables the long scenarios")
 def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: CommandLine, tmp_path: Path) -> None:
     def expiry_unix_s() -> float:
         return float(lab.ok("ingress", "ls", "--json").json[0]["expires_unix_s"] or 0)
@@ -202,7 +202,6 @@ def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: 
         assert (fetch(lab, "n2", "https://a.example/", root).out, issued()) == ("up\n", 2)
 
 
-@pytest.mark.skipif(not (POSTGRES or WEED), reason="no variable enables the long scenarios")
 def test_volume_of_the_queue_leader_is_restored_automatically_and_only_once(lab: CommandLine) -> None:
     lab.ok("run", *SMALL, "--volume", "data:/d", "--constraint", "node=n1", "--", "touch", "/d/x")
     lab.ok("volume", "backup", "set", "data", "--every", "never", "--auto-restore", "30s")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from node.containers.runtime.factory import lxc_problems
+from tests.downloads import BUILDER
 from tests.end_to_end.command_line import CommandLine
 
 pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
@@ -156,7 +156,7 @@ def test_project_owns_its_directories_and_networks_and_rolls_back(lab: CommandLi
         lab(*compose, "down")
 
 
-@pytest.mark.skipif(not os.environ.get("FOFOCA_TEST_BUILDER"), reason="FOFOCA_TEST_BUILDER names no image with Buildah")
+@pytest.mark.skipif(not BUILDER.path.exists(), reason=BUILDER.skip_reason)
 def test_user_builds_an_image_that_others_cannot_use(lab: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "Dockerfile").write_text('FROM busybox\nARG WORD\nRUN echo $WORD >/word\nCMD ["sleep", "999"]\n')
     (file := tmp_path / "compose.yaml").write_text(
@@ -166,9 +166,9 @@ def test_user_builds_an_image_that_others_cannot_use(lab: CommandLine, tmp_path:
         CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", name).out.strip()}) for name in ("ana", "bob")
     )
     assert "users have no quota" in ana("compose", "-f", file, "up").err
-    lab.ok("image", "import", "buildah", os.environ["FOFOCA_TEST_BUILDER"])
+    lab.ok("image", "import", "buildah", BUILDER.path, timeout_s=300)
     lab.ok("settings", "set", "policy/default", "user_images_max=4M", "nesting=everyone")
-    ana.ok("compose", "-f", file, "up")
+    ana.ok("compose", "-f", file, "up", timeout_s=300)
     assert ana.ok("exec", "made-web", "--", "cat", "/word").out == "built\n"
     assert "Using cache" in ana.ok("compose", "-f", file, "build").err
     assert "exceed the quota" in ana("image", "build", "second", tmp_path).err

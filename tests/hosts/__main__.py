@@ -9,7 +9,7 @@ import argparse
 import os
 import sys
 
-from tests.hosts.images import RELEASES, BuildError
+from tests.hosts.images import RELEASES, BuildError, Image
 from tests.hosts.machines import HOSTS_MAX, Host, Site, on_each
 
 
@@ -17,6 +17,8 @@ def parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(prog="python -m tests.hosts", description=__doc__)
     top.add_argument("--site", default="shell", help="the name of this set of hosts (default: shell)")
     commands = top.add_subparsers(dest="action", required=True)
+    build = commands.add_parser("build", help="only build and cache the hosts' disk and the working tree's package")
+    build.add_argument("--debian", choices=RELEASES, default="13")
     up = commands.add_parser("up", help="boot new hosts, and install the working tree's package on each")
     up.add_argument("--hosts", type=int, choices=range(1, HOSTS_MAX + 1), default=1)
     up.add_argument("--debian", choices=RELEASES, default="13")
@@ -42,6 +44,10 @@ def main() -> None:
         sys.exit("Emulated hosts require root, because their network is in a network namespace.")
     if options.action == "down":
         site.down()
+    elif options.action == "build":
+        image = Image(options.debian)
+        image.disk()
+        image.package()
     elif options.action == "up":
         hosts = site.up(options.debian, options.hosts, checkout=options.checkout)
         package = site.image.package()

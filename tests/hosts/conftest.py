@@ -20,6 +20,10 @@ DIAGNOSIS = "systemctl --failed --no-legend; journalctl --no-pager --lines 60 --
 collect_ignore_glob = [] if RELEASE else ["test_*.py"]
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "short: belongs to make test-hosts-short, which CI runs")
+
+
 @pytest.fixture(scope="module")
 def boot() -> Iterator[Callable[..., list[Host]]]:
     """Yield a function that replaces the hosts with new ones, and gives each the package file of a commit."""

@@ -1,6 +1,7 @@
 """Install Fofoca on one emulated host, use it, reboot the host, and remove Fofoca again.
 
 A boot takes minutes, so the tests share the host and run in the order of this file. The last test removes the package.
+The tests with the marker `short` must also pass without the others.
 """
 
 from __future__ import annotations
@@ -75,6 +76,7 @@ def limited(host: Host) -> Container:
     return Container(host, LIMIT_OPTIONS, "while :; do :; done")
 
 
+@pytest.mark.short
 def test_host_boots_like_a_real_one(host: Host) -> None:
     facts = "stat -f -c %T /sys/fs/cgroup; findmnt -no PROPAGATION /; aa-enabled; systemctl is-system-running"
     assert host.attempt(facts).stdout.split() == ["cgroup2fs", "shared", "Yes", "running"]
@@ -89,6 +91,7 @@ def test_default_host_passes_host_check(host: Host) -> None:
     assert list(findings.values()).count("note") <= 4
 
 
+@pytest.mark.short
 def test_job_is_confined_by_apparmor_and_sees_its_own_memory(host: Host) -> None:
     script = "cat /proc/self/attr/current; grep MemTotal /proc/meminfo; ulimit -l; exit 7"
     done = host.attempt(f"fofoca run --quiet {SMALL} --rlimit memlock=unlimited -- sh -c '{script}'")
@@ -154,6 +157,7 @@ def test_running_job_can_be_frozen_updated_and_entered(host: Host, limited: Cont
     host.wait_until(f"test ! -e {limited.cgroup}")
 
 
+@pytest.mark.short
 def test_directory_user_has_same_identity_in_batch_script(host: Host) -> None:
     identity = "id -u; id -un; id -G | tr ' ' '\\n' | sort -u | wc -l; getent passwd bo@corp.example | cut -d: -f3"
     expected = f"1234601105\n{USER}\n301\n1234601106\n"
@@ -161,6 +165,7 @@ def test_directory_user_has_same_identity_in_batch_script(host: Host) -> None:
     assert output_of(host, "identity", sbatch(host, "identity", "", identity)) == expected
 
 
+@pytest.mark.short
 def test_batch_script_uses_nfs_and_autofs(host: Host) -> None:
     assert host.attempt("findmnt /home/bo || findmnt /projects/genome").stdout == ""
     script = "cat /home/bo/note /projects/genome/note; echo result >/data/project300/result"
@@ -231,6 +236,7 @@ def test_login_job_can_open_only_its_own_gpus(host: Host) -> None:
         host.run(f"cp /root/agent.toml {config} && systemctl restart fofoca")
 
 
+@pytest.mark.short
 def test_concurrent_jobs_leave_host_unchanged(host: Host) -> None:
     command = "fofoca run --quiet --image host --cpu 100m --memory 32M --array 1-8 -- ls /data/project300 /srv/apps"
     assert host.run(command, user=USER).count("/srv/apps:") == 8
@@ -249,6 +255,7 @@ def test_unreachable_file_server_affects_only_jobs_that_use_it(host: Host) -> No
         host.run("systemctl start nfs-server")
 
 
+@pytest.mark.short
 def test_service_keeps_running_through_agent_restart(host: Host) -> None:
     deploy_web(host)
     server = host.run("pgrep -f '^httpd'")
@@ -265,6 +272,7 @@ def test_system_container_boots_systemd(host: Host) -> None:
     assert host.run("fofoca container attach box -- sh -c 'echo kept >/note; systemctl --failed --no-legend'") == ""
 
 
+@pytest.mark.short
 def test_work_continues_after_reboot(host: Host) -> None:
     """The script starts again as soon as the agent accepts it, and needs NFS, autofs and SSSD at that time."""
     job = sbatch(host, "reboot", "", "id -un; [ -e /data/rebooted ] || { touch /data/rebooted; sleep 1h; }")
@@ -273,10 +281,14 @@ def test_work_continues_after_reboot(host: Host) -> None:
     assert final_states(host, job) == ["COMPLETED"]
     assert host.run("cat reboot.out", user=USER).count(USER) == 2
     wait_for_web(host)
-    assert host.wait_until("fofoca container attach box -- cat /note") == "kept\n"
     assert host.run("systemctl --failed --no-legend") == ""
     assert "Unit fofoca" not in host.run("journalctl --boot -1 --priority warning _PID=1")
     mount_home(host)
+    assert changes(host) == []
+
+
+def test_system_container_keeps_its_files_across_the_reboot(host: Host) -> None:
+    assert host.wait_until("fofoca container attach box -- cat /note") == "kept\n"
     assert changes(host) == []
 
 

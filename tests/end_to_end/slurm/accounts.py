@@ -6,6 +6,8 @@ import json
 import pwd
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -58,6 +60,20 @@ class User:
         """Run a script as a job, and return its output and exit code."""
         self.write("job.sh", f"#!/bin/bash\n{script}\n")
         return self("run", "--quiet", *SMALL, *options, "job.sh")
+
+
+@contextmanager
+def temporary_account(name: str) -> Iterator[str]:
+    """Create a local account and yield its name. Afterwards, remove it with its home and its files in /tmp."""
+    try:
+        # Tests replace the uid in a command's output, so it must differ from job IDs and amounts such as 1000.
+        subprocess.run(["useradd", "--key=UID_MIN=4100", "--create-home", "--shell=/bin/sh", name], check=True)
+        Path(pwd.getpwnam(name).pw_dir).chmod(0o700)
+        yield name
+    finally:
+        find_owned = ["find", "/tmp", "-mindepth", "1", "-maxdepth", "1", "-user", name]
+        subprocess.run([*find_owned, "-exec", "rm", "-rf", "{}", "+"], capture_output=True, check=False)
+        subprocess.run(["userdel", "--remove", name], capture_output=True, check=False)
 
 
 def enter_node(user: User) -> list[str]:

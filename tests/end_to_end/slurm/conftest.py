@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import os
-import pwd
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.end_to_end.command_line import CommandLine, eventually
-from tests.end_to_end.slurm.accounts import User
+from tests.end_to_end.slurm.accounts import User, temporary_account
 
 
 @pytest.fixture(scope="package")
@@ -19,11 +19,10 @@ def users(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[User, User
     names = [f"fofoca-{letter}{os.getpid() % 10_000}" for letter in "ab"]
     fofoca = CommandLine(f"ts{os.getpid() % 100_000}")
     commands = Path(f"/tmp/{fofoca.lab}-slurm")
+    accounts = ExitStack()
     try:
         for name in names:
-            # Tests replace the uid in a command's output, so it must differ from job IDs and amounts such as 1000.
-            subprocess.run(["useradd", "--key=UID_MIN=4100", "--create-home", "--shell=/bin/sh", name], check=True)
-            Path(pwd.getpwnam(name).pw_dir).chmod(0o700)
+            accounts.enter_context(temporary_account(name))
         fofoca.ok("lab", "up", "--nodes", 3)
         fofoca.ok("slurm", "install", commands)
         for node in ("n1", "n2", "n3"):
@@ -33,10 +32,7 @@ def users(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[User, User
     finally:
         fofoca("lab", "down")
         subprocess.run(["rm", "-rf", commands], check=False)
-        for name in names:
-            find_owned = ["find", "/tmp", "-mindepth", "1", "-maxdepth", "1", "-user", name]
-            subprocess.run([*find_owned, "-exec", "rm", "-rf", "{}", "+"], capture_output=True, check=False)
-            subprocess.run(["userdel", "--remove", name], capture_output=True, check=False)
+        accounts.close()
 
 
 @pytest.fixture
