@@ -19,7 +19,6 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.diagnosis import NO_RESERVED_NODES, DiagnosisCache
 from scheduler.placement.score import POLICIES
-from scheduler.previous_peers import PreviousPeers
 from scheduler.queue.leader import QueueLeader
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.schedules.controller import ScheduleController
@@ -76,7 +75,6 @@ class Components:
         self.schedule_requests = ScheduleRequests(shared, self.schedules, self.home.intake.validate_submission)
         tables: tuple[ObjectTable[Any], ...] = self.settings, self.services.definitions, self.schedules.definitions
         self.object_tables = {each.name: each for each in tables}
-        self.previous_peers = PreviousPeers(shared, self.object_tables)
 
     def explain(self, job_id: int, now: float = inf) -> Explanation:
         """Explain why one of this home's jobs is waiting, or where and why it was placed. Raises UnknownJob."""

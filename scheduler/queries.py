@@ -92,7 +92,7 @@ class Queries:
 
     def site_controllers(self) -> list[str]:
         """Return the nodes that may become the controller of a site."""
-        return self.parts.view.site_controllers(self.parts.version)
+        return self.parts.view.site_controllers()
 
     def job(
         self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()

@@ -68,7 +68,7 @@ class Scheduler(Queries):
 
         Call this once, before `handle`.
         """
-        fx, parts = Effects(now, self.parts.version.number), self.parts
+        fx, parts = Effects(now), self.parts
         parts.leader.epoch_seen = parts.executor.reporter.epoch = get_meta_number(rows, "epoch")
         parts.clock.sync(now, unix_s)
         parts.settings.restore(fx, rows)
@@ -91,7 +91,7 @@ class Scheduler(Queries):
         Raises SchedulerError without changing any state if the event is rejected. A change of a cluster object is
         applied at once. To commit it to the store first, use `propose`.
         """
-        fx, timers = Effects(now, self.parts.version.number), self.parts.timers
+        fx, timers = Effects(now), self.parts.timers
         self.parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         answer = self._events[type(event)](fx, event)
         fx.answer = self._apply(fx, answer) if isinstance(answer, Proposal) else answer
@@ -110,7 +110,7 @@ class Scheduler(Queries):
 
         Return the event that applies it, and the object that the store must commit first, if anything changes.
         """
-        fx = Effects(now, self.parts.version.number)
+        fx = Effects(now)
         self.parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         proposal = self._events[type(event)](fx, event)
         stored = proposal.table.stored_form(fx, proposal.entry) if proposal.entry is not None else None
@@ -134,7 +134,6 @@ class Scheduler(Queries):
         parts.services.flush(fx)
         parts.services.publish(fx)
         parts.schedules.flush(fx)
-        parts.previous_peers.flush(fx)
         parts.executor.flush(fx)
         self.stored_usage.flush(fx)
         parts.leader.flush(fx)
@@ -365,10 +364,8 @@ class Scheduler(Queries):
             self._on_node_gossip(fx, event)
         elif event.key == USE_KEY:
             self.parts.executor.learning.on_gossip(event.value)
-        elif event.key in self.parts.object_tables:
-            self.parts.previous_peers.on_gossip(fx, event.node, event.key, event.value)
-            if event.key == SERVICES:
-                self.parts.services.on_gossip(event.node, event.value)
+        elif event.key == SERVICES:
+            self.parts.services.on_gossip(event.node, event.value)
         elif event.key == "leader":
             leader_status = decode_gossip(event.value, LeaderStatus)
             self._on_epoch(fx, leader_status.epoch)
@@ -443,7 +440,6 @@ class Scheduler(Queries):
             messages.SyncRequest: self._on_sync_request,
             messages.WatchJob: home.eligibility.job_watches.on_watch_job,
             messages.WatchedJobStatus: home.on_dependency_message,
-            messages.SettingsSync: self.parts.previous_peers.on_settings,
             messages.QuotaUsage: leader.on_quota_usage,
             messages.UsageCharges: lambda fx, sender, item: leader.on_usage_charges(sender, item),
             messages.QuotaUsageAck: lambda fx, sender, item: home.quotas.on_quota_usage_ack(
@@ -465,13 +461,9 @@ class Scheduler(Queries):
             messages.DirectiveProcessed: leader.on_directive_processed,
             messages.GangMemberEnded: lambda fx, sender, item: leader.on_gang_member_ended(fx, item),
             messages.DirectiveDeclined: lambda fx, sender, item: leader.on_directive_declined(item),
-            messages.ServiceVersions: self.parts.previous_peers.on_versions,
-            messages.ServiceUpdate: self.parts.previous_peers.on_update,
             messages.NodeInstances: services.table.on_announcement,
             messages.NodeInstancesAck: node.instances.on_ack,
             messages.StopInstance: services.on_stop_instance,
-            messages.ScheduleVersions: self.parts.previous_peers.on_versions,
-            messages.ScheduleUpdate: self.parts.previous_peers.on_update,
             messages.VoteRequest: schedules.on_vote_request,
             messages.VoteResponse: lambda _, sender, item: schedules.on_voted(sender, item),
         }

@@ -29,6 +29,7 @@ from cluster.replication.failover import failover_states
 from node.agent import api_setup, volume_backups
 from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
+from node.agent.earlier_formats import delete_earlier_files
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector, use_single_malloc_arena
@@ -455,7 +456,7 @@ class Agent:
         nursery.start_soon(base.events.run)
         nursery.start_soon(base.version_monitor.run, parts.driver.post)
         nursery.start_soon(base.tokens.persist_forever)
-        nursery.start_soon(base.previous_release.run)
+        nursery.start_soon(delete_earlier_files, base.store, self._directory.root)
         nursery.start_soon(base.images.follow_names)
         base.members.connect(parts.sites.on_member_event, lambda name: nursery.start_soon(on_peer_up, name))
         nursery.start_soon(base.members.homes.persist_forever)

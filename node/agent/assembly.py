@@ -23,7 +23,7 @@ from cluster.config import PROTOCOL_MIN
 from node.agent.actions import ActionHandlers
 from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
-from node.agent.earlier_formats import EARLIER_FORMATS
+from node.agent.earlier_formats import import_earlier_files
 from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import open_configured, settings_of
 from node.agent.notify.notifier import Notifier
@@ -89,7 +89,6 @@ from node.peers.gossip_throttle import GossipThrottle
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
 from node.store.credentials import Credentials
-from node.store.previous_release import PreviousReleaseBridge
 from node.store.store import Store
 from node.store.stored_secrets import PURPOSE as STORED_SECRETS
 from node.store.stored_secrets import StoredSecrets
@@ -194,9 +193,7 @@ class Assembly:
         gossip.subscribe(members.on_member, members.on_state)
         etcd = EtcdObjects(locator, self._config.ledger.etcd_prefix, self._config.cluster.name)
         store = await trio.to_thread.run_sync(Store, self._directory.objects, peers, members.alive, etcd)
-        bridge = await trio.to_thread.run_sync(
-            PreviousReleaseBridge, store, EARLIER_FORMATS, self._directory.root, peers, members.alive, self.version
-        )
+        await trio.to_thread.run_sync(import_earlier_files, store, self._directory.root)
         gossip.subscribe(store.exchange.on_member, store.exchange.on_state)
         hosts = HostList(store, members.ever_seen)
         if not self._failover_host:
@@ -219,7 +216,6 @@ class Assembly:
             members=members,
             hosts=hosts,
             store=store,
-            previous_release=bridge,
             events=events,
             tokens=TokenRegistry(self._directory.tokens, store),
             suspensions=Suspensions(store),

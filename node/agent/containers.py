@@ -161,9 +161,7 @@ class NodeContainers:
     def runner_services(self, base: BaseParts, files: FileExchange) -> RunnerServices:
         settings, offered = self._config.runtime, base.inventory.allocatable
         root, has_mounts = self._directory.root, "rootfs" in base.runtime.features
-        # The previous release, to which a rollback is possible until then, cannot adopt a layered work directory.
-        may_share = partial(base.version.allows, 5)
-        layers = LayerCache(self._directory.layers, files.store, self._config.files.cache_bytes, may_share)
+        layers = LayerCache(self._directory.layers, files.store, self._config.files.cache_bytes)
         return RunnerServices(
             node=self._name,
             runtime=base.runtime,

@@ -41,7 +41,6 @@ from node.peers.gossip import GossipService
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
 from node.store.credentials import Credentials
-from node.store.previous_release import PreviousReleaseBridge
 from node.store.store import Store
 from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
@@ -69,7 +68,6 @@ class BaseParts:
     members: Members
     hosts: HostList
     store: Store
-    previous_release: PreviousReleaseBridge
     events: ClusterEvents
     tokens: TokenRegistry
     suspensions: Suspensions

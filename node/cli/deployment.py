@@ -21,7 +21,6 @@ from node.base.plain_text import printable
 from node.cli import job_body, output
 from node.cli.commands import compose_volumes
 from node.cli.operating import operate, perform_here, query, wait_for_service
-from node.cli.previous_release import send_in_accepted_form
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
@@ -89,8 +88,7 @@ class Deployment:
         agents = connect.agents()
         query = {"shared": 1 if self.context.params["shared_volumes"] else None, "owner": self.owner}
         send = agents.deploy_service if self.is_whole else agents.update_service
-        request = partial(send, self.name, **query, plan=1 if plan else None)
-        response: dict[str, Any] = send_in_accepted_form(request, self.body, is_service=True).json()
+        response: dict[str, Any] = send(self.name, self.body, **query, plan=1 if plan else None).json()
         return response
 
     def copy_folders(self, planned: Mapping[str, str], *, validate: bool) -> None:

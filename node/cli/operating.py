@@ -1,4 +1,4 @@
-"""Start operations and print their output. While a cluster is being upgraded, perform their steps here instead."""
+"""Start operations and print their output. Perform the steps here if an operation is too large to store."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 import msgspec
 
 from cluster.operations import Line, LineKind, Operation
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
 from node.cli import output
-from node.cli.previous_release import send_adapted
 from node.cli.progress import progress_line
 from node.cli.volume_transfer import PROGRESS_S, interrupt_on_termination
 from node.command_support import connect
@@ -32,7 +32,6 @@ from node.operations.program import (
     Plan,
     Program,
     Request,
-    is_too_new,
     perform,
     problem,
 )
@@ -44,14 +43,14 @@ T = TypeVar("T")
 
 
 def operate(request: Request, plan: Program[Plan] | None = None) -> None:
-    """Start an operation and follow it. `plan` is the same operation, for a cluster that cannot store it.
+    """Start an operation and follow it. `plan` is the same operation, in case it is too large to store.
 
     Raises CommandError if it fails, and ApiProblem if it is refused.
     """
     try:
         operation = evaluate(_send(request))
     except ApiProblem as error:
-        if plan is None or not (is_too_new(error) or error.status == 413):
+        if plan is None or error.status != 413:
             raise
         perform_here(evaluate(plan))
         return
@@ -71,11 +70,11 @@ def _how_to_return(operation: Document) -> str:
 
 
 def query(request: Request, program: Program[Any]) -> Any:
-    """Return the response to a request that changes nothing. `program` computes it if the cluster lacks the route."""
+    """Return the response to a request that changes nothing. `program` computes it if the request is too large."""
     try:
         return evaluate(_send(request))
     except ApiProblem as error:
-        if not is_too_new(error):
+        if error.status != 413:
             raise
     return msgspec.to_builtins(evaluate(program))
 
@@ -149,7 +148,7 @@ def evaluate(program: Program[T], *, has_responded: bool = False) -> T:
             resume = partial(program.send, None)
             if isinstance(effect, Request):
                 try:
-                    resume = partial(program.send, _with_retries(partial(send_adapted, agents), effect, responded_s))
+                    resume = partial(program.send, _with_retries(agents, effect, responded_s))
                     responded_s = time.monotonic()
                 except ApiProblem as error:
                     resume = partial(program.throw, error)
@@ -168,10 +167,10 @@ def _send(request: Request) -> Program[Any]:
     return (yield request)
 
 
-def _with_retries(send: Callable[[Request], Any], request: Request, responded_s: float | None) -> Any:
+def _with_retries(agents: Agents, request: Request, responded_s: float | None) -> Any:
     while True:
         try:
-            return send(request)
+            return agents.request(*request).json()
         except (AgentUnreachable, ApiProblem) as error:
             if request.method != "GET" or responded_s is None or not is_retryable(error, responded_s):
                 raise

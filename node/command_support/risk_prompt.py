@@ -34,8 +34,6 @@ class TerminalPrompt:
         """The dangers that the user has confirmed, so that a deployment does not repeat the questions of its plan."""
         self.changes_nothing = False
         """Whether the command only shows a plan, and therefore asks no questions."""
-        self.has_reported = False
-        """Whether the user has seen a question or a warning."""
 
     def consent(self) -> list[str]:
         """Return the codes of the accepted risks, followed by `ask` if a person can answer."""
@@ -54,7 +52,6 @@ class TerminalPrompt:
         """Ask whether to continue. Raises Conflict unless the answer is yes."""
         if self.confirmed.issuperset(dangers):
             return
-        self.has_reported = True
         sys.stdout.flush()
         print(*map(printable, dangers), "Continue? [y/N] ", sep="\n", end="", file=sys.stderr, flush=True)
         try:
@@ -66,7 +63,6 @@ class TerminalPrompt:
         self.confirmed.update(dangers)
 
     def warn(self, warning: str) -> None:
-        self.has_reported = True
         if warning not in self.printed:
             self.printed.add(warning)
             sys.stdout.flush()

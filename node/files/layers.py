@@ -40,11 +40,10 @@ class _Layer(NamedTuple):
 class LayerCache:
     """One node's extracted uploads. Unused layers are deleted, oldest first, while all layers exceed `bytes_max`."""
 
-    def __init__(self, root: Path, store: FileStore, bytes_max: int, is_allowed: Callable[[], bool]) -> None:
+    def __init__(self, root: Path, store: FileStore, bytes_max: int) -> None:
         self._root = root
         self._store = store
         self._bytes_max = bytes_max
-        self._is_allowed = is_allowed
         self._is_supported: bool | None = None
         self._layers: dict[LayerKey, _Layer] = {}
         """The layers in order of their last use."""
@@ -55,7 +54,7 @@ class LayerCache:
 
     async def is_available(self) -> bool:
         """Return whether tasks can share layers on this node."""
-        if not (self._bytes_max and self._is_allowed()):
+        if not self._bytes_max:
             return False
         if self._is_supported is None:
             self._root.mkdir(mode=0o700, exist_ok=True)

@@ -11,7 +11,6 @@ import msgspec
 from cluster.operations import Line, LineKind, Rule, When
 from fofoca.api import FunctionApi
 from node.base.errors import ApiProblem, UserSuspended
-from scheduler.model.cluster_version import VersionTooLow
 
 FAILED, CANCELLED, TEMPORARY = "operation-failed", "operation-cancelled", "try-again"
 """The codes of a step that did not reach its goal, of one that was interrupted, and of an obstacle that may pass."""
@@ -107,11 +106,6 @@ def reworded(error: ApiProblem, detail: str, **members: Any) -> ApiProblem:
 
 def is_temporary(error: ApiProblem) -> bool:
     return error.status in (502, 503, 504) or error.code == TEMPORARY
-
-
-def is_too_new(error: ApiProblem) -> bool:
-    """Return whether a route is refused because the node or the cluster has not been upgraded yet."""
-    return error.code == VersionTooLow.error_code or (error.status == 404 and "code" not in error.document)
 
 
 def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Program[T]:

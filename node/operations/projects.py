@@ -17,7 +17,6 @@ from node.operations.program import (
     Plan,
     Program,
     Step,
-    is_too_new,
     problem,
     reworded,
     user_name,
@@ -134,13 +133,9 @@ class RecordProject(Step, frozen=True):
         return "record the version"
 
     def perform(self, memo: Document) -> Program[None]:
-        try:
-            yield API.post(
-                f"/v1/projects/{quoted(self.project)}/versions", {"depends_on": self.depends_on}, owner=self.owner
-            )
-        except ApiProblem as error:
-            if not is_too_new(error):
-                raise
+        yield API.post(
+            f"/v1/projects/{quoted(self.project)}/versions", {"depends_on": self.depends_on}, owner=self.owner
+        )
 
 
 def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:

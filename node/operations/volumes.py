@@ -19,7 +19,6 @@ from node.operations.program import (
     Pause,
     Plan,
     Program,
-    Request,
     Step,
     patiently,
     problem,
@@ -30,7 +29,6 @@ from node.operations.program import (
     user_name,
     warning,
 )
-from scheduler.model.cluster_version import VersionTooLow
 from scheduler.model.formatting import abbreviate_list, did_you_mean, format_size
 from scheduler.model.system_container import describe_volume
 
@@ -164,32 +162,19 @@ class DeleteVolume(Step, frozen=True):
 
 
 def delete(name: str, owner: str | None, *, lost: bool, force: bool) -> Program[None]:
-    query = {"owner": owner, "lost": "yes" if lost else None}
-    if not (force and (yield from _if_supported(API.remove_volume(name, **query, force="yes")))):
-        yield API.remove_volume(name, **query)
+    yield API.remove_volume(name, owner=owner, lost="yes" if lost else None, force="yes" if force else None)
 
 
 def check_deletion(name: str, owner: str | None, services: Sequence[str], *, force: bool = False) -> Program[None]:
     """Warn, ask or fail if a volume is missing or unreachable, or if others than `services` mount it."""
     query = {"dry_run": "yes", "without": ",".join(services), "force": "yes" if force else None, "owner": owner}
     try:
-        yield from _if_supported(API.remove_volume(name, **query))
+        yield API.remove_volume(name, **query)
     except ApiProblem as error:
         if error.status != 503:
             raise
         advice = "Run `fofoca volume ls` to see which node has the volume, and whether that node is back."
         raise reworded(error, f"Cannot delete the volume {name}: {str(error).rstrip('.')}. {advice}") from None
-
-
-def _if_supported(request: Request) -> Program[bool]:
-    """Send a removal. Return False if a node rejects a parameter, as the previous release does without any effect."""
-    try:
-        yield request
-    except ApiProblem as error:
-        if error.document.get("field") in ("force", "dry_run", "without"):
-            return False
-        raise
-    return True
 
 
 # --- Drains
@@ -293,12 +278,8 @@ class AwaitRepositories(Step, frozen=True):
 
 
 def repositories_on(nodes: Sequence[str]) -> Program[list[Document]]:
-    try:
-        return [each for each in (yield API.get("/v1/volume-backups")) if each["repository"] in nodes]
-    except ApiProblem as error:
-        if error.code != VersionTooLow.error_code:
-            raise
-        return []
+    backups = yield API.get("/v1/volume-backups")
+    return [backup for backup in backups if backup["repository"] in nodes]
 
 
 class Regroup(Step, frozen=True):

@@ -57,9 +57,6 @@ class EntryKind(Generic[E]):
         """Return the records of an encoded list of entries. Raises ValueError if it is malformed."""
         return [self.record(each) for each in self.decode(data)]
 
-    def write_list(self, records: Sequence[Record]) -> bytes:
-        return encode(entry for record in records for entry in self.decode(record.value))
-
 
 def tombstone_lifetime_s(*, is_tombstone: bool) -> float:
     return TOMBSTONE_TTL_S if is_tombstone else 0.0

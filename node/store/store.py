@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -41,16 +41,6 @@ class Receipt(NamedTuple):
     not_durable: str = ""
 
 
-class PreviousRelease(Protocol):
-    """The replication with nodes of the previous release, during an upgrade."""
-
-    def serves(self, node: str) -> bool: ...
-
-    async def send(self, records: Sequence[Record], node: str) -> bool:
-        """Send records to a node, merge its own, and return whether it responded."""
-        ...
-
-
 class Store:
     """One node's access to the cluster objects. Keep `run` running. The constructor blocks, and may raise HostError.
 
@@ -63,7 +53,6 @@ class Store:
     ) -> None:
         self.cache = Cache(path)
         self.exchange = Exchange(self.cache, peers, alive)
-        self.previous_release: PreviousRelease | None = None
         self._alive = alive
         self._authority = None if etcd is None else Authority(self.cache, etcd, lambda: 1 + len(list(alive())))
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
@@ -198,16 +187,12 @@ class Store:
         messages = list(split(records))
 
         async def send_to(node: str) -> bool:
-            if self.previous_release is not None and self.previous_release.serves(node):
-                return await self.previous_release.send(records, node)
             return all([await self.exchange.send(node, each) for each in messages])
 
         confirmed = await call_all(self._alive() if records else (), send_to)
         return sorted(node for node, has_them in confirmed.items() if not has_them)
 
     async def _refresh_from(self, node: str) -> bool:
-        if self.previous_release is not None and self.previous_release.serves(node):
-            return await self.previous_release.send((), node)
         return await self.exchange.repair_with(node, SEND_TIMEOUT_S)
 
 

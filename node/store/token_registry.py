@@ -39,17 +39,7 @@ class _Register(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decode = msgspec.msgpack.Decoder(_Register).decode
-_decode_revoked = msgspec.msgpack.Decoder(dict[str, int]).decode
 _encode = msgspec.msgpack.Encoder().encode
-
-
-def read_map(data: bytes) -> list[Record]:
-    """Return the records of an encoded map from token IDs to expiry times. Raises ValueError if it is malformed."""
-    return _records(_decode_revoked(data))
-
-
-def write_map(records: Sequence[Record]) -> bytes:
-    return _encode({each.name: each.version for each in records})
 
 
 def _records(revoked: Mapping[str, int]) -> list[Record]:

@@ -10,11 +10,9 @@ import msgspec
 
 from scheduler.core.counts import Count
 from scheduler.model.actions import Action, Change, Delete, JobChanged, Outcome, Put, Send
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.codec import encode
 from scheduler.model.messages import Item
 from scheduler.model.notice import Notice
-from scheduler.model.previous_release import encodable
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -22,13 +20,11 @@ _encode = msgspec.msgpack.Encoder().encode
 class Effects:
     """Collects the effects of one event, in order.
 
-    `now` is the node's monotonic clock in seconds. `version` is the cluster version, which decides the form of the
-    specs in rows and messages.
+    `now` is the node's monotonic clock in seconds.
     """
 
-    def __init__(self, now: float, version: int = CURRENT) -> None:
+    def __init__(self, now: float) -> None:
         self.now = now
-        self._version = version
         self.answer: object = None
         self.report_only = False
         """Whether the event only delivered another node's report."""
@@ -47,8 +43,8 @@ class Effects:
         self._notices.append(notice)
 
     def row(self, record: object) -> bytes:
-        """Encode a record for `put`, in the form that the cluster version requires."""
-        return _encode(encodable(record, self._version))
+        """Encode a record for `put`."""
+        return _encode(record)
 
     def put(self, table: str, key: str, value: bytes) -> None:
         """Store a row. If a row is changed several times, the last change wins."""
@@ -78,5 +74,5 @@ class Effects:
     def outcome(self) -> Outcome:
         actions = [*self._actions, *(JobChanged(job) for job in self._jobs)]
         for to, items in self._outbox.items():
-            actions.extend(Send(to, message) for message in encode(encodable(items, self._version)))
+            actions.extend(Send(to, message) for message in encode(items))
         return Outcome(list(self._changes.values()), actions, self.answer, self._notices)

@@ -38,7 +38,6 @@ from scheduler.core.effects import Effects
 from scheduler.model.condition import FreezeTotals, FrozenFor
 from scheduler.model.job import JobRecord
 from scheduler.model.migrations import upgrade, upgrade_job_row
-from scheduler.model.previous_release import encodable
 from scheduler.model.spec_converter import contains_specs
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 
@@ -109,8 +108,7 @@ def put_allocation(fx: Effects, record: AllocationRecord) -> None:
 
 
 def encode_allocation(record: AllocationRecord) -> bytes:
-    """Encode a row outside the scheduler, in a form that is readable at every supported cluster version."""
-    return _encoder.encode(encodable(record, 4))
+    return _encoder.encode(record)
 
 
 def delete_allocation(fx: Effects, id_: AllocationId) -> None:

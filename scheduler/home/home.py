@@ -92,7 +92,7 @@ class Home(Component):
         shared.job_policy.exclusive_demand = exclusive.demand
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
-        self.usage = UsageCounters(shared.wall, shared.settings, shared.version)
+        self.usage = UsageCounters(shared.wall, shared.settings)
         self._meters = Meters(shared, jobs, self.usage, exclusive)
         self.quotas = QuotaReporter(shared, self.usage, self._meters, exclusive)
         self.known_homes = KnownHomes(shared)

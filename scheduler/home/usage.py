@@ -21,7 +21,6 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import USAGE, Rows, read_table
 from scheduler.home.jobs import Job
 from scheduler.model.allocated import occupied
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.job import FormerTerms, JobSpec
 from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
@@ -117,9 +116,8 @@ def _job_key(job_id: int, former_account: str | None) -> str:
 
 
 class UsageCounters:
-    def __init__(self, clock: WallClock, settings: ClusterSettings, version: ActiveVersion) -> None:
+    def __init__(self, clock: WallClock, settings: ClusterSettings) -> None:
         self._clock = clock
-        self._version = version
         self._settings = settings
         self.on_counted: Callable[[UsageKey, UsageTotals], None] = lambda _key, _used: None
         """Called with each increment of the daily totals."""
@@ -192,7 +190,7 @@ class UsageCounters:
             qos = qos_setting(settings, payer.qos)
             reset_s = usage_reset_unix_s(settings, owner, charged_account(settings, owner, payer.account))
             reset_s = max(reset_s, qos.usage_reset_unix_s if qos is not None else 0)
-        is_defined = self._version.allows(5) and settings.get(Account, payer.account) is not None
+        is_defined = settings.get(Account, payer.account) is not None
         since_s = reset_s if reset_s // DAY_S == day else 0
         parents = tuple(account_path(settings, payer.account))[1:] if is_defined else ()
         return UsageKey(day, payer.account, owner, payer.qos, since_s, is_defined, parents)

@@ -21,9 +21,7 @@ from scheduler.model.condition import Condition
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
-from scheduler.model.schedule import ScheduleEntry
-from scheduler.model.service import Instances, ServiceEntry
-from scheduler.model.settings import SettingEntry
+from scheduler.model.service import Instances
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
 from scheduler.model.task_range import Indices, RangeId, RangeProgress
 
@@ -490,15 +488,6 @@ class TasksUpdated(Item, frozen=True, tag="amended"):
     free: int = 0
 
 
-class SettingsSync(Item, frozen=True, tag="settings"):
-    """Node to node: entries of the sender's cluster settings, and the digest of all its entries."""
-
-    entries: Annotated[tuple[SettingEntry, ...], msgspec.Meta(max_length=BATCH_MAX)]
-    digest: bytes
-    wants_reply: bool
-    """Whether the receiver should reply with its entries."""
-
-
 class QuotaUsage(Item, frozen=True, tag="tally"):
     """Home to leader: the quota usage of the home's live attempts.
 
@@ -580,24 +569,6 @@ class RangeAck(Item, frozen=True, tag="range!"):
 
 SERVICES_MAX = 5_000
 """The maximum number of services in a cluster."""
-Versions = Annotated[tuple[tuple[str, int, int], ...], msgspec.Meta(max_length=SERVICES_MAX)]
-
-
-class ServiceVersions(Item, frozen=True, tag="services?"):
-    """Node to node: the (key, version, author) of each service that the sender stores.
-
-    The receiver sends newer entries.
-    """
-
-    known: Versions
-    wants_reply: bool
-    """Whether the receiver should also reply with its own versions."""
-
-
-class ServiceUpdate(Item, frozen=True, tag="service"):
-    """Node to node: the current definition of a service, or its tombstone."""
-
-    entry: ServiceEntry
 
 
 class NodeInstances(Item, frozen=True, tag="instances"):
@@ -631,22 +602,6 @@ class StopInstance(Item, frozen=True, tag="stop instance"):
 
 SCHEDULES_MAX = 1_000
 """The maximum number of schedules in a cluster."""
-
-
-class ScheduleVersions(Item, frozen=True, tag="schedules?"):
-    """Node to node: like `ServiceVersions`, but for schedules.
-
-    Schedule items are sent only to nodes that gossip about schedules.
-    """
-
-    known: Annotated[tuple[tuple[str, int, int], ...], msgspec.Meta(max_length=SCHEDULES_MAX)]
-    wants_reply: bool
-
-
-class ScheduleUpdate(Item, frozen=True, tag="schedule"):
-    """Node to node: the current definition of a schedule, or its tombstone."""
-
-    entry: ScheduleEntry
 
 
 class VoteRequest(Item, frozen=True, tag="moment?"):

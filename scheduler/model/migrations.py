@@ -5,7 +5,7 @@ The numbered migrations below turn these into typed fields. Their result equals 
 today, so a redeployment after an upgrade restarts nothing.
 
 Every migration leaves current data unchanged. Readers therefore call `upgrade` on whatever they decode, and need not
-know which release wrote it. `previous_release.py` has the opposite direction.
+know which release wrote it. `label_form.py` has the opposite direction.
 """
 
 from __future__ import annotations

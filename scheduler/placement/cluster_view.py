@@ -14,7 +14,6 @@ from math import inf
 import msgspec
 from sortedcontainers import SortedList
 
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.gossip import OverflowLabels, with_labels
 from scheduler.model.job import Constraint
 from scheduler.model.report import Report
@@ -140,13 +139,10 @@ class ClusterView:
         node = self._nodes.get(name, UNKNOWN)
         return node.alive and FAILOVER_LABEL not in node.labels
 
-    def site_controllers(self, version: ActiveVersion) -> list[str]:
-        """Return the nodes among which sites are distributed.
-
-        The previous release includes failover agents. Sites would move back and forth if nodes disagreed.
-        """
+    def site_controllers(self) -> list[str]:
+        """Return the nodes among which sites are distributed."""
         alive = self.alive_nodes()
-        return [name for name in alive if self.has_host(name) or not version.allows(5)] or alive
+        return [name for name in alive if self.has_host(name)] or alive
 
     def _add_alive(self, node: Node) -> None:
         if node.report is None or not node.report.clock_off_s:

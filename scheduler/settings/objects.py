@@ -42,8 +42,6 @@ class ObjectTable(Component, Generic[E]):
         super().__init__(shared)
         self.name, self.map = name, entries
         self.changed: dict[str, None] = {}
-        self.written: list[E] = []
-        """The entries that this node has written during the current event."""
         self._entry_type = entry_type
         self._decode = msgspec.msgpack.Decoder(entry_type).decode
         self._timers.handle(**{name: self.on_timer})
@@ -66,7 +64,6 @@ class ObjectTable(Component, Generic[E]):
 
     def apply(self, fx: Effects, entry: E) -> None:
         """Apply an entry that this node has written, and pass it to the store."""
-        self.written.append(entry)
         self.share(fx, [entry], announce=True)
 
     def share(self, fx: Effects, entries: Iterable[E], *, announce: bool) -> None:

@@ -106,7 +106,7 @@ class SiteSteps(Component):
         if state.wake_pending:
             self.wake_again(fx, state)
             return
-        controller = controller_of(state.site.key, self._view.site_controllers(self._cluster_version))
+        controller = controller_of(state.site.key, self._view.site_controllers())
         if controller != self._me:
             fx.act(MoveSite(state.site, controller))
             self._timers.set(("site", state.site.key), fx.now + RETRY_S)

@@ -80,7 +80,7 @@ class Disk:
         handle = self.runtime = runtime(self.containers)
         self.cores = CorePool(self.directory / "cores", {0: range(4), 1: range(4, 8)}, 7)
         files = FileExchange(FileStore(self.directory / "files", 1 << 20, 3600), peers, list, nursery)
-        layers = LayerCache(self.directory / "extracted", files.store, 0, lambda: True)
+        layers = LayerCache(self.directory / "extracted", files.store, 0)
         host = RunnerServices(
             node="n1",
             runtime=handle,

@@ -16,7 +16,6 @@ from node.cli.sim.size import size
 from node.cli.sim.sweep import sweep
 from scheduler.core.clock import WallClock
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.job import Constraint
 from scheduler.model.settings import (
     Account,
@@ -128,7 +127,7 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
     begin = 1_800_000_123.0
     clock = WallClock()
     clock.sync(0.0, begin)
-    counters, charges = UsageCounters(clock, ClusterSettings(), ActiveVersion()), Charges(7 * 86_400.0, begin)
+    counters, charges = UsageCounters(clock, ClusterSettings()), Charges(7 * 86_400.0, begin)
     reported: dict[tuple[str, str], float] = {}
     now = 0.0
     for _ in range(200):

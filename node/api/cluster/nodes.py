@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from http import HTTPStatus
 from typing import Any
 
 import msgspec
@@ -97,8 +96,6 @@ async def remove(context: RequestContext) -> Any:
         )
     if not context.forwarded:
         context.check_risks(*_volume_risks(context, name), *_backup_risks(context, name), *await _image_risks(context))
-        if (refusal := await _stop_previous_failover(context, name)) is not None:
-            return refusal
     await services.remove_host(name)
     host = services.removed_hosts.get(name)
     return RemovedDocument(name=name, state="left", has_work=host is not None and host.has_work)
@@ -136,19 +133,6 @@ async def _image_risks(context: RequestContext) -> list[Risk]:
         return []
     danger = f"No reachable node has these images, so work that needs them waits: {abbreviate_list(lost, NAMED_MAX)}."
     return [Risk(RiskCode.ABANDONED_IMAGES, danger, "Import them again, or remove them with `fofoca image rm`.")]
-
-
-async def _stop_previous_failover(context: RequestContext, name: str) -> Response | None:
-    """Forward a removal to a failover agent that may run the previous release, and return its refusal, if any.
-
-    Such an agent does not read the record of hosts, and stops only on request.
-    """
-    services = context.services
-    node = node_documents.document(services, name)
-    if services.cluster_version.allows(5) or name == services.node or node is None or not node.stand_in:
-        return None
-    response: Response = await at_node(context, trio.lowlevel.checkpoint)
-    return None if response.status_code == HTTPStatus.ACCEPTED else response
 
 
 @route("GET /v1/members")

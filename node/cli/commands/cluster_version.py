@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import Any
 
 import click
 
-from node.base.errors import ApiProblem
 from node.cli import output
 from node.command_support import connect
-from node.command_support.exit_codes import CommandError
 from scheduler.model.formatting import abbreviate_list
 
 PATH = "/v1/cluster/version"
@@ -35,12 +32,9 @@ def cluster_version(hold: bool, release: bool) -> Any:
     if hold and release:
         raise click.UsageError("Cannot specify both --hold and --release.", click.get_current_context())
     agents = connect.agents()
-    try:
-        return (agents.post(PATH, {"held": hold}) if hold or release else agents.get(PATH)).json()
-    except ApiProblem as problem:
-        if problem.status != HTTPStatus.NOT_FOUND:
-            raise
-        raise CommandError("This node's agent is not upgraded yet. Run the command on an upgraded node.") from None
+    if hold or release:
+        return agents.post(PATH, {"held": hold}).json()
+    return agents.get(PATH).json()
 
 
 def describe(version: Any) -> list[str]:

@@ -6,7 +6,6 @@ import re
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import redirect_stdout
-from functools import partial
 from typing import Any
 
 import click
@@ -26,7 +25,6 @@ from node.cli.compose_project import Project, project_options
 from node.cli.deployment import Deployment, deploy_project
 from node.cli.operating import operate, wait_for_service
 from node.cli.options.environment import variables
-from node.cli.previous_release import send_in_accepted_form
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.operations.program import API
@@ -351,7 +349,7 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     agents = connect.agents()
     project.build([name], always=given["build"])
     with deployment.errors():  # A refused job must not leave its dependencies or copied directories behind.
-        send_in_accepted_form(partial(agents.submit_job, test_only=1), body, is_service=False)
+        agents.submit_job(body, test_only=1)
     if not given["no_deps"]:
         _start_dependencies(project, name, copies)
     deployment.copy_folders({}, validate=False)
@@ -362,7 +360,7 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
         output.print_warnings(accepted)
         raise click.exceptions.Exit(session.run(agents, accepted["id"], argv, interactive=interactive, tty=tty))
     with deployment.errors():
-        accepted = send_in_accepted_form(partial(agents.submit_job, attached=1), body, is_service=False).json()
+        accepted = agents.submit_job(body, attached=1).json()
     follow_job(accepted, quiet=False)
 
 

@@ -15,7 +15,7 @@ from node.cli import job_body, output
 from node.cli.bulk import for_each
 from node.cli.commands import exec as exec_command
 from node.cli.names import NODE, SERVICE
-from node.cli.operating import evaluate, operate, query
+from node.cli.operating import evaluate, operate
 from node.cli.options import job
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -117,7 +117,7 @@ def attach(name: str, command: tuple[str, ...]) -> None:
 ))  # fmt: skip
 def list_containers(owner: str | None) -> Any:
     """List your containers and their snapshots. Operators see the containers of all users."""
-    return query(API.list_containers(owner=owner), containers.list_containers(owner))
+    return connect.agents().list_containers(owner=owner).json()
 
 
 @container.command("move", short_help="Move a container to another node.")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Sized
 from contextlib import suppress
-from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -79,9 +78,7 @@ def _recovery_question(agents: Agents) -> str:
     except ApiProblem as problem:
         if problem.type.endswith("starting"):
             return f"{problem}\nAre the unreachable hosts permanently gone?"
-        if problem.status != HTTPStatus.METHOD_NOT_ALLOWED:  # The previous release only has POST.
-            raise
-        lost = [each["node"] for each in agents.get("/v1/cluster").json()["members"] if not each["well"]]
+        raise
     return f"Are these hosts permanently gone: {', '.join(lost) or '(none)'}?"
 
 

@@ -13,7 +13,6 @@ from urllib.parse import quote
 import click
 
 from fofoca.transport.agents import Agents
-from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.timestamps import parse_timestamp
 from node.base.notation.toml_files import read_stream
@@ -127,22 +126,9 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
         values["qos"] = ",".join(values["qos"])
     agents = connect.agents()
     if not replace:
-        if _patch(agents, path, values):
-            return
-        existing = {f"{each['kind']}/{each['name']}": each for each in agents.get("/v1/settings").json()}
-        values = {**_fields_of(existing.get(name, {})), **values}
-    agents.put(path, {field: value for field, value in values.items() if value is not None})
-
-
-def _patch(agents: Agents, path: str, values: dict[str, Any]) -> bool:
-    """Change some fields atomically. Return False if the node runs the previous release, which cannot."""
-    try:
         agents.patch(path, values)
-    except ApiProblem as problem:
-        if problem.status != 405:
-            raise
-        return False
-    return True
+        return
+    agents.put(path, {field: value for field, value in values.items() if value is not None})
 
 
 @settings.command("load", short_help="Apply the settings in a JSON file.")

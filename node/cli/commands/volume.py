@@ -21,7 +21,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.risk_prompt import TERMINAL
 from node.operations import volumes
-from scheduler.model.risk import Risk, RiskCode
+from scheduler.model.risk import RiskCode
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name
 
 EMPTY_ARCHIVE = bytes(1024)
@@ -186,9 +186,6 @@ def _import(name: str, node: str, owner: str | None, read: Callable[[int], bytes
         TERMINAL.accepted.add(RiskCode.OVERWRITTEN_VOLUME)
     wait_for_stopping_tasks(name, owner)
     with volume_transfer.started(name, owner, {"kind": "import", "node": node}) as transfer:
-        if transfer.status["has_files"] and not TERMINAL.has_reported:  # Release cf70c6c leaves this to the client.
-            danger = f"The volume {name} already has files. The import replaces those of the same name."
-            TERMINAL.check_risks(Risk(RiskCode.OVERWRITTEN_VOLUME, danger, option="--overwrite"), refuse=False)
         transfer.send(read)
 
 

@@ -189,7 +189,7 @@ def _is_content(mount: Mount, file: ComposeFile) -> bool:
     targets = (_mount(each).target for each in file.services[file.service].get("volumes", ()))
     is_nested = any(each.startswith(f"{mount.target}/") for each in targets)
     is_unwritten = _copy(mount, file)[0] == "read-only-folder"
-    return is_unwritten and not is_nested and _local_path(mount, file).exists() and file.is_upgraded()
+    return is_unwritten and not is_nested and _local_path(mount, file).exists()
 
 
 def _is_empty(path: Path) -> bool:

@@ -21,9 +21,6 @@ def networks(file: ComposeFile) -> Table:
     isolate = _isolation(file)
     if not (separates or shared or isolate is not None):
         return {}
-    if not file.is_upgraded():
-        file.ignored.append("networks (until the cluster is upgraded)")
-        return {}
     segments = [shared.get(key) or f"{file.variables[VARIABLE]}_{key}" for key in declared]
     return {"segment": segments if separates or shared else None, "isolated": isolate}
 

@@ -12,7 +12,6 @@ import shlex
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, NamedTuple, cast
@@ -41,7 +40,6 @@ from node.cli.compose.values import (
 )
 from node.cli.options import project
 from node.cli.options.environment import read_lines, read_variables
-from node.cli.previous_release import is_upgraded
 from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.text_encoding import BadText
@@ -142,7 +140,6 @@ def read_compose(
         raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(original_names)}.")
     service = services[original_names[chosen]]
     file = ComposeFile(Path(path).parent, document, services, variables, str(original_names[chosen]), copy_directories)
-    file.is_upgraded = cache(is_upgraded)
     file.declared.update(fields if isinstance(fields := entry[original_names[chosen]], dict) else {})
     options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
     options["alias"] = _aliases(services, str(original_names[chosen]))
@@ -506,8 +503,6 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
         file.ignored.append("deploy.placement.max_replicas_per_node above 1")
     at_once = update.get("parallelism")
     stop_first = one_of(update.get("order") or "start-first", ("start-first", "stop-first")) == "stop-first"
-    if stop_first and not file.is_upgraded():
-        stop_first, file.ignored = False, [*file.ignored, "deploy.update_config.order (until the cluster is upgraded)"]
     file.ignored += [f"the spread over {label}" for label in spread[1:]]
     return {
         "replicas": declared.get("replicas"),

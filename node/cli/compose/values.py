@@ -53,8 +53,6 @@ class ComposeFile:
     warnings: list[str] = field(default_factory=list)
     declared: Table = field(default_factory=dict)
     """All fields of this service, without interpolation."""
-    is_upgraded: Callable[[], bool] = lambda: True
-    """Queries the cluster. During an upgrade, newer features are left out as in the previous release."""
 
 
 def table_of(value: Any) -> Table:

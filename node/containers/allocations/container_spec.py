@@ -21,8 +21,8 @@ from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
 from scheduler.model.allocated import exclusive_amount, whole_node
 from scheduler.model.job import JobSpec
+from scheduler.model.label_form import in_label_form
 from scheduler.model.migrations import upgrade
-from scheduler.model.previous_release import encodable
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.limits import cpu_limit_milli_min
@@ -161,7 +161,7 @@ def _host(text: str) -> tuple[str, str]:
 
 def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
     """Return the labels that store an allocation with its container, for an agent that has lost its ledger."""
-    return ((ALLOCATION, b64encode(msgspec.msgpack.encode(encodable(allocation, 4))).decode("ascii")),)
+    return ((ALLOCATION, b64encode(msgspec.msgpack.encode(in_label_form(allocation))).decode("ascii")),)
 
 
 def allocation_of(spec: ContainerSpec | None) -> Allocation | None:

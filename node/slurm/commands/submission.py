@@ -63,12 +63,7 @@ def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -
     wants_all = "mem" in options and not parse_memory(options["mem"])
     if not (wants_all or options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu"))):
         return dict(options)
-    try:
-        partitions = FunctionApi(send_request).get("/v1/settings/partition")
-    except ApiProblem as problem:
-        if problem.status not in (404, 405):  # The previous release has no such defaults.
-            raise
-        return dict(options)
+    partitions = FunctionApi(send_request).get("/v1/settings/partition")
     name = options.get("partition", "").partition(",")[0]
     name = "" if name == DEFAULT_PARTITION else name  # It stands for no choice.
     for partition in (each for each in partitions if (each["name"] == name if name else each.get("default"))):

@@ -67,8 +67,10 @@ class PreparedAgent(Api[ApiResponse]):
         if queue is None and (method, path) == ("GET", "/v1/services") and self.sent:
             return ApiResponse(200, {}, b"[]")  # After a deployment, its project has no other services.
         if queue is None and path.startswith(("/v1/projects", "/v1/containers", "/v1/drains")):
-            # As during an upgrade, the command then performs the operation's steps itself, where tests can see them.
-            raise ApiProblem(409, {"code": "version-too-low"})
+            if path.endswith("/versions"):
+                return ApiResponse(200, {}, b"{}")
+            # The command then performs the operation's steps itself, where tests can see them.
+            raise ApiProblem(413, {})
         self.requests.append((method, path, given))
         if queue is None:
             raise ApiProblem(404, {"title": "not found", "detail": f"no such thing: {path}"})

@@ -16,7 +16,6 @@ import pytest
 from node.cli.compose.outline import Outline
 from node.cli.compose.service import read_compose
 from node.command_support.exit_codes import CommandError
-from scheduler.model.cluster_version import CURRENT
 
 KEYS = (Path(__file__).parents[2] / "end_to_end/docker/reference/compose-keys.txt").read_text().split()
 GROUPS = {key for key in KEYS for other in KEYS if other.startswith(f"{key}.")}
@@ -111,7 +110,6 @@ def translate(path: Path, content: dict[str, Any]) -> object:
 def test_every_key_is_honoured_reported_or_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], agent: Any
 ) -> None:
-    agent.prepare("GET", "/v1/cluster/version", {"active": CURRENT})
     (tmp_path / "variables").write_text("A=b\n")
     (tmp_path / "quoted").write_text('A="c"\n')
     (tmp_path / "quoted").chmod(0o644)

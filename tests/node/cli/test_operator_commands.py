@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.base.errors import ApiProblem
 from node.cli.commands.queue import COUNTERS, sum_by_keys
 from node.cli.commands.schedule import summary
 
@@ -121,9 +120,6 @@ def test_settings_set_keeps_unnamed_fields(fofoca: Callable[..., Any], agent: An
     agent.prepare("GET", "/v1/settings", [{**existing, "name": "ben", "shares": 9}, existing])
     assert changed(fofoca, agent, "user/ana", "cpu_max=4", "account=") == {"account": None, "cpu_milli_max": 4000}
     assert changed(fofoca, agent, "user/ana", "cpu_max=4", "--replace") == {"cpu_milli_max": 4000}
-    agent.prepare("PATCH", "/v1/settings/user/ana", ApiProblem(405, {}))  # as in the previous release
-    assert fofoca("settings", "set", "user/ana", "cpu_max=4", "account=").code == 0
-    assert agent.requests[-1][::2] == ("PUT", {"shares": 3, "cpu_milli_max": 4000})
 
 
 def test_settings_show_output_round_trips_through_set(fofoca: Callable[..., Any], agent: Any) -> None:

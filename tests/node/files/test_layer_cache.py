@@ -34,7 +34,7 @@ def store(tmp_path: Path) -> FileStore:
 
 def cache_of(tmp_path: Path, store: FileStore) -> LayerCache:
     """Return a cache that has capacity for one layer."""
-    return LayerCache(tmp_path / "extracted", store, 3 * LAYER_BYTES // 2, lambda: True)
+    return LayerCache(tmp_path / "extracted", store, 3 * LAYER_BYTES // 2)
 
 
 async def test_tasks_of_one_owner_share_a_layer(tmp_path: Path, store: FileStore) -> None:

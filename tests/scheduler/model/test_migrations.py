@@ -18,11 +18,10 @@ from node.base.errors import InvalidValue
 from node.containers.allocations.container_spec import allocation_of, labels_of
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, SERVICES, read_table
-from scheduler.model.cluster_version import CURRENT
 from scheduler.model.job import ArrayRange, JobKind, JobRecord, JobSpec
+from scheduler.model.label_form import downgrade_spec, in_label_form
 from scheduler.model.migrations import secrets_hash, upgrade, upgrade_spec
 from scheduler.model.option_row import RANGE, TEMPLATE
-from scheduler.model.previous_release import downgrade_spec, encodable
 from scheduler.model.resources import Resources
 from scheduler.model.service import Service, ServiceEntry, ServiceVersion
 from scheduler.model.spec.deploy import Deploy
@@ -72,7 +71,7 @@ def patched(old, **fields):
 
 
 @given(services())
-def test_previous_form_has_no_typed_fields_and_converts_back(spec):
+def test_label_form_has_no_typed_fields_and_converts_back(spec):
     old = downgrade_spec(spec, True)
     assert (old.project, old.deploy, old.files.external_volumes, old.files.root_volume) == ("", Deploy(), (), "")
     assert all(each.mode == 0o400 for each in old.files.secrets)
@@ -80,14 +79,15 @@ def test_previous_form_has_no_typed_fields_and_converts_back(spec):
     assert upgrade_spec(spec, True) is spec
 
 
-def test_rows_have_the_previous_form_only_until_the_version_rises():
+def test_rows_of_both_forms_are_read():
     record = JobRecord(1001, "ana", replace(JOB, project="shop"), 0.0)
-    before, after = (Effects(0.0, version).row(record) for version in (4, CURRENT))
+    before = Effects(0.0).row(in_label_form(record))
+    after = Effects(0.0).row(record)
     assert (b"compose=shop" in before, b"compose=shop" in after) == (True, False)
     assert read_table({JOBS: {"1": before, "2": after}}, JOBS, JobRecord) == {"1": record, "2": record}
 
 
-def test_container_stores_its_allocation_in_the_previous_form():
+def test_container_stores_its_allocation_in_the_label_form():
     spec = replace(WEB, project="shop", deploy=Deploy(("www",)), service=ServiceMember("web", 1, 1))
     allocation = Allocation(AllocationId(1001, 0, 1), "n1", "ana", spec)
     labels = labels_of(allocation)
@@ -98,7 +98,7 @@ def test_container_stores_its_allocation_in_the_previous_form():
 def test_every_stored_version_of_a_service_is_converted():
     versions = tuple(ServiceVersion(number, replace(WEB, deploy=Deploy((f"v{number}",)))) for number in (1, 2))
     entry = ServiceEntry("ana/web", 1, 1, Service("ana", "web", 1, "n1", versions, 2))
-    row = Effects(0.0, 4).row(entry)
+    row = Effects(0.0).row(in_label_form(entry))
     assert (b"alias=v1" in row, b"alias=v2" in row, b"deploy" in row) == (True, True, False)
     assert read_table({SERVICES: {"ana/web": row}}, SERVICES, ServiceEntry) == {"ana/web": entry}
 
@@ -131,7 +131,7 @@ def test_literal_label_is_only_a_label():
     assert not patched(spec, placement={"labels": ["tier=web"]}).literal_labels
 
 
-def test_spec_that_the_previous_form_would_change_is_never_converted():
+def test_spec_that_the_label_form_would_change_is_never_converted():
     spec = replace(WEB, deploy=Deploy(volumes=("/a:b",)))
     assert downgrade_spec(spec, True) is spec
 
@@ -157,7 +157,7 @@ def test_placement_rule_still_selects_a_project_by_its_former_label():
 
 def test_encoding_of_a_plain_value_is_untouched():
     record = JobRecord(1001, "ana", JOB, 0.0)
-    assert encodable(record, 4) is upgrade(record) is record
+    assert in_label_form(record) is upgrade(record) is record
 
 
 def test_option_uses_no_fast_path_unless_its_row_allows_one():

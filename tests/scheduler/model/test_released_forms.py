@@ -22,21 +22,17 @@ from node.api.workloads.service_routes import ServiceBody
 from node.images import config as image_config
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, read_table
-from scheduler.model import codec
+from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.job import JobRecord, JobSpec
-from scheduler.model.messages import PendingJob
+from scheduler.model.label_form import downgrade_spec, in_label_form
 from scheduler.model.migrations import upgrade_spec
 from scheduler.model.options import OPTIONS
-from scheduler.model.previous_release import downgrade_spec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files, Volume
-from scheduler.model.spec.gang import Gang, GangComponent
 from scheduler.model.spec.health import Health
 from scheduler.model.spec.life import Life
 from scheduler.model.volume_jobs import volume_pin
-from scheduler.placement.components import component_constraints
-from scheduler.placement.topology import topology_constraints
 from tests.upgrade import released
 
 pytestmark = pytest.mark.slow
@@ -63,14 +59,13 @@ except ImportError:
 body = msgspec.json.decode(sys.stdin.buffer.read(), type=ServiceBody)
 sys.stdout.buffer.write(msgspec.msgpack.encode(job_spec(body, "")))
 """
-TYPED_FIELDS = ("project", "deploy")
 JOB = JobSpec("job", ("true",), Resources(100, 1 << 24))
 
 
 @pytest.fixture(scope="module")
 def code(tmp_path_factory):
     """The code of the releases that have projects, by cluster version."""
-    directories = {number: tmp_path_factory.mktemp("release") for number in (3, 4)}
+    directories = {number: tmp_path_factory.mktemp("release") for number in range(3, PREVIOUS + 1)}
     for number, directory in directories.items():
         if reason := released.export(directory, released.COMMITS[number - 1]):
             pytest.skip(reason)
@@ -88,7 +83,7 @@ def output_of(directory, script, stdin):
     return result.stdout
 
 
-def request_of(directory, compose_file, *, refuses_typed_fields=False):
+def request_of(directory, compose_file):
     """Return the last body that a release's command line sends to deploy a Compose file."""
     bodies = []
 
@@ -106,8 +101,7 @@ def request_of(directory, compose_file, *, refuses_typed_fields=False):
 
         def do_PUT(self):
             bodies.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
-            field = next((each for each in TYPED_FIELDS if refuses_typed_fields and each in bodies[-1]), "name")
-            self.respond(400, {"type": "invalid", "detail": "Recorded.", "field": field})
+            self.respond(400, {"type": "invalid", "detail": "Recorded.", "field": "name"})
 
     with HTTPServer(("127.0.0.1", 0), Recorder) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
@@ -145,14 +139,12 @@ def test_service_with_every_encoding_converts_both_ways(code, tmp_path):
     assert [each.mode for each in spec.files.secrets] == [0o440, 0o444]
     assert (spec.files.external_volumes, spec.deploy.volumes, spec.deploy.is_global) == (("rows",), ("/cache",), True)
     assert (spec.placement.labels, spec.constraints, dict(spec.env).keys()) == ((), (), {"A", "Z"})
-    for_old_node = request_of(released.REPOSITORY, file, refuses_typed_fields=True)
-    assert output_of(code[4], STORE, for_old_node) == stored
 
 
-def test_previous_release_reads_and_rewrites_a_job_row(code):
+def test_finished_job_of_release_0_4_is_read_whole(code):
     script = """
 import sys, msgspec
-from node.volumes.implied import with_root_volume
+from node.containers.volumes.implied import with_root_volume
 from scheduler.home.retention import strip_newer_fields
 from scheduler.model.job import JobRecord
 from scheduler.model.volume_jobs import pinned_node
@@ -164,42 +156,21 @@ sys.stdout.buffer.write(msgspec.msgpack.encode(msgspec.structs.replace(record, s
     files = Files(volumes=(Volume("own", "/", "box"),), shm_bytes=1 << 20)
     spec = replace(JOB, files=files, life=Life(init=True), constraints=(volume_pin("n2", ["box"]),), project="shop")
     record = JobRecord(1001, "ana", spec, 0.0)
-    row = output_of(code[4], script, Effects(0.0, 4).row(record))
+    row = output_of(code[4], script, Effects(0.0).row(in_label_form(record)))
     assert b"stripped" in row
     assert read_table({JOBS: {"1001": row}}, JOBS, JobRecord) == {"1001": record}
 
 
-def test_previous_leader_reads_the_rules_of_a_gang(code):
-    script = """
-import sys
-from scheduler.model import codec
-from scheduler.placement.components import members_in
-from scheduler.placement.topology import rule_in
-(item,) = codec.decode(sys.stdin.buffer.read())
-assert rule_in(item.constraints) == ("rack", 2)
-assert [each.cpu_milli for each in members_in(item.constraints)] == [500, 500]
-sys.stdout.buffer.write(next(codec.encode([item])))
-"""
-    gang = Gang(
-        2, within="rack", domains_max=2, components=(GangComponent(nodes=2, cpu_milli=500, memory_bytes=1 << 24),)
-    )
-    constraints = topology_constraints(gang) + component_constraints(replace(JOB, gang=gang))
-    item, fx = PendingJob(1001, 1, 1, 1, 1, 0, 0, 0.0, 0.0, JOB.request, constraints), Effects(0.0, 4)
-    fx.send("n2", item)
-    (send,) = fx.outcome().actions
-    assert codec.decode(output_of(code[4], script, send.message)) == (item,)
-
-
-def test_options_that_the_previous_release_lacks_are_marked_or_converted(code):
+def test_options_that_the_previous_release_lacks_are_gated(code):
     script = "from scheduler.model.options import OPTIONS; print(*(each.field for each in OPTIONS))"
-    known = {*output_of(code[4], script, b"").decode().split(), *TYPED_FIELDS, "files.external_volumes"}
-    assert {each.field for each in OPTIONS if each.since <= 4} == known
+    known = set(output_of(code[PREVIOUS], script, b"").decode().split())
+    assert {each.field for each in OPTIONS if each.since <= PREVIOUS} == known
 
 
 def test_health_check_of_an_image_keeps_the_bytes_that_its_digest_covers(code):
     script = """
 import sys
-from node.images.config import ImageConfig, encode
+from node.containers.images.config import ImageConfig, encode
 from scheduler.model.spec.health import Health
 check = Health(("look",), interval_s=30.0, start_period_s=float("10"))
 sys.stdout.buffer.write(encode(ImageConfig(env=(("Z", "1"),)).with_health(check)))

@@ -17,8 +17,8 @@ from node.containers.allocations.container_spec import hostname_of, labels_of
 from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.runtime.spec import ContainerSpec
 from node.network.interface import NetworkSpec
+from scheduler.model.label_form import in_label_form
 from scheduler.model.migrations import upgrade
-from scheduler.model.previous_release import encodable
 from scheduler.model.task import Allocation
 from scheduler.model.task_range import TaskRange
 
@@ -35,7 +35,7 @@ def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -
     if HOSTNAME in dict(allocation.spec.env):
         default_hostname = None
     env = tuple(each for each in first.env if each[0] not in task_variables and each != default_hostname)
-    label = b64encode(msgspec.msgpack.encode(encodable(work, 4))).decode("ascii")
+    label = b64encode(msgspec.msgpack.encode(in_label_form(work))).decode("ascii")
     return replace(first, name=str(work.id), env=env, labels=((RANGE, label),))
 
 

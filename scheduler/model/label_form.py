@@ -1,8 +1,7 @@
-"""Convert specs to the form of the previous release, which is the opposite of `migrations.py`.
+"""Convert specs to the form of releases up to 0.4, which kept several options in labels, variables and constraints.
 
-Until the cluster version rises, agents of the previous release receive this node's messages, and can be given its data
-directory after a rollback. Everything that is sent or stored therefore passes through `encodable`. The next release
-deletes this module's conversions, because its predecessor has the typed fields.
+This is the reverse of `migrations.py`. Snapshots use this form because old command lines decode them, and containers
+store their allocations in it.
 """
 
 from __future__ import annotations
@@ -21,21 +20,18 @@ from scheduler.model.spec_converter import SpecConverter
 T = TypeVar("T")
 
 
-def encodable(value: T, version: int) -> T:
-    """Return a record, message or definition in the form that every agent of this cluster version can decode."""
-    return value if version >= 5 else _downgrade(value)
+def in_label_form(value: T) -> T:
+    """Return a record, message or definition with all its specs converted."""
+    return _downgrade(value)
 
 
 def downgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:
-    """Return a spec in the form of the previous release, or unchanged if that form would lose information.
-
-    Such a spec is accepted only after the cluster version has risen, so no agent of the previous release reads it.
-    """
-    converted = _to_previous_form(spec)
+    """Return a spec in the label form, or unchanged if that form would lose information."""
+    converted = _to_label_form(spec)
     return converted if converted is spec or old.upgrade_spec(converted, is_service) == spec else spec
 
 
-def _to_previous_form(spec: JobSpec) -> JobSpec:
+def _to_label_form(spec: JobSpec) -> JobSpec:
     files = spec.files
     if not (spec.project or spec.constraints or files.volumes or files.secrets or spec.deploy != _NO_OPTIONS):
         return spec
@@ -56,7 +52,7 @@ def _to_previous_form(spec: JobSpec) -> JobSpec:
 
 
 def _labels(spec: JobSpec) -> Iterator[str]:
-    """Yield the labels in the order of the previous command line, whose redeployment then changes nothing."""
+    """Yield the labels in the order of the command line of 0.4, whose redeployment then changes nothing."""
     yield from _packed(old.ALIAS_LABEL, "/", spec.deploy.aliases)
     if spec.deploy.may_complete:
         yield old.COMPLETION_LABEL
