@@ -83,10 +83,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the long and the flaky tests, and begin with files that take long, so that none is left alone at the end."""
+    """Mark the tests that are long, flaky or impossible without root, and start with the files that take longest."""
     for item in items:
         if suites.is_long(item):
             item.add_marker(pytest.mark.long)
+        if item.get_closest_marker("root") and os.geteuid() != 0:
+            item.add_marker(pytest.mark.skip(reason="needs root"))
         if item.nodeid in FLAKY:
             item.add_marker(pytest.mark.flaky(reruns=1))
     slow = {item.path for item in items if item.get_closest_marker("slow") or "end_to_end" in item.path.parts}
