@@ -173,7 +173,7 @@ async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
     container = demo(f"r.{number}", image, address)
     await trio.sleep(PAUSE_S)
     await runtime.prepare(container)
-    directory = runtime._directory(container.name)
+    directory = runtime._index.directory(container.name)
     command, env = runtime._command(container, directory)
     with (directory.path / "ready").open("rb+", buffering=0):  # The start hook signals readiness here.
         began = time.perf_counter()

@@ -124,7 +124,7 @@ async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
     """Time `lxc-execute` alone. The control groups and the container's layer are prepared beforehand."""
     container = spec(f"r.{number}", image, network=True, argv=("/bin/stamp",))
     await runtime.prepare(container)
-    directory = runtime._directory(container.name)
+    directory = runtime._index.directory(container.name)
     command, env = runtime._command(container, directory)
     with (directory.path / "ready").open("rb+", buffering=0):  # The start hook signals readiness here.
         took_ms = timed(list(command), env).running_ms

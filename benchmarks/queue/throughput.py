@@ -321,7 +321,7 @@ async def _raw_round(
 
 
 def _execute(runtime: LxcRuntime, container: ContainerSpec) -> int:
-    directory = runtime._directory(container.name)
+    directory = runtime._index.directory(container.name)
     command, env = runtime._command(container, directory)
     ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)  # The hook signals readiness.
     try:

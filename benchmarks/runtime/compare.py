@@ -172,7 +172,7 @@ class RuntimeRunner:
         ending = await self._runtime.wait(container.name)
         end = time.monotonic_ns()
         assert ending.exit_code == 0, ending
-        stamp = int(self._runtime.read_log(container.name, "stdout", 0, 100).data)
+        stamp = int(self._runtime.output.read_log(container.name, "stdout", 0, 100).data)
         await self._runtime.remove(container.name)
         return Timing((stamp - begin) / 1e6, (end - begin) / 1e6)
 
@@ -200,7 +200,7 @@ class RawLxcRunner:
         if number not in self._prepared:
             self._loop.run(self._runtime.prepare, container)
         name: str = container.name  # type: ignore[attr-defined]
-        directory = self._runtime._directory(name)
+        directory = self._runtime._index.directory(name)
         command, env = self._runtime._command(container, directory)  # type: ignore[arg-type]
         ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)  # The hook signals readiness.
         took = timed(command, env)

@@ -138,7 +138,7 @@ class Race:
         await self.runtime.start(container)
 
     async def start_raw(self, container: ContainerSpec) -> None:
-        directory = self._raw_runtime._directory(container.name)
+        directory = self._raw_runtime._index.directory(container.name)
         command, env = self._raw_runtime._command(container, directory)
         ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)
         self._raw.append(subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL))
@@ -181,7 +181,7 @@ def sample_ms(runtime: LxcRuntime, containers: int) -> list[float]:
     taken = []
     for _ in range(SAMPLES):
         began_s = time.perf_counter()
-        assert len(runtime.usage()) == containers
+        assert len(runtime.meter.usage()) == containers
         taken.append((time.perf_counter() - began_s) * 1000)
     return taken
 
@@ -190,7 +190,7 @@ def pss_kib(runtime: LxcRuntime, containers: Iterable[ContainerSpec]) -> list[fl
     """Return the proportional set size of each container's supervisor, in KiB."""
     sizes_kib = []
     for container in containers:
-        pid = runtime._directory(container.name).supervisor_pid()
+        pid = runtime._index.directory(container.name).supervisor_pid()
         lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
         sizes_kib.append(float(next(line.split()[1] for line in lines if line.startswith("Pss:"))))
     return sizes_kib

@@ -118,7 +118,7 @@ async def run_ours(runtime: LxcRuntime, container: ContainerSpec) -> tuple[float
 
 async def run_raw(runtime: LxcRuntime, container: ContainerSpec) -> tuple[float, float]:
     await runtime.prepare(container)
-    directory = runtime._directory(container.name)
+    directory = runtime._index.directory(container.name)
     command, env = runtime._command(container, directory)
     ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)
     begin = time.perf_counter()

@@ -108,7 +108,7 @@ def services(
             gossip=base.gossip.counters,
             door=parts.sites.metrics.as_dict() if parts.sites.config.listen else {},
             timings=parts.driver.timings,
-            pressure=base.runtime.pressure(),
+            pressure=base.runtime.meter.pressure(),
         ),
         bounds=RequestLimits(
             body_bytes_max=api.body_bytes_max,

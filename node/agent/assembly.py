@@ -348,7 +348,7 @@ class Assembly:
         published = build_base.network is not None and bool(services.address)
         sites = NodeSites(
             self._config, driver, home, build_base.peers, sessions, nursery,
-            fetch=build_base.images.ensure_content, demand=build_base.runtime.demand_of, published=published,
+            fetch=build_base.images.ensure_content, demand=build_base.runtime.meter.demand_of, published=published,
         )  # fmt: skip
         prefetcher = ImagePrefetcher(machine.parts.services.upcoming_images, build_base.images.ensure_content, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, build_base))
@@ -387,7 +387,7 @@ class Assembly:
             self.containers.disk_watch(build_base),
             notifier,
             load,
-            TaskHistory(build_base.runtime.usage),
+            TaskHistory(build_base.runtime.meter.usage),
             files,
             hooks,
             usage_copies,

@@ -233,7 +233,7 @@ class NodeContainers:
             why = "the node offers more cores than its host has" if dedicated else "there is no cpuset controller"
             log.warning("batch scripts will share cores although limits.dedicated_cores is set", why=why)
         return Limiter(
-            base.limit_policy, pool, runtime.features, runtime.update,
+            base.limit_policy, pool, runtime.features, runtime.limits.update,
             swaps=swaps, dedicated=dedicated, cpu_milli=base.inventory.allocatable.cpu_milli,
         )  # fmt: skip
 
@@ -268,9 +268,9 @@ class NodeContainers:
         labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}
         sampler = None if self._uses_part_of_host else UsageSampler()
         step_s = self._config.resources.overcommit_step_s
-        demand = DemandSampler(runtime.demand, min(DEMAND_INTERVAL_S, step_s / SAMPLES_PER_STEP_MIN))
+        demand = DemandSampler(runtime.meter.demand, min(DEMAND_INTERVAL_S, step_s / SAMPLES_PER_STEP_MIN))
         allowed = cache(partial(base.grants.allowances.labels, runtime.features))
         return UsageMeter(
-            base.inventory, labels, sampler, runtime.usage, base.new_work.check, demand.sample,
+            base.inventory, labels, sampler, runtime.meter.usage, base.new_work.check, demand.sample,
             lambda: allowed(has_user_volume_quota=base.volumes.are_offered()),
         )  # fmt: skip

@@ -89,7 +89,7 @@ class SshLogins:
         if pid is None:
             return f"yes {slurm_job_id(own)}", []
         try:
-            descriptor = self._runtime.adopt_process(str(own.id), pid)
+            descriptor = self._runtime.access.adopt_process(str(own.id), pid)
         except (ContainerError, OSError) as error:
             log.warning("cannot move an SSH session into its job", allocation=str(own.id), why=str(error))
             return f"no cannot enter job {slurm_job_id(own)}: {error}", []

@@ -57,5 +57,5 @@ class ContainerShell:
         return exit_status, self.output(spec.name)
 
     def output(self, name: str) -> str:
-        streams = [self.runtime.read_log(name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr")]
+        streams = [self.runtime.output.read_log(name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr")]
         return b"".join(streams).decode()

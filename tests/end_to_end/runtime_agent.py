@@ -116,7 +116,7 @@ class Census:
 
     def kill_process(self, name: str, fate: str) -> bool:
         """Kill the process that `fate` selects. Return False if there is no such process."""
-        directory = self.runtime._directory(name)
+        directory = self.runtime._index.directory(name)
         if fate.endswith("supervisor"):
             return supervisor.send_signal(directory, signal.SIGKILL)
         for pid in sorted(self.runtime._cgroups.processes(name)):

@@ -48,7 +48,7 @@ async def run(runtime: LxcRuntime, wanted: ContainerSpec) -> tuple[Exit, str]:
     await start_task(runtime, wanted)
     with trio.fail_after(60):
         exit_status = await runtime.wait(wanted.name)
-    output = b"".join(runtime.read_log(wanted.name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr"))
+    output = b"".join(runtime.output.read_log(wanted.name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr"))
     await runtime.remove(wanted.name)
     return exit_status, output.decode()
 
@@ -114,7 +114,7 @@ async def test_limits_signals_and_timeouts_do_not_affect_next_task(
     assert (full.oom_killed, full.exit_code) == (True, 137)
     stubborn = spec(busybox_image, 2, "trap '' TERM; while :; do sleep 0.1; done")
     await start_task(lxc_runtime, stubborn)
-    usage = lxc_runtime.usage()[stubborn.name]
+    usage = lxc_runtime.meter.usage()[stubborn.name]
     of_all_ns = lxc_runtime._cgroups.usage(lxc_runtime._warm.container_of(stubborn.name))[1]
     assert usage.pids > 0
     assert usage.cpu_ns <= of_all_ns - full.cpu_ns - late.cpu_ns
@@ -156,7 +156,7 @@ async def test_writes_to_root_do_not_use_up_later_tasks_quota(
 async def test_container_with_killed_supervisor_is_not_reused(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     frozen = spec(busybox_image, 0, "sleep 60")
     await start_task(lxc_runtime, frozen)
-    await lxc_runtime.freeze(frozen.name)
+    await lxc_runtime.freezer.freeze(frozen.name)
     os.kill(lxc_runtime._children[frozen.name].pid, signal.SIGKILL)
     assert (await lxc_runtime.wait(frozen.name)).exit_code is None
     assert (await run(lxc_runtime, spec(busybox_image, 1, "echo here")))[1] == "here\n"
@@ -213,7 +213,7 @@ async def test_task_in_reused_container_survives_agent_restart(
     assert len(containers(restarted_runtime)) == 1, "the idle one is of no use any more"
     await restarted_runtime.stop(running.name, 30)
     assert (await restarted_runtime.wait(running.name)).exit_code == 3
-    assert restarted_runtime.read_log(running.name, "stdout", 0, 100).data == b"done\n"
+    assert restarted_runtime.output.read_log(running.name, "stdout", 0, 100).data == b"done\n"
 
 
 @pytest.mark.parametrize(("grace_s", "exit_code"), [(0, 137), (30, 143)])
@@ -224,6 +224,6 @@ async def test_task_that_is_stopped_as_it_starts_does_not_succeed(
     await lxc_runtime.reserve(wanted)
     await lxc_runtime.prepare(wanted)
     # The supervisor finds the request as soon as it has sent the command to the container.
-    lxc_runtime._existing_directory(wanted.name).write("stop", str(grace_s * 1000).encode())
+    lxc_runtime._index.existing(wanted.name).write("stop", str(grace_s * 1000).encode())
     await lxc_runtime.start(wanted)
     assert (await lxc_runtime.wait(wanted.name)).exit_code == exit_code

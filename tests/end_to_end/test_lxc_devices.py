@@ -98,7 +98,7 @@ async def output(host: Host, spec: ContainerSpec) -> str:
     await host.runtime.prepare(spec)
     await host.runtime.start(spec)
     await host.runtime.wait(spec.name)
-    return host.runtime.read_log(spec.name, "stdout", 0, 4096).data.decode()
+    return host.runtime.output.read_log(spec.name, "stdout", 0, 4096).data.decode()
 
 
 async def test_container_opens_its_own_device_and_sees_no_other(host: Host, busybox_image: Path) -> None:

@@ -48,7 +48,7 @@ async def start_container(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
 
 
 async def run_inside(runtime: LxcRuntime, line: str) -> str:
-    words = [*runtime.attach_command("1.1.1").command, "sh", "-c", line]
+    words = [*runtime.access.attach_command("1.1.1").command, "sh", "-c", line]
     done = await trio.run_process(words, capture_stdout=True, capture_stderr=True, check=False, stdin=b"")
     return (done.stdout + done.stderr).decode()
 
@@ -64,7 +64,9 @@ async def test_exec_command_is_confined_like_container(
 ) -> None:
     await start_container(lxc_runtime, spec(busybox_image, f"{OWN_STATUS}; exec sleep 60", **user))
     with trio.fail_after(10):
-        while "uts:" not in (container_status := lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).data.decode()):
+        while "uts:" not in (
+            container_status := lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.decode()
+        ):
             await trio.sleep(0.01)
     status = await run_inside(lxc_runtime, OWN_STATUS)
     assert confinement_fields(status) == confinement_fields(container_status)
@@ -88,10 +90,10 @@ async def test_exec_command_has_containers_oom_score(lxc_runtime: LxcRuntime, bu
     wanted = spec(busybox_image, f"{line}; sleep 0.5; while :; do {line}; sleep 0.1; done", oom_score=700)
     await start_container(lxc_runtime, wanted)
     assert await run_inside(lxc_runtime, line) == "700\n"
-    await lxc_runtime.update(replace(wanted, oom_score=20))
+    await lxc_runtime.limits.update(replace(wanted, oom_score=20))
     assert await run_inside(lxc_runtime, line) == "20\n"
     await trio.sleep(1.0)
-    output = lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).data.decode().split()
+    output = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.decode().split()
     assert (output[0], output[-1]) == ("700", "20")
 
 
@@ -111,27 +113,27 @@ async def test_exec_command_inherits_no_descriptors_or_variables(
 async def test_children_of_exec_command_count_against_pid_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     await start_container(lxc_runtime, spec(busybox_image, "sleep 60"))
     await run_inside(lxc_runtime, "for i in $(seq 40); do sleep 5 >/dev/null 2>&1 & done")
-    assert lxc_runtime.usage()["1.1.1"].pids <= 20
+    assert lxc_runtime.meter.usage()["1.1.1"].pids <= 20
 
 
 async def test_frozen_container_keeps_its_memory_and_refuses_exec(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     await start_container(lxc_runtime, spec(busybox_image, "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done"))
     await trio.sleep(0.1)
-    await lxc_runtime.freeze("1.1.1")
+    await lxc_runtime.freezer.freeze("1.1.1")
     await trio.sleep(0.02)
-    frozen_size = lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size
-    memory_bytes = lxc_runtime.usage()["1.1.1"].memory_bytes
+    frozen_size = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size
+    memory_bytes = lxc_runtime.meter.usage()["1.1.1"].memory_bytes
     await trio.sleep(0.1)
-    assert lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size == frozen_size
-    assert lxc_runtime.usage()["1.1.1"].memory_bytes > memory_bytes // 2
+    assert lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size == frozen_size
+    assert lxc_runtime.meter.usage()["1.1.1"].memory_bytes > memory_bytes // 2
     with pytest.raises(EnterError, match="frozen"):
-        lxc_runtime.attach_command("1.1.1")
+        lxc_runtime.access.attach_command("1.1.1")
     with trio.fail_after(0.1):
-        await lxc_runtime.thaw("1.1.1")
+        await lxc_runtime.freezer.thaw("1.1.1")
     with trio.fail_after(5):
-        while lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).size == frozen_size:
+        while lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size == frozen_size:
             await trio.sleep(0.005)
-    counted = lxc_runtime.read_log("1.1.1", "stdout", 0, 65536).data.split()
+    counted = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.split()
     assert counted == [b"%d" % number for number in range(1, len(counted) + 1)]
 
 
@@ -141,9 +143,9 @@ async def test_copy_follows_symlinks_only_inside_container(
 ) -> None:
     await start_container(lxc_runtime, spec(busybox_image, f"{trick}; echo done; exec sleep 60"))
     with trio.fail_after(5):
-        while not lxc_runtime.read_log("1.1.1", "stdout", 0, 10).data:
+        while not lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data:
             await trio.sleep(0.01)
-    files = lxc_runtime.attach_command("1.1.1").files
+    files = lxc_runtime.access.attach_command("1.1.1").files
     for path in ("/out", "/out/shadow"):
         done = await trio.run_process([*files, "get", path], capture_stdout=True, capture_stderr=True, check=False)
         assert Path("/etc/shadow").read_bytes() not in done.stdout
@@ -157,14 +159,16 @@ async def test_copy_that_outlives_its_container_reaches_no_other_container(
     pipe, sent = subprocess.PIPE, io.BytesIO()
     with tarfile.open(fileobj=sent, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("planted"))
-    with subprocess.Popen([*lxc_runtime.attach_command("1.1.1").files, "put", "/"], stdin=pipe, stderr=pipe) as copying:
+    with subprocess.Popen(
+        [*lxc_runtime.access.attach_command("1.1.1").files, "put", "/"], stdin=pipe, stderr=pipe
+    ) as copying:
         with trio.fail_after(10):
             while os.readlink(f"/proc/{copying.pid}/ns/mnt") == os.readlink("/proc/self/ns/mnt"):
                 await trio.sleep(0.01)
         await lxc_runtime.remove("1.1.1")
         await start_container(lxc_runtime, replace(first, name="2.1.1"))
         copying.communicate(sent.getvalue(), timeout=10)
-    words = [*lxc_runtime.attach_command("2.1.1").command, "ls", "/"]
+    words = [*lxc_runtime.access.attach_command("2.1.1").command, "ls", "/"]
     listing = await trio.run_process(words, capture_stdout=True, stdin=b"")
     assert b"etc" in listing.stdout
     assert b"planted" not in listing.stdout
@@ -183,7 +187,7 @@ async def test_command_can_open_its_standard_streams_by_path(
     holders = SessionHolders(tmp_path)
     with_terminal = b"opened" if "session" in user else b"opened xterm"  # a host user has the job's own environment
     for tty, expected in ((False, b"opened"), (True, with_terminal)):
-        words = [*lxc_runtime.attach_command("1.1.1", tty=tty).command, "sh", "-c", line]
+        words = [*lxc_runtime.access.attach_command("1.1.1", tty=tty).command, "sh", "-c", line]
         await holders.start(f"{tty}", words, ExecSession("ana", "1.1.1", 60, 0.0), ExecRequest(tty=tty))
         code, output, errors = RUNNING, b"", b""
         while code == RUNNING:

@@ -81,7 +81,12 @@ async def test_exec_command_cannot_escape_container(inside: ContainerShell) -> N
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)
     line = "; ".join(f"attempts {name}" for name in NAMES)
-    entering = [*inside.runtime.attach_command(spec.name).command, "sh", "-c", f"cat /proc/self/status; {line}; env"]
+    entering = [
+        *inside.runtime.access.attach_command(spec.name).command,
+        "sh",
+        "-c",
+        f"cat /proc/self/status; {line}; env",
+    ]
     entered = await trio.run_process(entering, capture_stdout=True, capture_stderr=True, check=False)
     output = entered.stdout.decode()
     fields = dict(line.split(":\t", 1) for line in output.splitlines() if ":\t" in line)
@@ -179,7 +184,7 @@ async def test_filter_too_strict_for_startup_is_reported_and_does_not_hang(
 
     If LXC can then not report an error, the supervisor's timeout does.
     """
-    monkeypatch.setattr("node.containers.runtime.lxc.runtime.START_TIMEOUT_S", 2.0)
+    monkeypatch.setattr("node.containers.runtime.lxc.launch.START_TIMEOUT_S", 2.0)
     tight = tmp_path / "tight.seccomp"
     tight.write_text(filter_text)
     failure: str | None
@@ -218,4 +223,4 @@ async def test_resource_bombs_do_not_affect_neighbour(inside: ContainerShell) ->
     before = inside.output(neighbour.name).count("\n")
     await trio.sleep(0.5)
     assert inside.output(neighbour.name).count("\n") > before
-    assert neighbour.name in inside.runtime.usage()
+    assert neighbour.name in inside.runtime.meter.usage()

@@ -124,17 +124,17 @@ async def test_frozen_container_is_swapped_out_and_resumes_with_its_limits(
     sizes = {"memory_bytes": 64 << 20, "tmpfs_bytes": 32 << 20}
     await start_container(lxc_runtime, spec(busybox_image, None, argv=("sh", "-c", script), **sizes))
     with trio.fail_after(120):
-        while not lxc_runtime.read_log("1.1.1", "stdout", 0, 100).data:
+        while not lxc_runtime.output.read_log("1.1.1", "stdout", 0, 100).data:
             await trio.sleep(0.05)
     squeezer, swap_files = lxc_runtime.throttler, ("memory.memsw.limit_in_bytes", "memory.swap.max")
     assert squeezer is not None
     held, swap_limit = squeezer.needed_bytes("1.1.1"), read_control_file(lxc_runtime, "memory", *swap_files)
-    await lxc_runtime.freeze("1.1.1")
+    await lxc_runtime.freezer.freeze("1.1.1")
     assert squeezer.swap_free_bytes() > held > 14 << 20
     squeezer.swap_out("1.1.1")
     assert squeezer.needed_bytes("1.1.1") < held // 4
     assert read_control_file(lxc_runtime, "memory", *swap_files) == swap_limit
-    await lxc_runtime.thaw("1.1.1")
+    await lxc_runtime.freezer.thaw("1.1.1")
     await lxc_runtime.signal("1.1.1", "USR1", "command")
     assert (await lxc_runtime.wait("1.1.1")).exit_code == 0
 
@@ -166,9 +166,9 @@ async def test_huge_pages_are_limited_by_size(lxc_runtime: LxcRuntime, busybox_i
 async def test_cpu_period_is_set_and_quota_is_enforced(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = spec(busybox_image, ExtraLimits(cpu_period_us=20_000), argv=SPINNING, cpu_limit_milli=300)
     await start_container(lxc_runtime, wanted)
-    before_ns, started_s = lxc_runtime.usage()["1.1.1"].cpu_ns, trio.current_time()
+    before_ns, started_s = lxc_runtime.meter.usage()["1.1.1"].cpu_ns, trio.current_time()
     await trio.sleep(1.0)
-    used = (lxc_runtime.usage()["1.1.1"].cpu_ns - before_ns) / 1e9 / (trio.current_time() - started_s)
+    used = (lxc_runtime.meter.usage()["1.1.1"].cpu_ns - before_ns) / 1e9 / (trio.current_time() - started_s)
     assert used < 0.4, "0.3 cores were allowed"
     assert read_control_file(lxc_runtime, "cpu", "cpu.cfs_period_us", "cpu.max").split()[-1] == "20000"
 
@@ -189,7 +189,7 @@ async def test_exclusive_cores_are_taken_from_running_containers_and_returned(
     if len(usable := os.sched_getaffinity(0)) < 2:
         pytest.skip("one core alone can't be shared out")
     pool = CorePool(tmp_path / "cores.json", cores_by_memory_node(), len(usable) - 1)
-    limiter = Limiter(LimitPolicy(), pool, lxc_runtime.features, lxc_runtime.update)
+    limiter = Limiter(LimitPolicy(), pool, lxc_runtime.features, lxc_runtime.limits.update)
 
     def cores_of(name: str) -> set[int]:
         return {core for pid in lxc_runtime._cgroups.payload_processes(name) for core in os.sched_getaffinity(pid)}
@@ -239,7 +239,7 @@ async def test_all_disk_rates_are_read_back(lxc_runtime: LxcRuntime, busybox_ima
         lxc_runtime._cgroups.find_mismatch("1.1.1", group_limits(spec(busybox_image, ExtraLimits(disks=(rates,)))))
         is None
     )
-    await lxc_runtime.update(spec(busybox_image))
+    await lxc_runtime.limits.update(spec(busybox_image))
     freed = read_control_file(lxc_runtime, "blkio" if lxc_runtime._cgroups.layout.hierarchy_for("blkio") else "io",
                   "blkio.throttle.read_bps_device", "io.max")  # fmt: skip
     assert freed == ""
@@ -259,7 +259,7 @@ async def test_pid_limit_is_enforced(lxc_runtime: LxcRuntime, busybox_image: Pat
     forks = ("sh", "-c", "for i in 1 2 3 4 5 6 7 8 9 10 11 12; do sleep 30 & done; wait")
     await start_container(lxc_runtime, spec(busybox_image, argv=forks, pids_max=8))
     await trio.sleep(0.3)
-    assert lxc_runtime.usage().get("1.1.1", None) is None or lxc_runtime.usage()["1.1.1"].pids <= 8
+    assert lxc_runtime.meter.usage().get("1.1.1", None) is None or lxc_runtime.meter.usage()["1.1.1"].pids <= 8
 
 
 async def test_rlimits_apply_inside_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
@@ -276,7 +276,7 @@ async def test_rlimits_apply_inside_container(lxc_runtime: LxcRuntime, busybox_i
     )
     await lxc_runtime.wait("1.1.1")
     lines = {line[:26].strip(): line[26:].split() for line in
-             lxc_runtime.read_log("1.1.1", "stdout", 0, 5000).data.decode().splitlines()}  # fmt: skip
+             lxc_runtime.output.read_log("1.1.1", "stdout", 0, 5000).data.decode().splitlines()}  # fmt: skip
     assert lines["Max open files"][:2] == ["100", "200"]
     assert lines["Max processes"][:2] == ["500", "500"]
     assert lines["Max stack size"][:2] == [str(4 << 20), str(8 << 20)]
@@ -333,7 +333,7 @@ def test_device_is_available_only_to_container_it_was_granted_to(
         argv = ("sh", "-c", opening)
         await start_container(granting_runtime, spec(busybox_image, name=name, argv=argv, devices=granted))
         with trio.fail_after(10):
-            while b"no more" not in (output := granting_runtime.read_log(name, "stdout", 0, 2000).data):
+            while b"no more" not in (output := granting_runtime.output.read_log(name, "stdout", 0, 2000).data):
                 await trio.sleep(0.01)
         group = granting_runtime._cgroups.directory("devices", name)
         listed = (group / "devices.list").read_text() if group is not None and devices is not None else ""
@@ -369,12 +369,12 @@ async def test_all_limits_can_be_updated_while_running(lxc_runtime: LxcRuntime, 
         limits=AdditionalLimits(groups=groups, rlimits=(Rlimit(name="nofile", soft=64, hard=hard),)),
     )
     for wanted in (after, before, after):
-        await lxc_runtime.update(wanted)
+        await lxc_runtime.limits.update(wanted)
         assert read_control_file(lxc_runtime, "memory", "memory.limit_in_bytes", "memory.max") == str(
             wanted.memory_bytes
         )
         assert read_control_file(lxc_runtime, "pids", "pids.max") == str(wanted.pids_max)
-        assert lxc_runtime._verify(wanted) is None
+        assert lxc_runtime.limits.verify(wanted) is None
     inside = lxc_runtime._cgroups.payload_processes("1.1.1")
     assert cores == () or all(os.sched_getaffinity(pid) == {last} for pid in inside)
     (container,) = await lxc_runtime.recover()
@@ -388,13 +388,13 @@ async def test_memory_limit_below_usage_is_refused_and_changes_nothing(
     before = spec(busybox_image, argv=holding, memory_bytes=64 << 20, tmpfs_bytes=32 << 20, pids_max=20)
     await start_container(lxc_runtime, before)
     with trio.fail_after(10):
-        while not lxc_runtime.read_log("1.1.1", "stdout", 0, 10).data:
+        while not lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data:
             await trio.sleep(0.01)
     with pytest.raises(UpdateError, match="in use"):
-        await lxc_runtime.update(replace(before, memory_bytes=8 << 20, pids_max=9))
+        await lxc_runtime.limits.update(replace(before, memory_bytes=8 << 20, pids_max=9))
     assert read_control_file(lxc_runtime, "memory", "memory.limit_in_bytes", "memory.max") == str(64 << 20)
     assert read_control_file(lxc_runtime, "pids", "pids.max") == "20"
-    assert "1.1.1" in lxc_runtime.usage()
+    assert "1.1.1" in lxc_runtime.meter.usage()
     (container,) = await lxc_runtime.recover()
     assert container.spec == before
 
@@ -405,13 +405,13 @@ async def test_raised_cpu_quota_takes_effect(lxc_runtime: LxcRuntime, busybox_im
 
     async def rate() -> float:  # never overestimates, even if the test is delayed
         started_s = trio.current_time()
-        used_ns = lxc_runtime.usage()["1.1.1"].cpu_ns
+        used_ns = lxc_runtime.meter.usage()["1.1.1"].cpu_ns
         await trio.sleep(0.8)
-        return (lxc_runtime.usage()["1.1.1"].cpu_ns - used_ns) / 1e9 / (trio.current_time() - started_s)
+        return (lxc_runtime.meter.usage()["1.1.1"].cpu_ns - used_ns) / 1e9 / (trio.current_time() - started_s)
 
-    await lxc_runtime.update(before)
+    await lxc_runtime.limits.update(before)
     assert await rate() < 0.25
-    await lxc_runtime.update(replace(before, cpu_limit_milli=600))
+    await lxc_runtime.limits.update(replace(before, cpu_limit_milli=600))
     with trio.fail_after(20):  # a busy machine may briefly give less than the quota
         while await rate() <= 0.25:
             pass
@@ -422,7 +422,7 @@ async def test_limits_of_exited_container_cannot_be_updated(lxc_runtime: LxcRunt
     await start_container(lxc_runtime, before)
     await lxc_runtime.wait("1.1.1")
     with pytest.raises(UpdateError, match="is not running"):
-        await lxc_runtime.update(replace(before, pids_max=10))
+        await lxc_runtime.limits.update(replace(before, pids_max=10))
 
 
 async def test_update_of_missing_cgroup_raises_error(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:

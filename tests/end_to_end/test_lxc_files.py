@@ -197,7 +197,7 @@ async def test_scratch_is_on_disk_size_limited_and_removed_with_container(inside
     assert names == ["x"]
     assert exit_status.memory_peak_bytes <= 64 << 20
     await inside.runtime.remove("1.1.1")
-    assert loop_files(inside.runtime.log_path("1.1.1", "stdout").parents[1]) == []
+    assert loop_files(inside.runtime.output.log_path("1.1.1", "stdout").parents[1]) == []
 
 
 @pytest.mark.skipif(scratch_unavailable_reason() is not None, reason=str(scratch_unavailable_reason()))
@@ -209,7 +209,7 @@ async def test_writable_layer_is_limited_to_its_size(inside: ContainerShell) -> 
     assert owners == ["0", "0"]
     assert exit_status.memory_peak_bytes <= 64 << 20
     await inside.runtime.remove("1.1.1")
-    assert loop_files(inside.runtime.log_path("1.1.1", "stdout").parents[1]) == []
+    assert loop_files(inside.runtime.output.log_path("1.1.1", "stdout").parents[1]) == []
 
 
 @pytest.mark.skipif(scratch_unavailable_reason() is not None, reason=str(scratch_unavailable_reason()))
@@ -217,7 +217,7 @@ async def test_large_scratch_is_sparse_until_used(inside: ContainerShell) -> Non
     line = "dd if=/dev/zero of=/scratch/x bs=1M count=1 seek=90000 && sleep 1"
     exit_status, output = await inside.run(line, files=FileMounts(scratch=Scratch(size_bytes=100 << 30)))
     assert exit_status.exit_code == 0, output
-    image = inside.runtime.log_path("1.1.1", "stdout").with_name("scratch")
+    image = inside.runtime.output.log_path("1.1.1", "stdout").with_name("scratch")
     assert image.stat().st_size == 100 << 30
     assert image.stat().st_blocks * 512 < 16 << 20
 
@@ -243,7 +243,7 @@ async def test_secrets_are_readable_only_by_their_user_and_not_on_disk(inside: C
         assert "ramfs" in output
         assert "hunter2" in output
         assert (directory / "key").read_bytes() == b"hunter2", "neither written nor removed from inside"
-        files = [path for path in inside.runtime.log_path("1.1.1", "stdout").parent.rglob("*") if path.is_file()]
+        files = [path for path in inside.runtime.output.log_path("1.1.1", "stdout").parent.rglob("*") if path.is_file()]
         assert [path.name for path in files if b"hunter2" in path.read_bytes()] == ["stdout"]
     finally:
         store.close()
@@ -311,7 +311,7 @@ async def test_no_mounts_remain_after_removal(inside: ContainerShell, homes: Pat
     files = FileMounts(volumes=volume(homes).volumes, scratch=Scratch(size_bytes=8 << 20))
     await inside.run("true", files=files)
     await inside.runtime.remove("1.1.1")
-    runtime_root = str(inside.runtime.log_path("1.1.1", "stdout").parents[2])
+    runtime_root = str(inside.runtime.output.log_path("1.1.1", "stdout").parents[2])
     left = [
         line
         for line in Path("/proc/self/mounts").read_text().splitlines()

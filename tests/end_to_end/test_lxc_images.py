@@ -30,7 +30,7 @@ async def run(runtime: LxcRuntime, spec: ContainerSpec) -> tuple[Exit, str]:
     await runtime.start(spec)
     with trio.fail_after(60):
         exit_status = await runtime.wait(spec.name)
-    streams = [runtime.read_log(spec.name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr")]
+    streams = [runtime.output.read_log(spec.name, stream, 0, 1 << 16).data for stream in ("stdout", "stderr")]
     await runtime.remove(spec.name)
     return exit_status, b"".join(streams).decode()
 
@@ -309,11 +309,11 @@ async def test_pid_1_stops_like_any_other_process(
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
     with trio.fail_after(60):
-        while b"begun" not in lxc_runtime.read_log(wanted.name, "stdout", 0, 1 << 16).data:
+        while b"begun" not in lxc_runtime.output.read_log(wanted.name, "stdout", 0, 1 << 16).data:
             await trio.sleep(0.05)
         await lxc_runtime.stop(wanted.name, wanted.stop_grace_s)
         exit_status = await lxc_runtime.wait(wanted.name)
-    output = lxc_runtime.read_log(wanted.name, "stdout", 0, 1 << 16).data.decode()
+    output = lxc_runtime.output.read_log(wanted.name, "stdout", 0, 1 << 16).data.decode()
     assert (exit_status.exit_code, output.split()) == (exit_code, said.split())
 
 

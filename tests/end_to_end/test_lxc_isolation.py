@@ -59,7 +59,7 @@ async def test_container_root_is_unprivileged_on_host(inside: ContainerShell) ->
     spec = inside.spec("echo mine > /root.txt; sleep 60")
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)
-    delta = inside.runtime.log_path(spec.name, "stdout").parent / "fs" / "delta"
+    delta = inside.runtime.output.log_path(spec.name, "stdout").parent / "fs" / "delta"
     with trio.fail_after(10):
         while not (delta / "root.txt").exists():
             await trio.sleep(0.01)
@@ -108,7 +108,7 @@ async def test_memory_bomb_affects_only_itself(inside: ContainerShell) -> None:
     assert exit_status.oom_killed
     assert exit_status.exit_code == 137
     assert (60 << 20) < exit_status.memory_peak_bytes <= (64 << 20)
-    assert neighbour.name in inside.runtime.usage()
+    assert neighbour.name in inside.runtime.meter.usage()
 
 
 async def test_node_wide_oom_is_not_reported_as_tasks_own_oom(inside: ContainerShell) -> None:
@@ -118,7 +118,7 @@ async def test_node_wide_oom_is_not_reported_as_tasks_own_oom(inside: ContainerS
     await inside.runtime.prepare(neighbour)
     await inside.runtime.start(neighbour)
     with trio.fail_after(30):
-        while inside.runtime.usage()[neighbour.name].memory_bytes < 32 << 20:
+        while inside.runtime.meter.usage()[neighbour.name].memory_bytes < 32 << 20:
             await trio.sleep(0.05)  # the page cache grows up to the task's limit
     bomb, _ = await inside.run("exec tail /dev/zero", memory_bytes=512 << 20)
     assert (bomb.signal, bomb.killed_for_others, bomb.oom_killed) == (9, True, False)
@@ -152,8 +152,10 @@ async def test_fork_bomb_is_capped_by_pid_limit(inside: ContainerShell) -> None:
     await inside.runtime.start(spec)
     max_pids = 0
     with trio.fail_after(30):
-        while spec.name in inside.runtime.usage():
-            max_pids = max(max_pids, inside.runtime.usage()[spec.name].pids if inside.runtime.usage() else 0)
+        while spec.name in inside.runtime.meter.usage():
+            max_pids = max(
+                max_pids, inside.runtime.meter.usage()[spec.name].pids if inside.runtime.meter.usage() else 0
+            )
             await trio.sleep(0.05)
         exit_status = await inside.runtime.wait(spec.name)
     assert max_pids <= 40
@@ -163,7 +165,7 @@ async def test_fork_bomb_is_capped_by_pid_limit(inside: ContainerShell) -> None:
 async def test_log_flood_stays_within_disk_limit(inside: ContainerShell) -> None:
     exit_status, _ = await inside.run("yes", time_limit_s=0.5, stop_grace_s=0.1, log_bytes_max=1 << 16)
     assert exit_status.timed_out
-    directory = inside.runtime.log_path("1.1.1", "stdout").parent
+    directory = inside.runtime.output.log_path("1.1.1", "stdout").parent
     assert sum(path.stat().st_size for path in directory.glob("stdout*")) <= 1 << 16
 
 

@@ -63,12 +63,12 @@ async def test_containers_together_leave_pids_for_host(
         await lxc_runtime.prepare(wanted)
         await lxc_runtime.start(wanted)
         with trio.move_on_after(20 * TIMEOUT_FACTOR):
-            while name == "1.1.1" and lxc_runtime.usage()[name].pids < 61:
+            while name == "1.1.1" and lxc_runtime.meter.usage()[name].pids < 61:
                 await trio.sleep(0.05)
     with trio.fail_after(20 * TIMEOUT_FACTOR):
         assert (await lxc_runtime.wait("2.1.1")).exit_code != 0
-    assert b"can't fork" in lxc_runtime.read_log("2.1.1", "stderr", 0, 1 << 14).data
-    assert set(lxc_runtime.usage()) == {"1.1.1"}
+    assert b"can't fork" in lxc_runtime.output.read_log("2.1.1", "stderr", 0, 1 << 14).data
+    assert set(lxc_runtime.meter.usage()) == {"1.1.1"}
 
 
 def read_as_the_jvm_does(output: str) -> dict[str, str]:
@@ -98,13 +98,13 @@ async def test_limits_are_visible_where_jvm_reads_them(lxc_runtime: LxcRuntime, 
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
     await lxc_runtime.wait("1.1.1")
-    limits = read_as_the_jvm_does(lxc_runtime.read_log("1.1.1", "stdout", 0, 1 << 17).data.decode())
+    limits = read_as_the_jvm_does(lxc_runtime.output.read_log("1.1.1", "stdout", 0, 1 << 17).data.decode())
     assert limits.get("memory.limit_in_bytes", limits.get("memory.max")) == str(32 << 20)
     assert limits["pids.max"] == "30"
     assert limits.get("cpu.max", "150000 100000") == "150000 100000"
     assert limits.get("cpu.cfs_quota_us", "150000") == "150000"
     assert {"memory.max"} <= limits.keys() or {"cpuacct.usage", "cpuset.cpus", "cpu.cfs_period_us"} <= limits.keys()
-    refused = lxc_runtime.read_log("1.1.1", "stderr", 0, 1 << 14).data.decode()
+    refused = lxc_runtime.output.read_log("1.1.1", "stderr", 0, 1 << 14).data.decode()
     assert "Read-only file system" in refused, "none of it can be changed from inside"
 
 
@@ -114,9 +114,9 @@ async def test_cpu_weight_applies_between_containers(lxc_runtime: LxcRuntime, bu
         wanted = spec(busybox_image, name=name, argv=spinning, cpu_milli=cpu_milli)
         await lxc_runtime.prepare(wanted)
         await lxc_runtime.start(wanted)
-    before = lxc_runtime.usage()  # the first had the cores to itself while the second started
+    before = lxc_runtime.meter.usage()  # the first had the cores to itself while the second started
     await trio.sleep(1.5)
-    after = lxc_runtime.usage()
+    after = lxc_runtime.meter.usage()
     used = {name: after[name].cpu_ns - before[name].cpu_ns for name in after}
     assert used["2.1.1"] > 3 * used["1.1.1"], used
 
@@ -196,13 +196,13 @@ async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
     squeezer = lxc_runtime.throttler
     assert squeezer is not None
     with trio.fail_after(30 * TIMEOUT_FACTOR):
-        while lxc_runtime.usage()["1.1.1"].memory_bytes < 60 << 20:
+        while lxc_runtime.meter.usage()["1.1.1"].memory_bytes < 60 << 20:
             await trio.sleep(0.05)
     await trio.sleep(0.5 * TIMEOUT_FACTOR)
     assert squeezer.needed_bytes("1.1.1") < 10 << 20
     squeezer.cap(wanted, 32 << 20, firm=True)
-    assert lxc_runtime.usage()["1.1.1"].memory_bytes <= 33 << 20
-    words = [*lxc_runtime.attach_command("1.1.1").command, "sh", "-c", ">/go"]
+    assert lxc_runtime.meter.usage()["1.1.1"].memory_bytes <= 33 << 20
+    words = [*lxc_runtime.access.attach_command("1.1.1").command, "sh", "-c", ">/go"]
     await trio.run_process(words, stdin=b"")
     with trio.fail_after(30 * TIMEOUT_FACTOR):
         exit_status = await lxc_runtime.wait("1.1.1")
@@ -323,7 +323,7 @@ async def test_usage_of_running_container_comes_from_kernel_counters(
     wanted = spec(busybox_image, argv=("sh", "-c", "sleep 60 & sleep 60"), memory_bytes=32 << 20)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
-    usage = lxc_runtime.usage()["1.1.1"]
+    usage = lxc_runtime.meter.usage()["1.1.1"]
     assert 0 < usage.memory_bytes <= 32 << 20
     assert usage.cpu_ns > 0
     assert 1 <= usage.pids <= 4
@@ -335,10 +335,10 @@ async def test_demand_includes_cpu_wait_time_and_excludes_caches(lxc_runtime: Lx
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
     with trio.fail_after(60):
-        while lxc_runtime.usage()["1.1.1"].memory_bytes < 16 << 20:
+        while lxc_runtime.meter.usage()["1.1.1"].memory_bytes < 16 << 20:
             await trio.sleep(0.1)
     await trio.sleep(0.7)
-    usage, demand = lxc_runtime.usage()["1.1.1"], lxc_runtime.demand()["1.1.1"]
+    usage, demand = lxc_runtime.meter.usage()["1.1.1"], lxc_runtime.meter.demand()["1.1.1"]
     assert 0 < demand.memory_bytes < 12 << 20
     assert demand.cpu_ns >= usage.cpu_ns
     assert demand.waited_ns > 1e8 or not Path("/proc/pressure/cpu").exists()

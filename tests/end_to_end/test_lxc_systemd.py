@@ -57,7 +57,7 @@ async def boot(runtime: LxcRuntime, system: Path, **changes: Any) -> ContainerSp
 
 
 async def run_inside(runtime: LxcRuntime, line: str) -> str:
-    words = [*runtime.attach_command(NAME).command, "sh", "-c", line]
+    words = [*runtime.access.attach_command(NAME).command, "sh", "-c", line]
     done = await trio.run_process(words, capture_stdout=True, capture_stderr=True, check=False, stdin=b"")
     return (done.stdout + done.stderr).decode().strip()
 
@@ -72,12 +72,12 @@ async def assert_nothing_is_left(runtime: LxcRuntime) -> None:
 async def test_units_run_and_shut_down_cleanly(runtime: LxcRuntime, system: Path, changes: dict[str, Any]) -> None:
     await boot(runtime, system, terminal=True, **changes)
     with trio.fail_after(120):
-        while b"ready" not in runtime.read_log(NAME, "stdout", 0, 1 << 16).data:
+        while b"ready" not in runtime.output.read_log(NAME, "stdout", 0, 1 << 16).data:
             await trio.sleep(0.05)
         assert await run_inside(runtime, "systemctl daemon-reload && systemctl is-active app") == "active"
         await runtime.stop(NAME, 100.0)
         exit_status = await runtime.wait(NAME)
-    output = runtime.read_log(NAME, "stdout", 0, 1 << 16).data.decode().splitlines()
+    output = runtime.output.read_log(NAME, "stdout", 0, 1 << 16).data.decode().splitlines()
     assert exit_status.exit_code == 0, (exit_status, output)
     assert {"running", "in a group of its own", "755 /run", "to the journal", "stopped in order"} <= set(output), output
     await assert_nothing_is_left(runtime)
@@ -87,9 +87,9 @@ async def test_limit_update_leaves_unit_limits_unchanged_and_kill_cleans_up(runt
     spec = await boot(runtime, system)
     units = "cat /sys/fs/cgroup/system.slice/*/pids.max"
     before = await run_inside(runtime, units)
-    await runtime.update(replace(spec, pids_max=50, memory_bytes=2 * MEMORY_BYTES, cpu_limit_milli=900))
+    await runtime.limits.update(replace(spec, pids_max=50, memory_bytes=2 * MEMORY_BYTES, cpu_limit_milli=900))
     assert await run_inside(runtime, units) == before
-    await runtime.freeze(NAME)
+    await runtime.freezer.freeze(NAME)
     await runtime.stop(NAME, 0.0)
     with trio.fail_after(60):
         assert (await runtime.wait(NAME)).exit_code == 137

@@ -79,8 +79,8 @@ async def test_agent_never_stops_another_agents_containers(lxc_runtime: LxcRunti
             await open_runtime("lxc", directories[0], groups)
         assert await above.recover() == []
         await above.purge()
-        assert lxc_runtime.usage()[unique_name].pids
-        assert below.usage()["2.1.1"].pids
+        assert lxc_runtime.meter.usage()[unique_name].pids
+        assert below.meter.usage()["2.1.1"].pids
     finally:
         await below.purge()
     for each in directories:

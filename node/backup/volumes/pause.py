@@ -31,7 +31,7 @@ class Pauses:
     async def frozen(self, containers: Sequence[str]) -> AsyncIterator[None]:
         """Freeze containers during the block. Raises Busy if one is starting or exiting, or is thawed meanwhile."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        ours = [each for each in containers if not self._runtime.is_frozen(each)]
+        ours = [each for each in containers if not self._runtime.freezer.is_frozen(each)]
         try:
             for container in ours:
                 await trio.to_thread.run_sync(write_durably, self._directory / container, b"")
@@ -40,7 +40,7 @@ class Pauses:
                 except CallerError as error:
                     raise Busy(f"task {container} cannot be frozen: {error}") from None
             yield
-            if thawed := [each for each in containers if not self._runtime.is_frozen(each)]:
+            if thawed := [each for each in containers if not self._runtime.freezer.is_frozen(each)]:
                 raise Busy(f"task {thawed[0]} was thawed or stopped during the backup")
         finally:
             with trio.CancelScope(shield=True):

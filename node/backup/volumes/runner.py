@@ -171,7 +171,7 @@ class VolumeBackups:
         if not (users := self._containers(entry)):
             return
         try:
-            attach = self._runtime.attach_command(users[0])
+            attach = self._runtime.access.attach_command(users[0])
         except ContainerError as error:
             raise Conflict(f"the --before command cannot run in task {users[0]}: {error}") from None
         code, errors = 1, f"it did not finish within {BEFORE_S_MAX:g} s"

@@ -83,7 +83,7 @@ class Freezer:
                     f"Container {container} was frozen {cause}. It resumes automatically when its CPU is free."
                 )
             try:
-                await (self._runtime.freeze(container) if frozen else self._runtime.thaw(container))
+                await (self._runtime.freezer.freeze(container) if frozen else self._runtime.freezer.thaw(container))
             except UnknownContainerError as error:
                 raise NotFound(str(error)) from None
             except ContainerError as error:
@@ -112,11 +112,11 @@ class Freezer:
 
     async def _try_freeze(self, name: str, action: FreezeContainer) -> str:
         """Freeze a container for preemption. Return the reason if that fails, and otherwise ""."""
-        if not action.recovering and self._runtime.is_frozen(name):
+        if not action.recovering and self._runtime.freezer.is_frozen(name):
             return "its owner froze it"
         self._preempted[action.id] = action.job
         try:
-            await self._runtime.freeze(name)
+            await self._runtime.freezer.freeze(name)
         except _FREEZE_ERRORS as error:
             del self._preempted[action.id]
             return str(error)
@@ -135,7 +135,7 @@ class Freezer:
         async with self._locks.acquire(name):
             while self._live(id):
                 try:
-                    await self._runtime.thaw(name)
+                    await self._runtime.freezer.thaw(name)
                     break
                 except _FREEZE_ERRORS as error:
                     log.warning("cannot thaw a container, retrying", container=name, why=str(error))

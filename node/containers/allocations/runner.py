@@ -306,7 +306,7 @@ class AllocationRunner:
 
     def _last_lines(self, name: str) -> str:
         try:
-            return last_lines(self._services.runtime.read_log, name)
+            return last_lines(self._services.runtime.output.read_log, name)
         except (UnknownContainerError, OSError):  # it was never set up, or its disk is unavailable
             return ""
 
@@ -397,7 +397,7 @@ class AllocationRunner:
         if live.stop_grace_s is not None:
             await self._stop(str(id), live.stop_grace_s)
         if container is not None:
-            self.conditions.set(id, frozen=self._services.runtime.is_frozen(str(id)))
+            self.conditions.set(id, frozen=self._services.runtime.freezer.is_frozen(str(id)))
         return await self._services.runtime.wait(str(id))
 
     def _start_checks(self, live: _LiveContainer, *, new: bool = False) -> None:

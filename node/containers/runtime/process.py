@@ -18,10 +18,17 @@ import trio
 
 from node.base.host.durable_file import read_text_or_empty
 from node.containers.runtime import launcher
+from node.containers.runtime.access import Freezer, ProcessAccess
+from node.containers.runtime.directives import (
+    supervisor_options,
+)
 from node.containers.runtime.directory import ContainerDirectory
+from node.containers.runtime.meter import Meter
+from node.containers.runtime.output import ContainerOutput
 from node.containers.runtime.protocol import Usage
-from node.containers.runtime.runtime import Runtime, run_inline, supervisor_options
+from node.containers.runtime.runtime import Runtime, run_inline
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
+from node.containers.runtime.updates import LimitUpdates
 from node.containers.runtime.workers import Directives, Workers
 
 TREE_MAX = 10_000
@@ -32,6 +39,11 @@ class ProcessRuntime(Runtime):
     def __init__(self, root: Path, program: Sequence[str]) -> None:
         super().__init__(root, program)
         self.workers = _PlainWorkers(self._root, self._program)
+        self.output = ContainerOutput(self._index)
+        self.meter = _ProcessMeter(self._index)
+        self.access = ProcessAccess(self._index, self.name)
+        self.freezer = Freezer(self._index, self.name)
+        self.limits = LimitUpdates(self._index, self.name, self.features)
 
     @property
     def name(self) -> str:
@@ -57,8 +69,10 @@ class ProcessRuntime(Runtime):
     def _clean(self, name: str) -> None:
         """Do nothing. The kernel kills a dead supervisor's command, and the command's descendants cannot be found."""
 
+
+class _ProcessMeter(Meter):
     def _sample(self, name: str) -> Usage:
-        supervisor_pid = self._directory(name).supervisor_pid()
+        supervisor_pid = self._index.directory(name).supervisor_pid()
         if supervisor_pid is None:
             raise ProcessLookupError(name)
         tree = _descendants(supervisor_pid)

@@ -178,7 +178,7 @@ async def start_and_await_output(runtime: Runtime, spec: ContainerSpec) -> None:
     """Start a container and wait for its first output, which shows that its signal handlers are installed."""
     await start_container(runtime, spec)
     with trio.fail_after(10):
-        while not runtime.read_log(spec.name, "stdout", 0, 10).data:
+        while not runtime.output.read_log(spec.name, "stdout", 0, 10).data:
             await trio.sleep(0.005)
 
 
@@ -207,7 +207,7 @@ async def test_container_umask_is_independent_of_agent_umask(
     finally:
         os.umask(before)
     await runtime.wait(spec.name)
-    assert runtime.read_log("1.1.1", "stdout", 0, 10).data.strip() == b"0022"
+    assert runtime.output.read_log("1.1.1", "stdout", 0, 10).data.strip() == b"0022"
 
 
 async def test_missing_command_is_named_in_error(backend: Backend) -> None:
@@ -306,11 +306,11 @@ async def test_output_is_counted_and_can_outlive_container(backend: Backend, tmp
     runtime = backend.open()
     exit_status = await run(runtime, backend.spec("1.1.1", backend.writes("hello")))
     assert exit_status.written == (6, 0)
-    assert runtime.link_logs("1.1.1", tmp_path) == 6
+    assert runtime.output.link_logs("1.1.1", tmp_path) == 6
     await runtime.remove("1.1.1")
     assert read_log(tmp_path, "stdout", 0, 100).data == b"hello\n"
     with pytest.raises(UnknownContainerError):
-        runtime.await_reader("1.1.1", "stdout", 0, 1.0)
+        runtime.output.await_reader("1.1.1", "stdout", 0, 1.0)
 
 
 async def test_stop_terminates_gracefully(backend: Backend) -> None:
@@ -351,7 +351,7 @@ async def test_command_inherits_no_ignored_or_blocked_signals(backend: Backend) 
         signal.pthread_sigmask(signal.SIG_UNBLOCK, IGNORED)
         for number, handler in before.items():
             signal.signal(number, handler)
-    words = runtime.read_log("1.1.1", "stdout", 0, 200).data.split()
+    words = runtime.output.read_log("1.1.1", "stdout", 0, 200).data.split()
     usual = sum(1 << number - 1 for number in signal.valid_signals())  # the C library reserves two signals
     assert [int(word, 16) & usual for word in words[1::2]] == [0, 0]
 
@@ -362,7 +362,7 @@ async def test_killed_lxc_execute_is_an_error_without_exit_code(backend: Backend
     runtime = backend.open()
     assert isinstance(runtime, LxcRuntime)
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
-    running = (runtime.log_path("1.1.1", "stdout").parent / "running").read_text().split()
+    running = (runtime.output.log_path("1.1.1", "stdout").parent / "running").read_text().split()
     os.kill(int(running[running.index("child") + 1]), signal.SIGKILL)
     with trio.fail_after(20):
         exit_status = await runtime.wait("1.1.1")
@@ -424,7 +424,7 @@ async def test_warning_can_target_only_main_process(backend: Backend, alone: boo
     warning = {"time_limit_s": 100.0, "warn_signal": "USR1", "warn_s": 99.0, "warn_alone": alone}
     exit_status = await run(runtime, backend.spec("1.1.1", ("/bin/sh", "-c", line), **warning))
     assert (exit_status.exit_code, exit_status.timed_out) == (3, False)
-    assert runtime.read_log("1.1.1", "stdout", 0, 100).data == output
+    assert runtime.output.read_log("1.1.1", "stdout", 0, 100).data == output
 
 
 STEP = """printf '#!/bin/sh\\ntrap "echo srun" USR1; sh -c "$1" & wait; wait' > /tmp/srun; chmod +x /tmp/srun"""
@@ -445,10 +445,10 @@ async def test_signal_reaches_selected_processes(backend: Backend) -> None:
     )
 
     async def signal_and_read(whom: SignalTarget) -> list[bytes]:
-        size = runtime.read_log("1.1.1", "stdout", 0, 100).size
+        size = runtime.output.read_log("1.1.1", "stdout", 0, 100).size
         await runtime.signal("1.1.1", "USR1", whom)
         await trio.sleep(0.5)
-        return sorted(runtime.read_log("1.1.1", "stdout", size, 100).data.split())
+        return sorted(runtime.output.read_log("1.1.1", "stdout", size, 100).data.split())
 
     assert await signal_and_read("steps") == [b"step"]
     assert await signal_and_read("steps") == [b"child"]
@@ -466,10 +466,10 @@ async def test_frozen_container_gets_warning_after_thaw(backend: Backend) -> Non
         pytest.skip("nothing to freeze")
     spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=600.0, warn_signal="USR1", warn_s=598.8)
     await start_and_await_output(runtime, spec)
-    await runtime.freeze("1.1.1")
+    await runtime.freezer.freeze("1.1.1")
     await trio.sleep(1.5)
-    assert runtime.is_frozen("1.1.1")
-    await runtime.thaw("1.1.1")
+    assert runtime.freezer.is_frozen("1.1.1")
+    await runtime.freezer.thaw("1.1.1")
     with trio.fail_after(30):
         assert (await runtime.wait("1.1.1")).exit_code == 5
 
@@ -538,11 +538,11 @@ async def test_renewed_lease_keeps_container_running(backend: Backend) -> None:
 async def test_output_is_read_by_offset(backend: Backend) -> None:
     runtime = backend.open()
     await run(runtime, backend.spec("1.1.1", backend.writes("hello")))
-    chunk = runtime.read_log("1.1.1", "stdout", 0, 100)
+    chunk = runtime.output.read_log("1.1.1", "stdout", 0, 100)
     assert (chunk.offset, chunk.data, chunk.size) == (0, b"hello\n", 6)
-    assert runtime.read_log("1.1.1", "stdout", 2, 2).data == b"ll"
-    assert runtime.read_log("1.1.1", "stdout", 6, 100).data == b""
-    assert runtime.read_log("1.1.1", "stderr", 0, 100).data == b""
+    assert runtime.output.read_log("1.1.1", "stdout", 2, 2).data == b"ll"
+    assert runtime.output.read_log("1.1.1", "stdout", 6, 100).data == b""
+    assert runtime.output.read_log("1.1.1", "stderr", 0, 100).data == b""
 
 
 async def test_new_agent_adopts_running_container(backend: Backend) -> None:
@@ -552,7 +552,7 @@ async def test_new_agent_adopts_running_container(backend: Backend) -> None:
     runtime = backend.open()
     (container,) = await runtime.recover()
     assert (container.name, container.running, container.exit, container.spec) == ("1.1.1", True, None, spec)
-    assert "1.1.1" in runtime.usage()
+    assert "1.1.1" in runtime.meter.usage()
     with trio.fail_after(10 * TIMEOUT_FACTOR):
         assert (await runtime.wait("1.1.1")).exit_code == 9
 
@@ -584,14 +584,14 @@ async def test_remove_kills_and_forgets_container(backend: Backend) -> None:
         await runtime.remove("1.1.1")
     await runtime.remove("1.1.1")
     await runtime.remove("never.was")
-    assert "1.1.1" not in runtime.usage()
+    assert "1.1.1" not in runtime.meter.usage()
     assert await backend.open().recover() == []
     with pytest.raises(UnknownContainerError):
         await runtime.wait("1.1.1")
     with pytest.raises(UnknownContainerError):
         await runtime.stop("1.1.1", 1)
     with pytest.raises(UnknownContainerError):
-        runtime.read_log("1.1.1", "stdout", 0, 1)
+        runtime.output.read_log("1.1.1", "stdout", 0, 1)
 
 
 async def test_reserved_container_runs_normally(backend: Backend) -> None:
@@ -625,7 +625,7 @@ async def test_usage_lists_only_running_containers(backend: Backend) -> None:
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
     await run(runtime, backend.spec("1.1.2", backend.exits(0)))
     await runtime.prepare(backend.spec("1.1.3", backend.exits(0)))
-    usage = runtime.usage()
+    usage = runtime.meter.usage()
     assert set(usage) == {"1.1.1"}
     assert usage["1.1.1"].pids >= 1
 
@@ -703,10 +703,10 @@ async def test_updated_limits_survive_agent_restart(backend: Backend) -> None:
     missing = missing_features(after, runtime.features)
     if missing:
         with pytest.raises(UnsupportedError) as caught:
-            await runtime.update(after)
+            await runtime.limits.update(after)
         assert caught.value.features == missing
         after = before
-    await runtime.update(after)
+    await runtime.limits.update(after)
     (container,) = await backend.open().recover()
     assert (container.running, container.spec) == (True, after)
 
@@ -721,7 +721,7 @@ async def test_updated_time_limit_applies_without_agent_and_moves_warning(
     spec = backend.spec("1.1.1", command, time_limit_s=before_s, warn_signal="USR2" * (code == 5), warn_s=59.5)
     runtime = backend.open()
     await start_container(runtime, spec)
-    await runtime.update(replace(spec, time_limit_s=after_s))
+    await runtime.limits.update(replace(spec, time_limit_s=after_s))
     later = backend.open()
     (container,) = await later.recover()
     exit_status = await later.wait(spec.name)
@@ -734,14 +734,14 @@ async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
     """A supervisor of an earlier release behaves this way."""
     if backend.kind == "fake":
         pytest.skip("it has no supervisor")
-    monkeypatch.setattr("node.containers.runtime.runtime.DIRECTIVE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("node.containers.runtime.directives.DIRECTIVE_TIMEOUT_S", 0.1)
     runtime, spec = backend.open(), backend.spec("1.1.1", backend.sleeps(1), time_limit_s=600.0)
     await runtime.prepare(spec)
     supervisor = await runtime.start(spec)
     os.kill(supervisor, signal.SIGSTOP)
     try:
         with pytest.raises(UpdateError, match="new time limit was not accepted"):
-            await runtime.update(replace(spec, time_limit_s=0.01))
+            await runtime.limits.update(replace(spec, time_limit_s=0.01))
         assert [each.spec for each in await backend.open().recover()] == [spec]
     finally:
         os.kill(supervisor, signal.SIGCONT)
@@ -753,12 +753,12 @@ async def test_process_list_of_container_contains_only_the_command(backend: Back
     runtime = backend.open()
     await start_container(runtime, backend.spec("1.1.1", ("sleep", "60")))
     with trio.fail_after(30):
-        while not runtime.command_processes("1.1.1"):
+        while not runtime.access.command_processes("1.1.1"):
             await trio.sleep(0.01)
-    assert len(runtime.command_processes("1.1.1")) == 1
+    assert len(runtime.access.command_processes("1.1.1")) == 1
     await runtime.kill("1.1.1")
     await runtime.wait("1.1.1")
-    assert not runtime.command_processes("1.1.1")
+    assert not runtime.access.command_processes("1.1.1")
 
 
 async def test_updating_exited_or_unknown_container_fails(backend: Backend) -> None:
@@ -766,9 +766,9 @@ async def test_updating_exited_or_unknown_container_fails(backend: Backend) -> N
     spec = backend.spec("1.1.1", backend.exits(0))
     await run(runtime, spec)
     with pytest.raises(UpdateError, match="is not running"):
-        await runtime.update(spec)
+        await runtime.limits.update(spec)
     with pytest.raises(UnknownContainerError):
-        await runtime.update(backend.spec("2.1.1", backend.exits(0)))
+        await runtime.limits.update(backend.spec("2.1.1", backend.exits(0)))
 
 
 @pytest.mark.parametrize(
@@ -803,15 +803,15 @@ async def test_freeze_and_thaw_are_idempotent_and_survive_agent_restart(backend:
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "freeze" not in runtime.features:
         with pytest.raises(UnsupportedError, match="does not support freezing"):
-            await runtime.freeze("1.1.1")
-        assert not runtime.is_frozen("1.1.1")
+            await runtime.freezer.freeze("1.1.1")
+        assert not runtime.freezer.is_frozen("1.1.1")
         return
-    await runtime.freeze("1.1.1")
-    await runtime.freeze("1.1.1")
-    assert backend.open().is_frozen("1.1.1"), "for the next agent too"
-    await runtime.thaw("1.1.1")
-    await runtime.thaw("1.1.1")
-    assert not runtime.is_frozen("1.1.1")
+    await runtime.freezer.freeze("1.1.1")
+    await runtime.freezer.freeze("1.1.1")
+    assert backend.open().freezer.is_frozen("1.1.1"), "for the next agent too"
+    await runtime.freezer.thaw("1.1.1")
+    await runtime.freezer.thaw("1.1.1")
+    assert not runtime.freezer.is_frozen("1.1.1")
 
 
 @pytest.mark.parametrize("grace_s", [60.0, 0.0])
@@ -820,22 +820,22 @@ async def test_frozen_container_can_be_stopped(backend: Backend, grace_s: float)
     if "freeze" not in runtime.features:
         return
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
-    await runtime.freeze("1.1.1")
+    await runtime.freezer.freeze("1.1.1")
     await runtime.stop("1.1.1", grace_s)
     with trio.fail_after(20):
         assert (await runtime.wait("1.1.1")).exit_code == (143 if grace_s else 137)
-    assert not runtime.is_frozen("1.1.1")
+    assert not runtime.freezer.is_frozen("1.1.1")
 
 
 async def test_exited_container_refuses_freeze_and_exec(backend: Backend) -> None:
     runtime = backend.open()
     await run(runtime, backend.spec("1.1.1", backend.exits(0)))
-    for attempt in (runtime.freeze, runtime.thaw):
+    for attempt in (runtime.freezer.freeze, runtime.freezer.thaw):
         with pytest.raises(ContainerError):
             await attempt("1.1.1")
     with pytest.raises(ContainerError):
-        runtime.attach_command("1.1.1")
-    assert not runtime.is_frozen("never.1.1")
+        runtime.access.attach_command("1.1.1")
+    assert not runtime.freezer.is_frozen("never.1.1")
 
 
 async def test_exec_has_own_exit_code_and_output(backend: Backend) -> None:
@@ -843,9 +843,9 @@ async def test_exec_has_own_exit_code_and_output(backend: Backend) -> None:
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "enter" not in runtime.features:
         with pytest.raises(UnsupportedError, match="does not support running commands"):
-            runtime.attach_command("1.1.1")
+            runtime.access.attach_command("1.1.1")
         return
-    entrance = runtime.attach_command("1.1.1")
+    entrance = runtime.access.attach_command("1.1.1")
     words = [*entrance.command, "/bin/sh", "-c", "cat; exit 7"]
     done = await trio.run_process(words, stdin=b"hello", capture_stdout=True, check=False)
     assert (done.returncode, done.stdout) == (7, b"hello")
@@ -859,7 +859,7 @@ async def test_files_are_copied_in_and_out(backend: Backend, tmp_path: Path) -> 
     (tmp_path / "word").write_text("hello")
     destination = str(tmp_path / "placed") if backend.kind == "fake" else "/placed"
     tar = subprocess.run(["tar", "-C", str(tmp_path), "-c", "word"], capture_output=True, check=True).stdout
-    files = runtime.attach_command("1.1.1").files
+    files = runtime.access.attach_command("1.1.1").files
     await trio.run_process([*files, "put", destination], stdin=tar)
     done = await trio.run_process([*files, "get", destination], capture_stdout=True)
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
@@ -914,7 +914,7 @@ async def test_group_shares_network_until_last_container_is_removed(
         assert "10.93.9.2" in await inside(runtime, second.name, "ip -4 -o address show dev eth0")
         third = backend.spec("1.2.1", ("/bin/sh", "-c", connect_command.format(2)), network=network)
         await run(runtime, third)
-        assert runtime.read_log(third.name, "stdout", 0, 100).data == b"heard\n"
+        assert runtime.output.read_log(third.name, "stdout", 0, 100).data == b"heard\n"
         for each in (second, third):
             await runtime.remove(each.name)
         assert not list(Path(f"/sys/class/net/{bridge}/brif").iterdir())
@@ -924,7 +924,7 @@ async def test_group_shares_network_until_last_container_is_removed(
 
 async def inside(runtime: Runtime, name: str, line: str) -> str:
     """Run a shell command inside a running container, and return its stdout and stderr."""
-    command = [*runtime.attach_command(name).command, "/bin/sh", "-c", line]
+    command = [*runtime.access.attach_command(name).command, "/bin/sh", "-c", line]
     done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
     return (done.stdout + done.stderr).decode().strip()
 

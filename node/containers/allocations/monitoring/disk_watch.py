@@ -137,7 +137,7 @@ class DiskWatch:
         return DiskMeasured(disk.f_favail, low_files, (), counts_files=True) if disk.f_favail < low_files else None
 
     async def _usage(self, *, files: bool) -> Mapping[str, int]:
-        amounts = Counter(await self._runtime.disk_usage(files=files))
+        amounts = Counter(await self._runtime.meter.disk_usage(files=files))
         if self._work is not None:
             amounts.update(await usage_by_directory(self._work, files=files))
         return amounts

@@ -54,14 +54,14 @@ class HealthChecker:
         self._report(id, task)
         while True:
             await trio.sleep_until(task.next_s)
-            if self._runtime.is_frozen(str(id)):
+            if self._runtime.freezer.is_frozen(str(id)):
                 await trio.sleep(FROZEN_POLL_S)
                 task.resume(trio.current_time())
                 continue
             async with self._limiter:
                 started_s = trio.current_time()
                 failure = await self._run_probe(self._runtime, str(id), address, health)
-            if self._runtime.is_frozen(str(id)):  # frozen during the check, so discard the result
+            if self._runtime.freezer.is_frozen(str(id)):  # frozen during the check, so discard the result
                 continue
             if task.on_result(started_s, trio.current_time(), failure):
                 self._report(id, task)
@@ -69,7 +69,7 @@ class HealthChecker:
     async def watch_start(self, id: AllocationId) -> None:
         """Keep an instance without a health check in the starting state until its command has run for STEADY_S."""
         seen: set[int] = set()
-        while not seen & (pids := self._runtime.command_processes(str(id))):
+        while not seen & (pids := self._runtime.access.command_processes(str(id))):
             seen = pids
             await trio.sleep(WARM_UP_S if pids else COMMAND_POLL_S)
         self._conditions.set(id, health=HealthState.NONE)

@@ -42,7 +42,7 @@ async def probe(runtime: Runtime, container: str, address: str, health: Health) 
 def _dispatch(runtime: Runtime, container: str, address: str, health: Health) -> Awaitable[str]:
     if health.command:
         return _probe_command(runtime, container, health.command)
-    init_pid = runtime.first_process(container)
+    init_pid = runtime.access.first_process(container)
     if health.http is not None:
         return _probe_port(
             address, health.http.port, lambda stream: _probe_http(stream, address, health.http), init_pid
@@ -108,7 +108,7 @@ async def request_status(stream: trio.SocketStream, request: bytes) -> tuple[int
 
 async def _probe_command(runtime: Runtime, container: str, argv: tuple[str, ...]) -> str:
     try:
-        attach = runtime.attach_command(container)
+        attach = runtime.access.attach_command(container)
         process = await start_process(
             [*attach.command, *argv],
             stdin=subprocess.DEVNULL,

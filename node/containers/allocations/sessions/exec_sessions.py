@@ -132,14 +132,14 @@ class ExecSessions:
 
     async def _attach_command(self, container: str, request: ExecRequest) -> AttachCommand:
         for _ in range(round(THAW_WAIT_S / THAW_POLL_S)):
-            if not self._runtime.is_frozen(container):
+            if not self._runtime.freezer.is_frozen(container):
                 break
             await trio.sleep(THAW_POLL_S)
         if not request.user:
-            return self._runtime.attach_command(container, tty=request.tty)
-        entry = await trio.to_thread.run_sync(find_user, self._runtime.image_roots(container), request.user)
+            return self._runtime.access.attach_command(container, tty=request.tty)
+        entry = await trio.to_thread.run_sync(find_user, self._runtime.access.image_roots(container), request.user)
         user = AttachUser(entry.uid, entry.gid, entry.groups, entry.home)
-        return self._runtime.attach_command_as(container, user, tty=request.tty)
+        return self._runtime.access.attach_command_as(container, user, tty=request.tty)
 
     def _check_limits(self, user: str) -> None:
         if len(self._sessions) >= SESSIONS_MAX:

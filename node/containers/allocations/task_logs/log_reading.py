@@ -115,13 +115,13 @@ class LogReader:
 
     def steps(self, ids: Sequence[AllocationId]) -> list[TaskSteps]:
         """Return the steps of running or exited containers. This call blocks."""
-        usage = self._runtime.usage() if any(self._running(id) for id in ids) else {}
+        usage = self._runtime.meter.usage() if any(self._running(id) for id in ids) else {}
         return [self._steps(str(id), usage.get(str(id))) for id in ids]
 
     def _steps(self, name: str, usage: Usage | None) -> TaskSteps:
         if self._output.has(name):
             return TaskSteps(self._output.steps(name))
-        path = self._runtime.steps_path(name)
+        path = self._runtime.output.steps_path(name)
         recorded = steps.read(path) if path is not None else ()
         return TaskSteps(recorded, usage.cpu_ns / 1e9, usage.memory_bytes) if usage is not None else TaskSteps(recorded)
 
@@ -142,7 +142,7 @@ class LogReader:
         now_s = trio.current_time()
         reader = readers.register(offset, now_s, OWNER_WAIT_S if spec.attached else OTHER_READER_WAIT_S)
         try:
-            self._runtime.await_reader(str(id), stream, readers.min_confirmed, readers.until_s - now_s)
+            self._runtime.output.await_reader(str(id), stream, readers.min_confirmed, readers.until_s - now_s)
         except UnknownContainerError:
             log.debug("output was read before the container was set up", container=str(id))
         except OSError as error:
@@ -152,11 +152,13 @@ class LogReader:
     def _log_directory(self, id: AllocationId) -> Path:
         name = str(id)
         return (
-            self._output.directory_of(name) if self._output.has(name) else self._runtime.log_path(name, "stdout").parent
+            self._output.directory_of(name)
+            if self._output.has(name)
+            else self._runtime.output.log_path(name, "stdout").parent
         )
 
     def _read(self, name: str, stream: Stream, offset: int, limit: int) -> LogChunk:
         if not self._output.has(name):  # prefer the complete stored copy to files being deleted
             with suppress(UnknownContainerError, FileNotFoundError):
-                return self._runtime.read_log(name, stream, offset, limit)
+                return self._runtime.output.read_log(name, stream, offset, limit)
         return self._output.read(name, stream, offset, limit)

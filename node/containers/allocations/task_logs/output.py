@@ -58,8 +58,8 @@ class OutputStore:
     def has_output(runtime: Runtime, name: str) -> bool:
         """Return whether an exited container has any output or steps. Most have none, which saves a thread call."""
         try:
-            wrote = any(runtime.read_log(name, stream, 0, 0).size for stream in STREAMS)
-            return wrote or runtime.steps_path(name) is not None
+            wrote = any(runtime.output.read_log(name, stream, 0, 0).size for stream in STREAMS)
+            return wrote or runtime.output.steps_path(name) is not None
         except UnknownContainerError:
             return False
 
@@ -71,7 +71,9 @@ class OutputStore:
             unfinished = self._directory / f"{name}{_UNFINISHED}"
             unfinished.mkdir(mode=0o700)
             try:
-                size = runtime.link_logs(name, unfinished) + self._store_steps(runtime.steps_path(name), unfinished)
+                size = runtime.output.link_logs(name, unfinished) + self._store_steps(
+                    runtime.output.steps_path(name), unfinished
+                )
                 unfinished.rename(self._directory / name)
             except UnknownContainerError:
                 return

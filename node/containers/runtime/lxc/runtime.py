@@ -1,7 +1,7 @@
 """The LXC runtime, which runs each container as a foreground `lxc-execute` process under a supervisor.
 
-This module sequences a container's setup and cleanup, manages its cgroups, and implements the operations on a running
-container. Its files and mounts are prepared by filesystems.py.
+This module sequences a container's setup and cleanup, and manages its cgroups. Its files and mounts are prepared by
+filesystems.py.
 
 It uses neither lxc-info, lxc-wait nor a C binding. State comes from the supervisor's files, and usage from the cgroup
 files.
@@ -11,9 +11,8 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -21,47 +20,48 @@ from typing import get_args
 
 import trio
 
-from node.base.host.cgroups import PAYLOAD, CgroupError, Cgroups, Demand, read_demand
+from node.base.host.cgroups import CgroupError, Cgroups
 from node.base.host.cgroups.memory_pool import MemoryPool
 from node.base.host.errors import HostError
-from node.base.host.inventory import Pressure, read_pressure
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.idmap import MountError
-from node.base.host.pidfds import open_pidfd
-from node.base.host.process_tree import find_by_command_prefix, find_init_process, is_child_of, kill_tree, reap
-from node.containers.runtime import launcher, session_holder, steps, supervisor
+from node.base.host.process_tree import find_init_process, reap
+from node.containers.runtime import supervisor
+from node.containers.runtime.directives import (
+    POLL_INTERVAL_S,
+)
 from node.containers.runtime.directory import ContainerDirectory, all_directories
-from node.containers.runtime.directory_pool import is_untouched, prevent_layer_reuse
-from node.containers.runtime.errors import NO_OTHER_USER, EnterError, FreezeError, SpecError, StartError, UpdateError
-from node.containers.runtime.limits import find_rlimit_mismatch, set_rlimits, update_oom_scores
+from node.containers.runtime.directory_pool import is_untouched
+from node.containers.runtime.errors import SpecError, StartError
 from node.containers.runtime.lxc import apparmor, config, exec_failure, template
 from node.containers.runtime.lxc import cgroup_joiner as joining
+from node.containers.runtime.lxc.access import LxcAccess
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.filesystems import ContainerFilesystems
+from node.containers.runtime.lxc.freezer import CgroupFreezer
 from node.containers.runtime.lxc.host_facts import host_facts
-from node.containers.runtime.lxc.limits import device_rules, group_limits, make_nodes, rlimits
-from node.containers.runtime.lxc.paths import CONTAINER_GROUP, LXC_LOCKS
+from node.containers.runtime.lxc.launch import Launches
+from node.containers.runtime.lxc.limits import device_rules, group_limits, make_nodes
+from node.containers.runtime.lxc.meter import CgroupMeter
+from node.containers.runtime.lxc.output import LxcOutput
+from node.containers.runtime.lxc.parts import LxcParts
+from node.containers.runtime.lxc.paths import LXC_LOCKS
 from node.containers.runtime.lxc.shared_files import SharedFiles
 from node.containers.runtime.lxc.shared_network import SharedNetworks
-from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with_groups_launcher
+from node.containers.runtime.lxc.supplementary_groups import with_groups_launcher
 from node.containers.runtime.lxc.throttling import CgroupThrottler
+from node.containers.runtime.lxc.updates import LxcLimits
 from node.containers.runtime.lxc.warm_containers import PREFIX, SOCKET, WarmContainers
 from node.containers.runtime.lxc.workers import LxcWorkers, guest_files
-from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, AttachUser, Exit, RecoveredContainer, Usage
-from node.containers.runtime.runtime import POLL_INTERVAL_S, Runtime, run_inline, supervisor_options
-from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature, name_taken_error
+from node.containers.runtime.protocol import Exit, RecoveredContainer
+from node.containers.runtime.runtime import Runtime, run_inline
+from node.containers.runtime.spec import ContainerSpec, Feature, name_taken_error
 from node.network.bridges import NetworkError, has_interface, remove_interface
 from node.network.interface import host_end, host_ends
-from scheduler.model.spec.limits import Rlimit
 from scheduler.placement.requirements import FREEZE
 
-START_TIMEOUT_S = 30.0
 STAYS_WARM_S = 0.015
 """A container that starts within this time of another does not need `prewarm_cgroup_move`."""
-FREEZE_TIMEOUT_S = 5.0
-FREEZE_POLL_S = 0.002
-RLIMIT_ROUNDS_MAX = 10
-VERIFIED_RLIMITS_MAX = 64
 FEATURES: frozenset[Feature] = frozenset(get_args(Feature))
 
 
@@ -94,8 +94,6 @@ class LxcRuntime(Runtime):
             cgroup_root, lambda name: find_init_process(self._cgroups.payload_processes(name))
         )
         self._host = host_facts(self._cgroups, apparmor.ensure(self._files.apparmor))
-        self._supervisors = self._cgroups.supervisor_group()
-        self.workers = LxcWorkers(self._root, self._program, self._warm, self)
         self._reserved: set[str] = set()
         self._prewarm_pids: set[int] = set()
         self._lightweight: set[str] = set()
@@ -103,15 +101,20 @@ class LxcRuntime(Runtime):
 
         With many short containers, threads and the event loop would otherwise wait for each other at every small file.
         """
-        self._verified_rlimits: set[tuple[Rlimit, ...]] = set()
-        """The sets of rlimits that LXC has applied correctly before, and that need no further verification."""
         self._moved_s = 0.0
         self._locks = LXC_LOCKS / str(self._root).lstrip("/")
         """The directory in which LXC keeps a lock file for each container."""
         self._check_cgroup_root_unshared()
-        self._attach = (shutil.which("lxc-attach") or "/usr/bin/lxc-attach", "-q", "-P", str(self._root))
-        self._lxc_execute = shutil.which("lxc-execute") or "/usr/bin/lxc-execute"
-        self._joiner = CgroupJoiner(joining.build(root / "bin", self._lxc_execute), self._cgroups)
+        lxc_execute = shutil.which("lxc-execute") or "/usr/bin/lxc-execute"
+        self._joiner = CgroupJoiner(joining.build(root / "bin", lxc_execute), self._cgroups)
+        parts = LxcParts(self._index, self._program, self._cgroups, self._joiner, self._warm, self._files, self._host)
+        self.launches = Launches(parts, lxc_execute)
+        self.workers = LxcWorkers(self._root, self._program, self._warm, self)
+        self.output = LxcOutput(parts)
+        self.meter = CgroupMeter(parts)
+        self.freezer = CgroupFreezer(parts)
+        self.access: LxcAccess = LxcAccess(parts, self.freezer)
+        self.limits = LxcLimits(parts, self.features)
 
     def _check_cgroup_root_unshared(self) -> None:
         """Raise CgroupError if another agent has containers in this cgroup root.
@@ -150,7 +153,7 @@ class LxcRuntime(Runtime):
         return frozenset(self._cgroups.supported_settings() | {"rlimits"} | freeze)
 
     async def reserve(self, spec: ContainerSpec) -> None:
-        if self._directory(spec.name).exists():
+        if self._index.directory(spec.name).exists():
             raise name_taken_error(spec.name)
         if spec.reuse or self._joiner.creates_groups(spec) or self._is_prewarmed():
             return
@@ -195,7 +198,7 @@ class LxcRuntime(Runtime):
     async def start(self, spec: ContainerSpec) -> int:
         pid = await super().start(spec)
         if spec.name.startswith(PREFIX):
-            self._running.discard(spec.name)  # its usage is attributed to its guests
+            self._index.running.discard(spec.name)  # its usage is attributed to its guests
         return pid
 
     async def wait(self, name: str) -> Exit:
@@ -228,25 +231,17 @@ class LxcRuntime(Runtime):
 
     def is_reusable(self, name: str) -> bool:
         """Return whether a warm container is running, is not about to exit (see supervise_guest.c), and is not full."""
-        running = os.path.exists(f"{self._root}/{name}/{SOCKET}") and self._existing_directory(name).is_locked()
+        running = os.path.exists(f"{self._root}/{name}/{SOCKET}") and self._index.existing(name).is_locked()
         return running and self._filesystems.has_free_space(name)
 
     def is_littered(self, name: str) -> bool:
         return self._filesystems.is_littered(name)
 
-    def first_process(self, name: str) -> int | None:
-        return find_init_process(self._cgroups.payload_processes(self._warm.container_of(name)))
-
-    def command_processes(self, name: str) -> set[int]:
-        if self._warm.runner_pid_of(name):  # the command runner outlives the command
-            return super().command_processes(name)
-        return set(filter(_is_command, self._cgroups.payload_processes(name)))
-
     def _set_up(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
         if spec.within:
             for name, content in guest_files(spec).items():
                 directory.write_in_place(name, content)
-            directory.write_directives(self.directives(spec))
+            directory.write_directives(self.launches.directives(spec))
             return
         try:
             if self._joiner.creates_groups(spec):
@@ -261,7 +256,7 @@ class LxcRuntime(Runtime):
         with suppress(FileExistsError):  # left by the directory's previous container
             os.mkfifo(paths.ready, 0o600)
         directory.write_in_place("config", config.text(with_groups_launcher(spec), paths, self._host).encode())
-        directory.write_directives(self.directives(spec))
+        directory.write_directives(self.launches.directives(spec))
 
     def template_unsupported_reason(self, spec: ContainerSpec) -> str:
         if self._cgroups.layout.has_v1 and not self._joiner.has_library:
@@ -272,137 +267,25 @@ class LxcRuntime(Runtime):
 
     async def make_template(self, spec: ContainerSpec) -> template.LxcTemplate:
         await self.prepare(spec)
-        directory = self._directory(spec.name)
+        directory = self._index.directory(spec.name)
         prepared = template.PreparedContainer(
             spec,
             directory.path,
             self._filesystems.staging.directory_of(spec.name),
             self._locks / f".{spec.name}",
-            self.directives(spec),
+            self.launches.directives(spec),
             *self._command(spec, directory),
             has_groups=not self._joiner.creates_groups(spec),
         )
         return template.LxcTemplate(prepared, self._cgroups)
 
-    def directives(self, spec: ContainerSpec) -> list[tuple[str, object]]:
-        """Return the directives for the supervisor of a container, or of a task in a warm container."""
-        directives: list[tuple[str, object]] = [
-            ("kind", "lxc"),
-            ("start_timeout_ms", int(START_TIMEOUT_S * 1000)),
-            *supervisor_options(spec),
-            ("owner", spec.command_host_ids[0]),
-            ("native", int(_is_native(spec) and not spec.within)),
-            ("guest", self._warm.runner_pid_of(spec.name)),
-            ("first", int(self._joiner.runs_as_init(spec))),
-            ("writer", int(spec.session is not None and bool(spec.session.stdout))),
-        ]
-        if spec.session is not None and spec.session.label:
-            directives += [("label", spec.session.label), ("label_fd", 2 if spec.session.has_separate_stderr else 1)]
-        if spec.within:
-            directives += [("containers", self._root), ("within", spec.within)]
-        if spec.session is not None and spec.within:
-            groups = spec.session.gid, *spec.session.groups
-            directives += [("groups", ",".join(map(str, groups))), ("steps", self._steps_of(spec.within))]
-        directives += self._cgroups.supervisor_directives(spec.within or spec.name)
-        directives += self._joiner.directives(spec)
-        if self._supervisors is not None:
-            directives.append(("join", self._supervisors))
-        return directives
-
     def _command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
-        """Return the command and environment for the supervisor.
-
-        The empty PATH hides newuidmap. If LXC finds it, LXC uses it even as root and then requires /etc/subuid. Root
-        can write the id maps without either.
-        """
-        command = [self._lxc_execute, "-q", "-P", str(self._root), "-n", spec.name]
-        command += ["-f", f"{directory.path}/config", "-o", f"{directory.path}/lxc.log", "-l", "ERROR"]
-        if spec.login is not None:
-            # Without a root file system, lxc-execute stops the propagation of all mounts in the namespace that it
-            # starts in. That must not be the host's.
-            command = [str(self._files.launcher), "apart", *command]
-        if spec.session is not None and spec.session.stdout and self._files.launcher is not None:
-            join = f"{self._supervisors}/cgroup.procs" if self._supervisors is not None else ""
-            command = [*launcher.writer_prefix(self._files.launcher, spec.session, join), *command]
-        if spec.name.startswith(PREFIX):
-            command = [str(self._files.launcher), "listen", SOCKET, *command]
-        return command + config.arguments(with_groups_launcher(spec)), {
-            "PATH": str(self._files.empty),
-            **self._joiner.variables(spec),
-        }
+        return self.launches.command(spec, directory)
 
     def _supervise(self, spec: ContainerSpec, directory: ContainerDirectory) -> supervisor.SpawnedSupervisor:
         if not self._warm.runner_pid_of(spec.name):
             return super()._supervise(spec, directory)
         return supervisor.spawn([*self._program, "--guest", str(directory.path)], directory, {})
-
-    def _verify(self, spec: ContainerSpec) -> str | None:
-        """Verify that LXC placed the container in every cgroup that has limits and applied its rlimits.
-
-        If the supervisor created the groups, it has already verified the limits, and join.c starts nothing that has not
-        joined them.
-        """
-        expected = rlimits(spec, self._host.open_files_max)
-        if problem := None if self._joiner.creates_groups(spec) else self._find_unenforced_limit(spec):
-            return problem
-        if expected in self._verified_rlimits:
-            return None
-        pids = self._cgroups.payload_processes(spec.name)
-        if spec.session is not None:  # the command may already have applied the limits of the submitting shell
-            pids = {pid for pid in pids if not _is_command(pid)}
-        problem = next(filter(None, (find_rlimit_mismatch(expected, pid) for pid in pids)), None)
-        if pids and not problem and len(self._verified_rlimits) < VERIFIED_RLIMITS_MAX:
-            self._verified_rlimits.add(expected)
-        return problem
-
-    def _find_unenforced_limit(self, spec: ContainerSpec) -> str | None:
-        limits = group_limits(spec)
-        if controller := self._cgroups.find_missing_controller(spec.name, limits, CONTAINER_GROUP):
-            return f"LXC did not place it in the {controller} cgroup, so its limit would not be enforced"
-        return self._cgroups.find_mismatch(spec.name, limits)
-
-    def _change(self, old: ContainerSpec, new: ContainerSpec) -> None:
-        before, after, container = group_limits(old), group_limits(new), self._warm.container_of(old.name)
-        self._warm.retire(old.name)
-        try:
-            self._cgroups.update(container, before, after)
-        except CgroupError as error:
-            raise UpdateError(old.name, str(error)) from error
-        try:
-            if new.limits.rlimits != old.limits.rlimits:  # otherwise processes keep the limits that they have set
-                self._change_rlimits(new)
-            self._change_score(old, new)
-        except (OSError, ValueError) as error:
-            self._change_rlimits(old)
-            self._cgroups.update(container, after, before)
-            raise UpdateError(old.name, f"cannot set rlimits: {error}") from error
-
-    def _change_rlimits(self, spec: ContainerSpec) -> None:
-        """Set the rlimits of all processes.
-
-        Repeat until none differs, because new processes can inherit the old limits.
-        """
-        expected = rlimits(spec, self._host.open_files_max)
-        for _ in range(RLIMIT_ROUNDS_MAX):
-            pids = self._cgroups.payload_processes(self._warm.container_of(spec.name))
-            outdated = [pid for pid in pids if find_rlimit_mismatch(expected, pid)]
-            if not outdated:
-                return
-            set_rlimits(expected, outdated)
-
-    def _change_score(self, old: ContainerSpec, new: ContainerSpec) -> None:
-        """Change the OOM score of all processes, and in the configuration, which LXC applies to processes that
-        attach.
-        """
-        if old.oom_score == new.oom_score:
-            return
-        container = self._warm.container_of(old.name)
-        directory = self._existing_directory(container)
-        text = (directory.path / "config").read_text()
-        directory.write("config", text.replace(config.oom_score_line(old), config.oom_score_line(new)).encode())
-        for _ in range(RLIMIT_ROUNDS_MAX):
-            if not update_oom_scores(self._cgroups.payload_processes(container), old.oom_score, new.oom_score):
-                return
 
     def _explain(self, directory: ContainerDirectory, exit_: Exit) -> Exit:
         if exit_.exit_code == exec_failure.NOT_EXECUTED:
@@ -412,118 +295,6 @@ class LxcRuntime(Runtime):
         spec = directory.spec()
         reason = exec_failure.start_error(directory.path / "lxc.log", spec.sysctls if spec is not None else ())
         return replace(exit_, error=f"{exit_.error}: {reason}") if reason else exit_
-
-    def _sample(self, name: str) -> Usage:
-        usage = Usage(*self._cgroups.usage(self._warm.container_of(name)))
-        if not usage.pids:
-            raise ProcessLookupError(name)
-        if self._warm.runner_pid_of(name):
-            return replace(usage, cpu_ns=max(0, usage.cpu_ns - self._existing_directory(name).previous_cpu_ns()))
-        return usage
-
-    async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
-        amounts = await super().disk_usage(files=files)
-        return {name: amount + amounts.get(self._warm.occupied_container(name), 0) for name, amount in amounts.items()}
-
-    def _demand(self, name: str) -> Demand:
-        return read_demand(self._cgroups, self._warm.container_of(name))
-
-    def pressure(self) -> Pressure | None:
-        unified = self._cgroups.layout.unified
-        return read_pressure(unified.mount / self._cgroups.root, ".pressure") if unified is not None else None
-
-    async def freeze(self, name: str) -> None:
-        await self._set_frozen(name, True)
-
-    async def thaw(self, name: str) -> None:
-        await self._set_frozen(name, False)
-
-    async def _set_frozen(self, name: str, frozen: bool) -> None:
-        """Freeze or thaw a container. A process in a system call freezes as soon as the call can be interrupted."""
-        directory, container = self._existing_directory(name), self._warm.container_of(name)
-        if not directory.is_locked() or directory.started_unix_s() is None:
-            raise FreezeError(name, "it is not running")
-        try:
-            with trio.fail_after(FREEZE_TIMEOUT_S):
-                self._cgroups.freeze(container, frozen)
-                while self._cgroups.is_frozen(container) != frozen:  # noqa: ASYNC110
-                    await trio.sleep(FREEZE_POLL_S)
-        except trio.TooSlowError:
-            self._cgroups.freeze(container, False)
-            raise FreezeError(name, f"it did not freeze within {FREEZE_TIMEOUT_S:g} s and continues to run") from None
-        except (OSError, CgroupError) as error:
-            raise FreezeError(name, str(error)) from error
-
-    def is_frozen(self, name: str) -> bool:
-        try:
-            return self._cgroups.is_frozen(self._warm.container_of(name))
-        except (OSError, CgroupError):
-            return False
-
-    def steps_path(self, name: str) -> Path | None:
-        path = f"{self._root}/{name}/{steps.STEPS}"  # saved here on exit from a warm container
-        if not os.path.exists(path):
-            path = self._steps_of(self._warm.occupied_container(name) or name)
-        try:
-            return Path(path) if os.lstat(path).st_size else None
-        except OSError:
-            return None
-
-    def _steps_of(self, container: str) -> str:
-        return f"{self._root}/{container}/fs/delta{launcher.JOB_DIRECTORY}/{steps.STEPS}"
-
-    def image_roots(self, name: str) -> tuple[Path, ...]:
-        spec = self._existing_directory(name).spec()
-        if spec is None:
-            raise EnterError(name, "it is not running")
-        return _image_roots(spec)
-
-    def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
-        return self._attach_command(name, None, tty=tty)
-
-    def attach_command_as(self, name: str, user: AttachUser, *, tty: bool = False) -> AttachCommand:
-        return self._attach_command(name, user, tty=tty)
-
-    def adopt_process(self, name: str, pid: int) -> int | None:
-        directory, spec, first = self._open_for_entry(name)
-        if not pid:  # writing 0 would move the agent
-            raise EnterError(name, "the process is outside the agent's PID namespace")
-        for group in self._cgroups.directories(directory.name):
-            (group / PAYLOAD / CONTAINER_GROUP / "cgroup.procs").write_text(str(pid))
-        return None if spec.login is None else open_pidfd(first)
-
-    def _open_for_entry(self, name: str) -> tuple[ContainerDirectory, ContainerSpec, int]:
-        """Return the directory of the container that runs a task, the task's spec and the container's first process."""
-        container = self._warm.container_of(name)
-        directory, spec = self._existing_directory(container), self._existing_directory(name).spec()
-        first = self.first_process(container)
-        if spec is None or first is None:
-            raise EnterError(name, "it is not running")
-        if self.is_frozen(name):
-            raise EnterError(name, "it is frozen. Retry after its backup if one is running, or else run `fofoca thaw`")
-        self._warm.retire(name)
-        prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
-        return directory, spec, first
-
-    def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
-        directory, spec, first = self._open_for_entry(name)
-        container, spec = directory.name, spec if other is None else _as_user(spec, other)
-        workdir = spec.workdir if spec.session is None else "/"  # the launcher changes directory as the user
-        variables = self._joiner.environment(container, workdir, spec.command_host_ids[0])
-        command = [*self._program, "--native"] if _is_native(spec) else [*self._program, "--with"] if variables else []
-        command += [*variables, *self._attach, "-n", container]
-        command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
-        files = (sys.executable, "-I", "-S", str(COPY_HELPER), str(first), f"{self._cgroups.root}/{container}/")
-        if spec.session is not None:
-            ids = ":".join(map(str, (spec.session.uid, spec.session.gid, *spec.session.groups)))
-            return AttachCommand(
-                (*command, "--clear-env", "--", launcher.PROGRAM, "enter", launcher.SESSION_FILE), (*files, ids)
-            )
-        user = with_groups_launcher(spec).user
-        command += ["--clear-env", "-u", str(user[0]), "-g", str(user[1])]
-        for key, value in {"PATH": DEFAULT_PATH, **({"TERM": "xterm"} if tty else {}), **dict(spec.env)}.items():
-            command += ["-v", f"{key}={value}"]
-        return AttachCommand((*command, "--", *groups_prefix(spec)), (*files, "0:0"))
 
     async def _check_started(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
         self._reap_prewarm_processes()
@@ -552,9 +323,7 @@ class LxcRuntime(Runtime):
         (self._locks / f".{name}").unlink(missing_ok=True)
 
     def _recover(self) -> list[RecoveredContainer]:
-        for pid in find_by_command_prefix(self._attach):
-            if not is_child_of(pid, Path(session_holder.__file__).name):
-                kill_tree(pid)  # its client was lost with the previous agent
+        self.access.kill_orphans()
         containers = super()._recover()
         for spec in filter(None, (each.spec for each in containers)):
             self._shared_networks.register(spec)
@@ -593,34 +362,3 @@ class LxcRuntime(Runtime):
         with suppress(OSError):
             os.removedirs(self._locks)
         self._files.remove()
-
-
-def _is_native(spec: ContainerSpec) -> bool:
-    """Return whether 32-bit system calls are blocked for the container.
-
-    They are not if an operator's seccomp filter decides what is allowed, or for a host user, who can also make them on
-    the host.
-    """
-    return spec.privileges.seccomp is None and spec.session is None
-
-
-def _is_command(pid: int) -> bool:
-    """Return whether a process in a container belongs to the command, as opposed to LXC's setup and init process."""
-    try:
-        return Path(f"/proc/{pid}/comm").read_bytes() != b"lxc-execute\n"
-    except OSError:  # it has exited
-        return False
-
-
-def _image_roots(spec: ContainerSpec) -> tuple[Path, ...]:
-    """Return a container's images. Raises EnterError if the container has access to the files of a host account."""
-    if spec.rootfs is None or spec.session is not None or spec.host_folders is not None:
-        raise EnterError(spec.name, NO_OTHER_USER)
-    return (spec.rootfs, *spec.bases)
-
-
-def _as_user(spec: ContainerSpec, user: AttachUser) -> ContainerSpec:
-    """Return the spec with another user. Supplementary groups need the launcher, which not all containers have."""
-    _image_roots(spec)
-    env = (*(each for each in spec.env if each[0] != "HOME"), ("HOME", user.home))
-    return replace(spec, user=(user.uid, user.gid), groups=user.groups if groups_prefix(spec) else (), env=env)

@@ -24,6 +24,7 @@ import trio
 from node.base import logs
 from node.base.host.process_tree import only_child
 from node.containers.runtime import launcher
+from node.containers.runtime.access import ProcessAccess
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import mounts
 from node.containers.runtime.lxc.login_mounts import OWN_QUEUES, SESSIONS
@@ -102,7 +103,8 @@ class ContainerOperations(Protocol):
     async def prepare(self, spec: ContainerSpec) -> None: ...
     async def start(self, spec: ContainerSpec) -> int: ...
     async def remove(self, name: str) -> None: ...
-    def first_process(self, name: str) -> int | None: ...
+    @property
+    def access(self) -> ProcessAccess: ...
     def is_reusable(self, name: str) -> bool: ...
     def is_littered(self, name: str) -> bool: ...
 
@@ -230,7 +232,7 @@ class WarmContainers:
         """
         with trio.move_on_after(RUNNER_TIMEOUT_S):
             while True:
-                runner_pid = only_child(self._runtime.first_process(name))
+                runner_pid = only_child(self._runtime.access.first_process(name))
                 if runner_pid is not None:
                     return runner_pid
                 await trio.sleep(POLL_INTERVAL_S)

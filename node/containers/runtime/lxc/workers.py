@@ -10,6 +10,7 @@ from typing import Protocol
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.lxc import exec_failure
+from node.containers.runtime.lxc.launch import Launches
 from node.containers.runtime.lxc.warm_containers import WarmContainers
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
@@ -29,7 +30,8 @@ def guest_files(spec: ContainerSpec) -> Mapping[str, bytes]:
 class ContainerSource(Protocol):
     """The methods of the runtime that its workers need."""
 
-    def directives(self, spec: ContainerSpec) -> Directives: ...
+    launches: Launches
+
     def template_unsupported_reason(self, spec: ContainerSpec) -> str: ...
     async def make_template(self, spec: ContainerSpec) -> Template: ...
 
@@ -62,7 +64,7 @@ class LxcWorkers(Workers):
     async def enter(self, spec: ContainerSpec) -> Directives:
         if not spec.reuse or not await self._warm.enter(spec, short=True):
             raise UnsupportedError("lxc", ("reuse",))
-        return self._runtime.directives(replace(spec, within=self._warm.container_of(spec.name)))
+        return self._runtime.launches.directives(replace(spec, within=self._warm.container_of(spec.name)))
 
     def record_run(self, name: str, ran_s: float, next_poll_s: float) -> None:
         self._warm.record_run(name, ran_s, next_poll_s)

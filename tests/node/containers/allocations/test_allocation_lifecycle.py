@@ -183,7 +183,7 @@ async def test_frozen_condition_is_reported_again_after_agent_restart(
         runner = disk.create_runner(first)
         runner.start(held)
         await trio.sleep(5)
-        await disk.runtime.freeze(str(ALLOCATION_ID))
+        await disk.runtime.freezer.freeze(str(ALLOCATION_ID))
         runner.conditions.set_frozen(str(ALLOCATION_ID), True)
         assert disk.conditions == [Condition(frozen=True)]
         first.cancel_scope.cancel()

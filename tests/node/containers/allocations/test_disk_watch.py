@@ -83,7 +83,8 @@ async def test_slow_measurement_is_repeated_early_only_if_disk_keeps_filling(
     disk, measurements = Disk(), []
     disk.free_bytes = 800 * MIB
     nursery.start_soon(
-        DiskWatch(SimpleNamespace(disk_usage=slow_usage), tmp_path, 1 << 30, disk).run, measurements.append
+        DiskWatch(SimpleNamespace(meter=SimpleNamespace(disk_usage=slow_usage)), tmp_path, 1 << 30, disk).run,
+        measurements.append,
     )
     await trio.sleep(2)
     disk.free_bytes = 700 * MIB

@@ -23,6 +23,7 @@ class Containers:
 
     def __init__(self) -> None:
         self.frozen = False
+        self.freezer = self
         self.known = True
         self.fails = 0
         self.log: list[str] = []

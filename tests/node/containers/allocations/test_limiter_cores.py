@@ -33,7 +33,9 @@ class Bench:
 
     def restart_agent(self) -> None:
         self.pool = CorePool(self.directory / "cores.json", HOST_CORES, 7)
-        self.limiter = Limiter(LimitPolicy(), self.pool, self.runtime.features, self.runtime.update, cpu_milli=8000)
+        self.limiter = Limiter(
+            LimitPolicy(), self.pool, self.runtime.features, self.runtime.limits.update, cpu_milli=8000
+        )
 
     async def start(self, name: str, limits: Limits, **fields: Any) -> ContainerSpec:
         spec = await self.limiter.add(

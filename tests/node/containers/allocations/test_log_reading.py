@@ -29,6 +29,7 @@ class Writer:
     """A fake runtime whose container wrote 100 bytes. It records the calls of `await_reader`."""
 
     def __init__(self) -> None:
+        self.output = self
         self.awaits: list[tuple[int, float]] = []
 
     def read_log(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:

@@ -24,6 +24,7 @@ class Logs:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self.output = self
 
     def write(self, name: str, stream: Stream, *pieces: tuple[int, bytes]) -> None:
         (self.root / name).mkdir(parents=True, exist_ok=True)

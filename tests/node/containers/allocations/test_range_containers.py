@@ -270,8 +270,8 @@ async def test_long_running_task_can_be_entered_and_stopped_after_its_range_is_g
     node.runner.start(allocation)
     await until(lambda: node.started and (node.directory / "data/ready").exists() and not node.runner._removing)
     assert node.addresses == 1
-    assert node.runtime.usage()[str(allocation.id)].pids >= 1
-    enter = node.runtime.attach_command(str(allocation.id)).command
+    assert node.runtime.meter.usage()[str(allocation.id)].pids >= 1
+    enter = node.runtime.access.attach_command(str(allocation.id)).command
     entered = await trio.run_process([*enter, "sh", "-c", "echo $HOSTNAME $FOFOCA_TASK_INDEX"], capture_stdout=True)
     assert entered.stdout == f"job{JOB}-3 3\n".encode()
     node.runner.stop(allocation.id, 60, "cancelled")

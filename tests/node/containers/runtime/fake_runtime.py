@@ -87,6 +87,7 @@ class FakeRuntime:
     def __init__(self, host: FakeHost | None = None, clock: Callable[[], float] = trio.current_time) -> None:
         self.host = host or FakeHost()
         self._clock = clock
+        self.output = self.meter = self.access = self.freezer = self.limits = self
 
     @property
     def name(self) -> str:

@@ -23,5 +23,5 @@ async def test_home_variable_defaults_to_home_of_running_user(program: tuple[str
         await runtime.start(spec)
         with trio.fail_after(20):
             await runtime.wait(name)
-        assert runtime.read_log(name, "stdout", 0, 100).data.decode() == f"{home}\n"
+        assert runtime.output.read_log(name, "stdout", 0, 100).data.decode() == f"{home}\n"
     await runtime.purge()

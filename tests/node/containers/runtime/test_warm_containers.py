@@ -26,6 +26,9 @@ class FakeContainerFactory:
     peak_concurrent: int = 0
     removed: list[str] = field(default_factory=list)
 
+    def __post_init__(self) -> None:
+        self.access = self
+
     async def reserve(self, spec: ContainerSpec) -> None:
         await trio.lowlevel.checkpoint()
 

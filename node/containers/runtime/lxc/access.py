@@ -1,0 +1,123 @@
+"""Find and enter the processes of LXC containers."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from node.base.host.cgroups import PAYLOAD
+from node.base.host.pidfds import open_pidfd
+from node.base.host.process_tree import find_by_command_prefix, find_init_process, is_child_of, kill_tree
+from node.containers.runtime import launcher, session_holder
+from node.containers.runtime.access import Freezer, ProcessAccess
+from node.containers.runtime.directory import ContainerDirectory
+from node.containers.runtime.directory_pool import prevent_layer_reuse
+from node.containers.runtime.errors import NO_OTHER_USER, EnterError
+from node.containers.runtime.lxc.launch import is_native
+from node.containers.runtime.lxc.parts import LxcParts
+from node.containers.runtime.lxc.paths import CONTAINER_GROUP
+from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with_groups_launcher
+from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, AttachUser
+from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
+
+
+class LxcAccess(ProcessAccess):
+    def __init__(self, parts: LxcParts, freezer: Freezer) -> None:
+        super().__init__(parts.index, "lxc")
+        self._program = parts.program
+        self._cgroups = parts.cgroups
+        self._joiner = parts.joiner
+        self._warm = parts.warm
+        self._freezer = freezer
+        self._attach = (shutil.which("lxc-attach") or "/usr/bin/lxc-attach", "-q", "-P", str(parts.index.root))
+
+    def kill_orphans(self) -> None:
+        """Kill the attached commands that a previous agent left behind."""
+        for pid in find_by_command_prefix(self._attach):
+            if not is_child_of(pid, Path(session_holder.__file__).name):
+                kill_tree(pid)  # its client was lost with the previous agent
+
+    def first_process(self, name: str) -> int | None:
+        return find_init_process(self._cgroups.payload_processes(self._warm.container_of(name)))
+
+    def command_processes(self, name: str) -> set[int]:
+        if self._warm.runner_pid_of(name):  # the command runner outlives the command
+            return super().command_processes(name)
+        return set(filter(is_command, self._cgroups.payload_processes(name)))
+
+    def image_roots(self, name: str) -> tuple[Path, ...]:
+        spec = self._index.existing(name).spec()
+        if spec is None:
+            raise EnterError(name, "it is not running")
+        return _image_roots(spec)
+
+    def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
+        return self._attach_command(name, None, tty=tty)
+
+    def attach_command_as(self, name: str, user: AttachUser, *, tty: bool = False) -> AttachCommand:
+        return self._attach_command(name, user, tty=tty)
+
+    def adopt_process(self, name: str, pid: int) -> int | None:
+        directory, spec, first = self._open_for_entry(name)
+        if not pid:  # writing 0 would move the agent
+            raise EnterError(name, "the process is outside the agent's PID namespace")
+        for group in self._cgroups.directories(directory.name):
+            (group / PAYLOAD / CONTAINER_GROUP / "cgroup.procs").write_text(str(pid))
+        return None if spec.login is None else open_pidfd(first)
+
+    def _open_for_entry(self, name: str) -> tuple[ContainerDirectory, ContainerSpec, int]:
+        """Return the directory of the container that runs a task, the task's spec and the container's first process."""
+        container = self._warm.container_of(name)
+        directory, spec = self._index.existing(container), self._index.existing(name).spec()
+        first = self.first_process(container)
+        if spec is None or first is None:
+            raise EnterError(name, "it is not running")
+        if self._freezer.is_frozen(name):
+            raise EnterError(name, "it is frozen. Retry after its backup if one is running, or else run `fofoca thaw`")
+        self._warm.retire(name)
+        prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
+        return directory, spec, first
+
+    def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
+        directory, spec, first = self._open_for_entry(name)
+        container, spec = directory.name, spec if other is None else _as_user(spec, other)
+        workdir = spec.workdir if spec.session is None else "/"  # the launcher changes directory as the user
+        variables = self._joiner.environment(container, workdir, spec.command_host_ids[0])
+        command = [*self._program, "--native"] if is_native(spec) else [*self._program, "--with"] if variables else []
+        command += [*variables, *self._attach, "-n", container]
+        command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
+        files = (sys.executable, "-I", "-S", str(COPY_HELPER), str(first), f"{self._cgroups.root}/{container}/")
+        if spec.session is not None:
+            ids = ":".join(map(str, (spec.session.uid, spec.session.gid, *spec.session.groups)))
+            return AttachCommand(
+                (*command, "--clear-env", "--", launcher.PROGRAM, "enter", launcher.SESSION_FILE), (*files, ids)
+            )
+        user = with_groups_launcher(spec).user
+        command += ["--clear-env", "-u", str(user[0]), "-g", str(user[1])]
+        for key, value in {"PATH": DEFAULT_PATH, **({"TERM": "xterm"} if tty else {}), **dict(spec.env)}.items():
+            command += ["-v", f"{key}={value}"]
+        return AttachCommand((*command, "--", *groups_prefix(spec)), (*files, "0:0"))
+
+
+def is_command(pid: int) -> bool:
+    """Return whether a process in a container belongs to the command, as opposed to LXC's setup and init process."""
+    try:
+        return Path(f"/proc/{pid}/comm").read_bytes() != b"lxc-execute\n"
+    except OSError:  # it has exited
+        return False
+
+
+def _image_roots(spec: ContainerSpec) -> tuple[Path, ...]:
+    """Return a container's images. Raises EnterError if the container has access to the files of a host account."""
+    if spec.rootfs is None or spec.session is not None or spec.host_folders is not None:
+        raise EnterError(spec.name, NO_OTHER_USER)
+    return (spec.rootfs, *spec.bases)
+
+
+def _as_user(spec: ContainerSpec, user: AttachUser) -> ContainerSpec:
+    """Return the spec with another user. Supplementary groups need the launcher, which not all containers have."""
+    _image_roots(spec)
+    env = (*(each for each in spec.env if each[0] != "HOME"), ("HOME", user.home))
+    return replace(spec, user=(user.uid, user.gid), groups=user.groups if groups_prefix(spec) else (), env=env)

@@ -1,0 +1,84 @@
+"""Build the directives and the command with which a supervisor starts an LXC container."""
+
+from __future__ import annotations
+
+from node.containers.runtime import launcher
+from node.containers.runtime.directives import (
+    supervisor_options,
+)
+from node.containers.runtime.directory import ContainerDirectory
+from node.containers.runtime.lxc import config
+from node.containers.runtime.lxc.output import steps_file
+from node.containers.runtime.lxc.parts import LxcParts
+from node.containers.runtime.lxc.supplementary_groups import with_groups_launcher
+from node.containers.runtime.lxc.warm_containers import PREFIX, SOCKET
+from node.containers.runtime.spec import ContainerSpec
+
+START_TIMEOUT_S = 30.0
+
+
+class Launches:
+    def __init__(self, parts: LxcParts, lxc_execute: str) -> None:
+        self._index = parts.index
+        self._cgroups = parts.cgroups
+        self._joiner = parts.joiner
+        self._warm = parts.warm
+        self._files = parts.files
+        self._lxc_execute = lxc_execute
+        self._supervisors = self._cgroups.supervisor_group()
+
+    def directives(self, spec: ContainerSpec) -> list[tuple[str, object]]:
+        """Return the directives for the supervisor of a container, or of a task in a warm container."""
+        directives: list[tuple[str, object]] = [
+            ("kind", "lxc"),
+            ("start_timeout_ms", int(START_TIMEOUT_S * 1000)),
+            *supervisor_options(spec),
+            ("owner", spec.command_host_ids[0]),
+            ("native", int(is_native(spec) and not spec.within)),
+            ("guest", self._warm.runner_pid_of(spec.name)),
+            ("first", int(self._joiner.runs_as_init(spec))),
+            ("writer", int(spec.session is not None and bool(spec.session.stdout))),
+        ]
+        if spec.session is not None and spec.session.label:
+            directives += [("label", spec.session.label), ("label_fd", 2 if spec.session.has_separate_stderr else 1)]
+        if spec.within:
+            directives += [("containers", self._index.root), ("within", spec.within)]
+        if spec.session is not None and spec.within:
+            groups = spec.session.gid, *spec.session.groups
+            directives += [("groups", ",".join(map(str, groups))), ("steps", steps_file(self._index.root, spec.within))]
+        directives += self._cgroups.supervisor_directives(spec.within or spec.name)
+        directives += self._joiner.directives(spec)
+        if self._supervisors is not None:
+            directives.append(("join", self._supervisors))
+        return directives
+
+    def command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
+        """Return the command and environment for the supervisor.
+
+        The empty PATH hides newuidmap. If LXC finds it, LXC uses it even as root and then requires /etc/subuid. Root
+        can write the id maps without either.
+        """
+        command = [self._lxc_execute, "-q", "-P", str(self._index.root), "-n", spec.name]
+        command += ["-f", f"{directory.path}/config", "-o", f"{directory.path}/lxc.log", "-l", "ERROR"]
+        if spec.login is not None:
+            # Without a root file system, lxc-execute stops the propagation of all mounts in the namespace that it
+            # starts in. That must not be the host's.
+            command = [str(self._files.launcher), "apart", *command]
+        if spec.session is not None and spec.session.stdout and self._files.launcher is not None:
+            join = f"{self._supervisors}/cgroup.procs" if self._supervisors is not None else ""
+            command = [*launcher.writer_prefix(self._files.launcher, spec.session, join), *command]
+        if spec.name.startswith(PREFIX):
+            command = [str(self._files.launcher), "listen", SOCKET, *command]
+        return command + config.arguments(with_groups_launcher(spec)), {
+            "PATH": str(self._files.empty),
+            **self._joiner.variables(spec),
+        }
+
+
+def is_native(spec: ContainerSpec) -> bool:
+    """Return whether 32-bit system calls are blocked for the container.
+
+    They are not if an operator's seccomp filter decides what is allowed, or for a host user, who can also make them on
+    the host.
+    """
+    return spec.privileges.seccomp is None and spec.session is None
