@@ -91,7 +91,7 @@ class Disk:
             work=WorkDirectories(self.directory / "work", files, peers, layers, mounted=False),
             credentials=TaskCredentials(self.directory / "tasks/task.sock", mounted=False),
             grants=Grants(self.allowances, JobSecrets(None), SecretFiles(self.directory / "secrets")),
-            limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.update),
+            limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.limits.update),
             devices=DeviceGrants(DevicePool(self.directory / "devices", DEVICES), handle.features),
             settings=settings or RuntimeSettings(),
             offered=OfferedResources(4000, 1 << 30),
