@@ -111,7 +111,6 @@ class TestNewCluster:
 
 
 def test_rolling_package_upgrade_keeps_tasks_running(boot) -> None:
-    """The previous release gets only jobs in images, because its batch scripts unmount the host's file systems."""
     hosts = boot(3, PREVIOUS)
     first = hosts[0]
     on_each(hosts, lambda host: type_from_guide(host, "apt install ./fofoca_*.deb"))

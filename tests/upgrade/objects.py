@@ -36,7 +36,7 @@ services:
 volumes: {data: {external: true}}
 secrets: {open: {file: ./word}, shared: {file: ./word}, stored: {external: true}}
 """
-"""A project with the options that release cf70c6c stored in labels, variables and constraints."""
+"""A project with the options that release 0.4 stored in labels, variables and constraints."""
 INSPECT_DB = "cd /run/secrets; stat -c '%a %g' open shared; cat stored; grep -c database /etc/hosts"
 
 
@@ -50,14 +50,12 @@ class Objects:
         self.new_cli = CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana})
         self._refused_tokens: list[str] = []
         self.before: dict[str, object] = {}
-        self.may_be_replaced = {"shop-everywhere"}
-        """A controller of the previous release replaces a global service's instance on a node whose agent restarts."""
 
     def create(self) -> None:
         lab = self._lab
         for name, fields in (SETTINGS | released.reservation(self._code)).items():
             lab.client("n2").put(f"/v1/settings/{name}", fields)
-        for create in (self._create_second, self._create_third, self._create_fourth)[: self._age]:
+        for create in (self._create_second, self._create_third, self._create_fourth, self._create_fifth)[: self._age]:
             create()
         self._visits = self._visit_site()
         self.record()
@@ -79,6 +77,10 @@ class Objects:
         self.old_cli.ok("container", "start", "box")
         self._lab.old_fofoca.ok("user", "suspend", "bob")
         self._refused_tokens.append(self._lab.bob)
+
+    def _create_fifth(self) -> None:
+        self._lab.client("n2").put("/v1/settings/policy/default", {"isolate_projects": False})
+        self._deploy("n3", "with-api", security={"api_access": True})
 
     def add(self, node: str, name: str) -> None:
         """Create more objects through an upgraded node, which all nodes must then have, even after a rollback."""
@@ -131,12 +133,12 @@ class Objects:
             seen["volumes"] = rows(ana, "volumes", "name", "node")
         if self._age >= 3:
             seen["secrets"] = rows(ana, "secrets", "name")
+        if self._age >= 4:
+            seen["projects"] = rows(ana, "projects", "name", "version")
         return seen
 
     def _instances(self, node: str, name: str) -> list[object]:
         service = self._lab.client(node, self._lab.ana).get(f"/v1/services/{name}").json()
-        if name in self.may_be_replaced:
-            return [service["state"], len(service["instances"])]
         tasks = [(each["job"], self._lab.job(node, each["job"])["tasks"][0]) for each in service["instances"]]
         return [service["state"], *sorted([job, task["state"], task["node"], task["attempt"]] for job, task in tasks)]
 

@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.slow, NEEDS_LXC]
         pytest.param(COMMITS[0], False, id=COMMITS[0][:7]),
         pytest.param(COMMITS[1], False, id=COMMITS[1][:7]),
         pytest.param(COMMITS[2], True, id=f"{COMMITS[2][:7]} with HA", marks=NEEDS_ETCD),
+        pytest.param(COMMITS[3], True, id=f"{COMMITS[3][:7]} with HA", marks=NEEDS_ETCD),
     ],
     indirect=["released_code"],
 )

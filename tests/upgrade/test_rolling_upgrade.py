@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from scheduler.model.cluster_version import CURRENT, PREVIOUS
@@ -11,11 +9,8 @@ from tests.end_to_end.command_line import eventually
 from tests.upgrade import released
 from tests.upgrade.checks import NEEDS_ETCD, NEEDS_LXC, BusyCluster, busy_cluster
 from tests.upgrade.mixed_lab import NODES
-from tests.upgrade.objects import SMALL
 
 pytestmark = [pytest.mark.slow, NEEDS_LXC]
-NEWER_FEATURE = ("service", "deploy", "labelled", *SMALL, "--job-label", "fofoca.mode=global")
-"""The previous release would take this plain label for an option."""
 
 
 @pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])
@@ -32,7 +27,7 @@ def test_upgrade_and_rollback_lose_and_restart_nothing(released_code, tmp_path, 
 def upgrade_first_node(cluster: BusyCluster) -> None:
     lab, (first, second, third) = cluster.lab, NODES
     array = cluster.start_ranges(first)
-    (Path(lab.node(first).data) / "hold-version").touch()
+    lab.old_fofoca.ok("cluster", "version", "--hold")
     cluster.run_present_on(first)
 
     assert cluster.version(first)["blockers"] == {second: "not_upgraded", third: "not_upgraded"}
@@ -42,9 +37,7 @@ def upgrade_first_node(cluster: BusyCluster) -> None:
     cluster.check_command_line(first)
     cluster.check_command_line(second)
     cluster.objects.add(first, "mixed")
-    refusal = cluster.objects.new_cli(*NEWER_FEATURE, "--node-api", lab.url(first), "--", "sleep", "1000")
-    assert refusal.code
-    assert f"it needs cluster version {CURRENT}" in refusal.err
+    cluster.objects.compose(cluster.objects.new_cli, "up")  # Features of the previous release stay available.
 
 
 def upgrade_all_nodes_under_hold(cluster: BusyCluster) -> None:
@@ -69,8 +62,6 @@ def upgrade_and_release(cluster: BusyCluster) -> None:
     cluster.lab.fofoca.ok("cluster", "version", "--release")
 
     eventually("the version rises", lambda: all(cluster.version(node)["active"] == CURRENT for node in NODES))
-    cluster.objects.new_cli.ok(*NEWER_FEATURE, "--", "sleep", "1000")
-    cluster.objects.may_be_replaced.clear()
     cluster.objects.add("n2", "risen")
     cluster.lab.restart_together(NODES)  # The agents now load what they stored in the current formats.
     cluster.check()

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from scheduler.model.cluster_version import CURRENT, PREVIOUS, RELEASES
+from scheduler.model.cluster_version import CURRENT, PREVIOUS, RELEASES, release_name
 from tests.end_to_end.agents import START_TIMEOUT_S, Agents
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.upgrade import released
@@ -65,7 +65,7 @@ def test_new_cluster_has_the_current_version_at_once_and_excludes_the_previous_r
     stop(n2)
     start(n2, released_code)
     assert n2.returncode
-    assert f"has ledger version {CURRENT}" in n2.log()
+    assert f"its cluster has version {CURRENT}" in n2.log()
 
     shutil.rmtree(n2.data)
     n2.start()
@@ -104,7 +104,7 @@ def test_agent_refuses_to_join_older_agents_and_names_the_release_to_install(age
 
     assert n1.returncode
     assert (
-        f"the release on n2 is too old to run beside this one. Upgrade every host to release {RELEASES[PREVIOUS]}"
+        f"the release on n2 is too old to run beside this one. Upgrade every host to release {release_name(PREVIOUS)}"
         in n1.log()
     )
 
@@ -113,6 +113,23 @@ def test_agent_refuses_to_join_older_agents_and_names_the_release_to_install(age
     n2.start()  # An agent that was forgotten in the upgrade is excluded, and does not stop the upgraded one.
     eventually("n1 reports n2", lambda: version(n1)["excluded"] == ["n2"], 60)
     assert alive(n1) == ["n1"]
+
+
+@releases(released.PREVIOUS)
+def test_agent_refuses_to_join_a_cluster_whose_last_upgrade_is_unfinished(agents, released_code):
+    n1, n2 = agents["n1"], agents["n2"]
+    for agent in (n1, n2):
+        agent.data.mkdir(exist_ok=True)
+        (agent.data / "hold-version").touch()
+    start_all(agents, released_code)
+    stop(n1)
+
+    start(n1)
+
+    assert n1.returncode
+    assert f"its version has not risen to {PREVIOUS} yet" in n1.log()
+    start(n1, released_code)
+    assert version(n1)["active"] == version(n2)["active"] == PREVIOUS - 1
 
 
 def test_agent_refuses_the_data_directory_of_a_newer_cluster(tmp_path):
