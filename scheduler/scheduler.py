@@ -219,7 +219,7 @@ class Scheduler(Queries):
     def _on_objects_stored(self, fx: Effects, event: events.ObjectsStored) -> None:
         try:
             self.parts.object_tables[event.table].on_stored(fx, event.values)
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise BadMessage(f"Cannot decode the stored {event.table}: {error}.") from error
 
     @staticmethod

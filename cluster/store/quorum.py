@@ -1,8 +1,12 @@
 """Commit records to etcd, which a highly available cluster uses as the authority on its objects.
 
 Each function is a generator of steps. The caller executes a step against etcd and sends back its result, so an agent
-and the simulator run the same protocol. A change reads the key, decides on the basis of what it read, and is committed
-only if the key is still the same. Changes to one key are therefore linearizable.
+and the simulator run the same protocol. A transaction reads its keys, decides on the basis of what it read, and is
+committed only if the keys are still the same. Transactions are therefore linearizable.
+
+A decision can also depend on all objects of a kind, as when two services must not publish one port. Such transactions
+all write the kind's guard, which is one extra key. Of two concurrent ones, the second must therefore decide again. A
+node that did not write the guard last scans the kind first, because its replica may lack the latest changes.
 
 The read also shows that a quorum exists. If it fails, nothing was sent and the change has no effect. Only a failure
 between the read and the response to the commit leaves the outcome unknown.
@@ -14,12 +18,32 @@ import enum
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
-from cluster.store.replica import Record, Replica
+from cluster.store.replica import Record, Replica, successor
 
-ATTEMPTS_MAX = 20
+GUARDS = "guards"
+ATTEMPTS_MAX = 50
 BATCH_RECORDS = 40
 """The limit on records per transaction. etcd allows 128 operations by default."""
 BATCH_BYTES = 256 << 10
+
+
+class Change(NamedTuple):
+    """The change of one object within a transaction.
+
+    `decide`: returns the new record, or None to change nothing. It is called when the replica is up to date, and again
+    whenever another writer was faster. It does not see the other changes of its transaction.
+    `reads_kind`: whether `decide` depends on the other objects of the same kind.
+    """
+
+    key: str
+    decide: Callable[[], Record | None]
+    reads_kind: bool = False
+
+
+class Scan(NamedTuple):
+    """Read the records of one kind from a quorum. The result may omit those that an earlier scan has returned."""
+
+    kind: str
 
 
 class Read(NamedTuple):
@@ -61,30 +85,63 @@ class Outcome(enum.Enum):
     """The change may have been committed, or may be committed later."""
 
 
-Steps: TypeAlias = Generator[Read | Swap, Result, Outcome]
+Step: TypeAlias = Read | Scan | Swap
+Steps: TypeAlias = Generator[Step, Result, Outcome]
 Merge: TypeAlias = Callable[[Iterable[Record]], object]
 
 
-def commit(key: str, decide: Callable[[], Record | None], merge: Merge) -> Steps:
-    """Change one key. `merge` receives only committed records, and adds them to the local replica.
+def guards_of(changes: Iterable[Change]) -> dict[str, str]:
+    """Return the kinds on which some changes depend, by the keys of their guards."""
+    kinds = [change.key.partition("/")[0] for change in changes if change.reads_kind]
+    return {f"{GUARDS}/{kind}": kind for kind in kinds}
 
-    `decide` returns the new record, or None to change nothing. It is called when the replica is up to date, and again
-    whenever another writer was faster.
+
+def decide_all(changes: Iterable[Change]) -> dict[str, Record]:
+    """Return the new records of a transaction by key."""
+    records = [change.decide() for change in changes]
+    return {record.key: record for record in records if record is not None}
+
+
+def commit(changes: Sequence[Change], merge: Merge, own_guards: dict[str, Record], unix_s: float) -> Steps:
+    """Make all changes or none. `merge` receives only committed records, and adds them to the local replica.
+
+    `own_guards` has the guards that this replica's node wrote last, and is updated.
     """
-    result = yield Read((key,))
+    guards = guards_of(changes)
+    keys = (*(change.key for change in changes), *guards)
+    result = yield Read(keys)
     for _ in range(ATTEMPTS_MAX):
         if result.records is None:
             return Outcome.NO_QUORUM
-        merge(filter(None, old := result.records))
-        if (record := decide()) is None:
+        old = dict(zip(keys, result.records, strict=True))
+        merge(filter(None, old.values()))
+        for key, kind in guards.items():
+            if key not in own_guards or own_guards[key] != old[key]:
+                scanned = yield Scan(kind)
+                if scanned.records is None:
+                    return Outcome.NO_QUORUM
+                merge(filter(None, scanned.records))
+        decided = decide_all(changes)
+        if not decided:
             return Outcome.UNCHANGED
-        result = yield Swap((key,), old, (record,))
-        # An equal record can also be another writer's, but then it has the same effect.
-        if result.swapped or (result.uncertain and result.records == (record,)):
-            merge([record])
+        new_guards = {key: successor(key, old[key], b"\x01", unix_s) for key in guards}
+        new = old | decided | new_guards
+        result = yield Swap(keys, tuple(old.values()), tuple(new.values()))
+        if result.swapped:
+            merge([*decided.values(), *new_guards.values()])
+            own_guards.update(new_guards)
             return Outcome.COMMITTED
-        if result.records is None or result.uncertain:
+        if result.records is None:
             return Outcome.UNKNOWN
+        if result.uncertain:
+            stored = dict(zip(keys, result.records, strict=True))
+            # Equal records can also be another writer's, but then they have the same effect.
+            if all(stored[key] == record for key, record in decided.items()):
+                merge(filter(None, result.records))
+                return Outcome.COMMITTED
+            # One unchanged key proves that no earlier try was applied.
+            if all(stored[key] != old[key] for key in decided):
+                return Outcome.UNKNOWN
     return Outcome.CONTENDED
 
 

@@ -72,6 +72,7 @@ from node.ledger.witness import WitnessedLedger
 from node.network.bridges import NetworkError
 from node.peers.events.log import EventSink
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
+from node.store.maintenance import reencrypt
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
@@ -467,7 +468,7 @@ class Agent:
         nursery.start_soon(self._stop_on_number_conflict, base.members)
         nursery.start_soon(identity.publish_newest_sequence, base.gossip)
         self._announce_images(base, parts.driver)
-        dependencies = DependencyService(parts.driver, base.peers, base.members.alive, base.gossip.key_ring)
+        dependencies = DependencyService(parts.driver, base.store, base.peers, base.members.alive, base.gossip.key_ring)
         nursery.start_soon(dependencies.run, parts.files, base.key_rotation)
         start_supervised(nursery, base.images.garbage_collector.run)
         self._replicate_images(base, parts, nursery)
@@ -518,9 +519,7 @@ class Agent:
     @staticmethod
     def _apply_new_keys(base: BaseParts, nursery: trio.Nursery) -> None:
         """Re-encrypt stored secrets and renew the etcd certificates after the cluster's keys have changed."""
-        nursery.start_soon(base.registries.reencrypt)
-        nursery.start_soon(base.secrets.reencrypt)
-        nursery.start_soon(base.credentials.reencrypt)
+        reencrypt(base.store)
         if base.protection is not None:
             nursery.start_soon(base.protection.rotate_certificates)
 

@@ -70,7 +70,7 @@ def services(
         secrets=base.secrets,
         volumes=base.volumes,
         volume_transfers=base.volume_transfers,
-        credentials=base.credentials,
+        store=base.store,
         operations=base.operations,
         peers=base.peers,
         address=address,

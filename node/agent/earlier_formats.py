@@ -13,14 +13,15 @@ from node.backup.archive import ClusterBackup
 from node.base.host.errors import HostError
 from node.images.names import IMAGE_NAMES
 from node.images.registry.allowed import REGISTRIES
-from node.store.entries import E, EntryKind
+from node.store.kinds import Kind, V
+from node.store.maintenance import decodable
 from node.store.store import Store
 from node.store.stored_secrets import SECRETS
 from node.store.suspensions import SUSPENSIONS
 from node.volumes.quotas import VOLUME_QUOTAS
 from node.volumes.registry import VOLUMES
 
-EARLIER_FILES: dict[str, EntryKind[Any]] = {
+EARLIER_FILES: dict[str, Kind[Any]] = {
     "suspensions": SUSPENSIONS,
     "stored-secrets": SECRETS,
     "image_names": IMAGE_NAMES,
@@ -60,11 +61,11 @@ def backed_up_files(directory: DataDirectory) -> list[Path]:
     return [directory.tokens, directory.homes, *(directory.root / name for name in earlier)]
 
 
-def entries_in_backup(backup: ClusterBackup, kind: EntryKind[E]) -> list[E]:
+def entries_in_backup(backup: ClusterBackup, kind: Kind[V]) -> list[V]:
     """Return the entries of one kind in a backup of any release, including tombstones."""
     replica = Replica()
     replica.merge((each for each in backup.objects if each.kind == kind.name), backup.unix_s)
     for name, stored_kind in EARLIER_FILES.items():
         if stored_kind is kind and name in backup.files:
             replica.merge(kind.read_list(backup.files[name]), backup.unix_s)
-    return [entry for record in replica.records() for entry in kind.decode(record.value)]
+    return [entry for _, entry in decodable(kind, replica.records())]

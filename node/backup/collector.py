@@ -26,6 +26,7 @@ from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import Content, LedgerError
 from node.peers.rpc import Peers, call_all
+from node.store.maintenance import backed_up_records, decodable
 from node.store.store import Store
 from scheduler.core.records import SITES
 
@@ -35,8 +36,6 @@ PROBE_TIMEOUT_S = 15.0
 CALL_TIMEOUT_S = 120.0
 ETCD_TIMEOUT_S = 300.0
 PARALLEL_MAX = 8
-OMITTED_KINDS = ("hosts", "images", "operations")
-"""The kinds of objects that would be wrong on new hosts."""
 
 log = logs.get("backup")
 
@@ -88,10 +87,8 @@ class BackupCollector:
             )
         ledgers |= {home: result for home, result in results.items() if not isinstance(result, str)}
         await self._store.refresh()
-        records = without_copies_of(ledgers.values(), self._store.cache.replica.records())
-        objects = tuple(each for each in records if each.kind not in OMITTED_KINDS)
-        stored = (each for each in self._store.cache.replica.records() if each.kind == IMAGE_NAMES.name and each.value)
-        named = [entry for each in stored for entry in IMAGE_NAMES.decode(each.value)]
+        objects = tuple(without_copies_of(ledgers.values(), backed_up_records(self._store)))
+        named = [entry for _, entry in decodable(IMAGE_NAMES, self._store.cache.replica.records())]
         keys, files = await trio.to_thread.run_sync(self._read_files)
         return ClusterBackup(
             cluster=config.cluster.name,

@@ -8,6 +8,7 @@ from functools import partial
 
 import trio
 
+from cluster.store.quorum import Change
 from cluster.store.replica import Record
 from node.base.errors import OutcomeUnknown
 from node.driver.driver import SchedulerDriver
@@ -41,10 +42,11 @@ class ClusterObjects:
     def share(self, action: ShareObjects) -> None:
         self._store.offer_soon((Record(*each) for each in action.objects), announce=action.announce)
 
-    async def _change(self, key: str, request: Callable[[], Event]) -> object:
-        """Commit a user's change, apply it, and return the scheduler's answer. See `Store.update` for the errors.
+    async def _change(self, key: str, request: Callable[[], Event], *others: Change) -> object:
+        """Commit a user's change, apply it, and return the scheduler's answer. See `Store.commit` for the errors.
 
-        `request` is called again if another change to the object commits first.
+        `request` is called again if another change of the same kind commits first, because the scheduler checks ports,
+        quotas and references against all objects. `others` are committed in the same transaction.
         """
         change = _Change()
 
@@ -56,7 +58,7 @@ class ClusterObjects:
 
         try:
             # On a full disk, the ledger's reserve can still make the change durable.
-            await self._store.update(key, decide, frees_space=True)
+            await self._store.commit(Change(key, decide, reads_kind=True), *others, frees_space=True)
         finally:
             if self._changes.get(key) is change:
                 del self._changes[key]
@@ -78,4 +80,5 @@ class ClusterObjects:
             if (change := self._changes.get(record.key)) is not None and change.record == record:
                 self._apply(change)
         if records:
-            self._driver.post(ObjectsStored(table, tuple(each.value for each in records)))
+            # If a record is invalid, this raises before anything has changed, and the cache delivers them one by one.
+            self._driver.apply(ObjectsStored(table, tuple(record.value for record in records)))

@@ -21,7 +21,9 @@ from node.files.exchange import FileExchange
 from node.peers.dependents import ARTIFACTS_METHOD, LABELS_MAX, QUERY_METHOD, REENCRYPT_METHOD, Dependents, Query
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
-from scheduler.dependencies import DataKind, dependents, workloads
+from node.store.maintenance import referenced
+from node.store.store import Store
+from scheduler.dependencies import DataKind, Workload, dependents, workloads
 from scheduler.home.artifacts import archives_of_input
 from scheduler.model.errors import SchedulerError
 from scheduler.reencryption import ReencryptSecrets, encrypted_files
@@ -39,9 +41,15 @@ class DependencyService:
     """One node's side of dependency tracking. `ring` is None if the cluster has no key."""
 
     def __init__(
-        self, driver: SchedulerDriver, peers: Peers, alive: Callable[[], Iterable[str]], ring: KeyRing | None
+        self,
+        driver: SchedulerDriver,
+        store: Store,
+        peers: Peers,
+        alive: Callable[[], Iterable[str]],
+        ring: KeyRing | None,
     ) -> None:
         self._driver = driver
+        self._store = store
         self._parts = driver.machine.parts
         self._dependents = Dependents(peers, alive)
         self._ring = ring
@@ -64,19 +72,26 @@ class DependencyService:
 
     # --- Images and archives
 
+    def _labels(self, among: Iterable[Workload], kind: DataKind) -> dict[str, list[str]]:
+        """Return the labels of the workloads and cluster objects that need each piece of data, by its identifier."""
+        labels = dependents(among, kind)
+        for reference in referenced(self._store, kind):
+            labels.setdefault(reference.identifier, []).append(reference.label)
+        return labels
+
     async def needed_archives(self) -> dict[str, list[str]]:
-        """Return the digests of the uploads and inputs of the workloads that this node controls, by owner."""
+        """Return the digests of the uploads and inputs of cluster objects and this node's workloads, by owner."""
         controlled = [each for each in workloads(self._parts) if each.is_controlled_here]
-        inputs = await self._dependents.artifacts(dependents(controlled, DataKind.INPUT))
+        inputs = await self._dependents.artifacts(self._labels(controlled, DataKind.INPUT))
         needed: dict[str, list[str]] = {}
-        for archive in sorted(set(dependents(controlled, DataKind.UPLOAD)).union(*inputs.values())):
+        for archive in sorted(set(self._labels(controlled, DataKind.UPLOAD)).union(*inputs.values())):
             owner, _, digest = archive.rpartition("/")
             needed.setdefault(owner, []).append(digest)
         return needed
 
     async def _on_query(self, _sender: str, payload: bytes) -> bytes:
         query = msgspec.msgpack.decode(payload, type=Query)
-        labels = dependents(workloads(self._parts), query.kind)
+        labels = self._labels(workloads(self._parts), query.kind)
         return _encode({key: each[:LABELS_MAX] for key, each in labels.items() if key.startswith(query.prefixes)})
 
     async def _on_artifacts(self, _sender: str, payload: bytes) -> bytes:

@@ -25,7 +25,7 @@ from scheduler.core.clock import format_time
 from scheduler.model.events import Event, HostsChanged
 from scheduler.model.notice import Notice, NoticeKind
 
-HOSTS = Kind(KIND, Host)
+HOSTS = Kind(KIND, Host, is_backed_up=False)
 CHECK_INTERVAL_S = 300.0
 """The longest interval between two checks. The scheduler can stop waiting for a host without any event."""
 PAUSE_S, PAUSE_S_PER_HOST = 0.2, 0.01
@@ -69,7 +69,7 @@ class HostList:
         return self._removed
 
     async def mark_removed(self, name: str, number: int, *, has_work: bool) -> None:
-        """Record the removal of a host. Raises the errors of `Store.update`."""
+        """Record the removal of a host. Raises the errors of `Store.commit`."""
         await self._table.update(name, lambda old: removed(old, name, number, time.time(), has_work=has_work))
 
     async def set_has_work(self, name: str, *, has_work: bool) -> None:

@@ -46,7 +46,7 @@ class HostRemoval:
         self._read = read
 
     async def remove(self, name: str) -> None:
-        """Remove a host whose own agent is not running. Raises LedgerUnreachable, and the errors of `Store.update`."""
+        """Remove a host whose own agent is not running. Raises LedgerUnreachable, and the errors of `Store.commit`."""
         try:
             with trio.fail_after(READ_TIMEOUT_S):
                 rows = await self._read(name) or {}

@@ -6,15 +6,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-
-import msgspec
 
 from cluster.store.replica import Record
 from node.base.aligned_sleep import aligned_sleep
 from node.driver.driver import SchedulerDriver
 from node.ledger.protocol import Content
+from node.store.maintenance import decodable
 from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler.core.records import USAGE, read_table
@@ -30,18 +29,14 @@ COPIES_PER_S_MAX = 2.0
 """The rate at which all homes of a large cluster together may write copies."""
 
 
-def without_copies_of(ledgers: Iterable[Content], records: Iterable[Record]) -> list[Record]:
+def without_copies_of(ledgers: Iterable[Content], records: Sequence[Record]) -> list[Record]:
     """Return the store's records for a backup, without the copies of the totals that its ledgers contain.
 
     A restored ledger has new timelines, so these copies would count in addition to it.
     """
     included = {each.id for rows in ledgers for each in stored_timelines(rows)}
-    decode = msgspec.msgpack.Decoder(UsageDay).decode
-    return [
-        each
-        for each in records
-        if each.kind != KIND or not each.value or included.isdisjoint(decode(each.value).timelines)
-    ]
+    copies = {record.key for record, day in decodable(USAGE_DAYS, records) if not included.isdisjoint(day.timelines)}
+    return [record for record in records if record.key not in copies]
 
 
 class UsageCopies:
@@ -73,7 +68,7 @@ class UsageCopies:
             await self._store.offer(latest)
 
     async def copy_ledger(self, rows: Content) -> None:
-        """Copy the totals in another home's ledger. Raises the errors of `Store.update`."""
+        """Copy the totals in another home's ledger. Raises the errors of `Store.commit`."""
         totals = read_table(rows, USAGE, UsageTotals).items()
         daily = ((UsageKey.decode(key), used) for key, used in totals if not key.startswith("job/"))
         for key, day in self._machine.stored_usage.copies(stored_timelines(rows), daily).items():

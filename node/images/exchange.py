@@ -44,7 +44,7 @@ from node.images.transfer import ImageTransfers
 from node.images.user_names import REGISTRY, namespace, owned_name
 from node.peers.dependents import Dependents
 from node.peers.rpc import Peers, call_all
-from node.store.entries import version_of
+from node.store.kinds import version_of
 from scheduler.dependencies import CONTAINER
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.placement.image_locality import encode as holdings
@@ -89,7 +89,7 @@ class ImageExchange:
         )
         self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
         self._name_changes: deque[tuple[NamedImage | None, NamedImage]] = deque()
-        names.subscribe(lambda previous, entry: self._name_changes.append((previous, entry)))
+        names.watch(lambda previous, entry: self._name_changes.append((previous, entry)))
         peers.register("image.has", self._on_has)
 
     async def follow_names(self) -> None:
@@ -103,7 +103,7 @@ class ImageExchange:
         while self._name_changes:
             previous, entry = self._name_changes.popleft()
             try:
-                if self._names.entry(entry.name) == entry:
+                if self._names.get(entry.name) == entry:
                     await self._on_name_changed(previous, entry)
             except (ImageError, OSError) as error:
                 log.warning("cannot apply a changed image name", image=entry.name, why=str(error))
@@ -268,7 +268,7 @@ class ImageExchange:
         The content remains as long as a workload needs it. Raises ImageInUse if local containers use it.
         """
         reference = f"{name}:{tag}"
-        await self._names.update(reference, lambda: None)  # Without a quorum, refuse before the content is deleted.
+        await self._names.require_writable(reference)  # Without a quorum, refuse before the content is deleted.
         digest = self._names.digest(reference)
         if digest and len(self._names.by_digest()[digest]) == 1:
             dependents = (await self.garbage_collector.dependents(digest)).merged()
@@ -429,7 +429,8 @@ class ImageExchange:
 
     async def _require_new_name(self, name: str) -> None:
         """Raise an error now, instead of after a long import, if the name cannot be stored."""
-        await self._names.update(name, lambda: self._names.require_capacity(name))
+        await self._names.require_writable(name)
+        self._names.require_capacity(name)
 
     async def _publish_name(
         self, name: str, digest: str, size_bytes: int, stop_signal: str = "", volumes: tuple[str, ...] = ()
@@ -445,7 +446,7 @@ class ImageExchange:
 
     async def _name_pulled(self, image: Image, name: str, registry_digest: str) -> None:
         """Record what a registry's name resolved to. A task must not wait for a quorum for that."""
-        version = next_version(version_of(self._names.entry(name)), time.time())
+        version = next_version(version_of(self._names.get(name)), time.time())
         entry = NamedImage(name, image.digest, version, image.size_bytes, image.stop_signal, registry_digest)
         await self._names.offer([entry])
 

@@ -7,8 +7,9 @@ import msgspec
 from node.base.notation.signal_names import signal_name
 from node.images.errors import ImageError
 from node.images.reference import is_digest, parse_image_name
-from node.store.entries import VERSION_MAX, Entries, EntryKind, tombstone_lifetime_s
+from node.store.kinds import VERSION_MAX, Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
+from node.store.tables import Table
 
 NAMES_MAX = 10_000
 PULLED_LIFETIME_S = 100 * 366 * 86_400.0
@@ -47,7 +48,7 @@ _decode = msgspec.msgpack.Decoder(list[NamedImage]).decode
 
 
 def decode(data: bytes) -> list[NamedImage]:
-    """Decode the output of `encode`, dropping invalid entries. Raises ValueError if the data is malformed."""
+    """Decode the output of `encode_list`, dropping invalid entries. Raises ValueError if the data is malformed."""
     return [valid for entry in _decode(data) if (valid := _validated(entry)) is not None]
 
 
@@ -55,10 +56,10 @@ def _lifetime_s(entry: NamedImage) -> float:
     return tombstone_lifetime_s(is_tombstone=not entry.digest) or (PULLED_LIFETIME_S if entry.registry_digest else 0.0)
 
 
-IMAGE_NAMES = EntryKind("images", decode, lambda entry: entry.name, _lifetime_s)
+IMAGE_NAMES = Kind("images", NamedImage, OwnVersion(lambda entry: entry.name, decode, _lifetime_s), is_backed_up=False)
 
 
-class ImageNames(Entries[NamedImage]):
+class ImageNames(Table[NamedImage]):
     def __init__(self, store: Store) -> None:
         super().__init__(store, IMAGE_NAMES)
 
@@ -67,26 +68,30 @@ class ImageNames(Entries[NamedImage]):
         return entry.digest if entry else None
 
     def find(self, name: str) -> NamedImage | None:
-        entry = self._entries.get(name)
+        entry = self._values.get(name)
         return entry if entry is not None and entry.digest else None
 
     def stop_signal(self, digest: str) -> str:
         """Return the stop signal for a digest, or "" if the image defines none."""
-        return next((entry.stop_signal for entry in self._entries.values() if entry.digest == digest), "")
+        return next((entry.stop_signal for entry in self._values.values() if entry.digest == digest), "")
 
     def volumes(self, digest: str) -> tuple[str, ...]:
         """Return the `VOLUME` paths for a digest."""
-        return next((each.volumes for each in self._entries.values() if each.digest == digest and each.volumes), ())
+        return next((each.volumes for each in self._values.values() if each.digest == digest and each.volumes), ())
 
     def by_digest(self) -> dict[str, list[str]]:
         names: dict[str, list[str]] = {}
-        for entry in sorted(self._entries.values(), key=lambda entry: entry.name):
+        for entry in sorted(self._values.values(), key=lambda entry: entry.name):
             if entry.digest:
                 names.setdefault(entry.digest, []).append(entry.name)
         return names
 
     def is_named(self, digest: str) -> bool:
-        return any(entry.digest == digest for entry in self._entries.values())
+        return any(entry.digest == digest for entry in self._values.values())
+
+    async def require_writable(self, name: str) -> None:
+        """Fetch the latest entry of a name. Raises the error that a change would raise without a quorum."""
+        await self.update(name, lambda current: current)
 
     def require_capacity(self, name: str) -> None:
         """Raise ImageError if adding `name` would exceed `NAMES_MAX`."""

@@ -21,13 +21,14 @@ from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, restores
 from node.operations.program import CANCELLED, FAILED, Activity, Pause, Plan, Program, Request, Step, perform, problem
+from node.operations.references import references_of
 from node.operations.volumes import abandon_transfer
+from node.store.kinds import Reference
 from node.store.store import Store
 from node.store.tables import Kind, Table
 
 __all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive", "restores"]
 
-OPERATIONS = Kind("operations", Operation)
 PROJECTS = Kind("projects", project_versions.Project)
 PAYLOAD_BYTES_MAX = 256 << 10
 UNFINISHED_PER_OWNER_MAX = 100
@@ -102,12 +103,36 @@ def _payload_decoder() -> msgspec.msgpack.Decoder[tuple[Caller, list[Step]]]:
     return msgspec.msgpack.Decoder(tuple[Caller, list[steps]])
 
 
+def _read_payload(operation: Operation, box: SecretBox) -> tuple[Caller, list[Step]]:
+    """Return the caller and the steps of an unfinished operation. Raises ApiProblem if no key decrypts them."""
+    payload = box.decrypt(operation.payload, operation.id) if box.has_key else operation.payload
+    if payload is None:
+        raise problem("The cluster key that encrypted the operation was removed. Repeat the command.", FAILED)
+    return _payload_decoder().decode(zlib.decompress(payload))
+
+
+def _references(operation: Operation, box: SecretBox) -> list[Reference]:
+    if operation.is_finished:
+        return []
+    _, steps = _read_payload(operation, box)
+    return list(references_of(operation, steps[operation.position :]))
+
+
+OPERATIONS = Kind(
+    "operations",
+    Operation,
+    encrypted={"payload": lambda operation: operation.id},
+    references=_references,
+    is_backed_up=False,
+)
+
+
 class Operations:
     """The cluster's operations and projects, as one node sees them. Keep `run` running."""
 
     def __init__(self, store: Store, box: SecretBox, node: str) -> None:
         self.projects = Table(store, PROJECTS)
-        self._table = Table(store, OPERATIONS)
+        self._table = Table(store, OPERATIONS, box)
         self._store, self._box, self._node = store, box, node
         self._changed = trio.Event()
         self._outputs: dict[str, Output] = {}
@@ -158,10 +183,8 @@ class Operations:
         one of them had stopped.
         """
         targets = (*(f"service/{owner}/{each}" for each in plan.services), *(f"node/{each}" for each in plan.nodes))
-        self._require_free(targets, busy)
-        superseded, id_, unix_s = overlapping(targets, self.all()), secrets.token_hex(5), time.time()
-        if sum(each.owner == owner and not each.is_finished for each in self.all()) >= UNFINISHED_PER_OWNER_MAX:
-            raise Conflict(f"{owner} has {UNFINISHED_PER_OWNER_MAX} unfinished operations. Run `fofoca operation ls`.")
+        id_ = secrets.token_hex(5)
+        unix_s = time.time()
         payload = zlib.compress(msgspec.msgpack.encode((caller, plan.steps))) if plan.steps else b""
         if len(payload) > PAYLOAD_BYTES_MAX:
             raise TooLarge(
@@ -169,14 +192,34 @@ class Operations:
             )
         operation = Operation(
             id=id_, owner=owner, kind=kind, subject=subject, targets=targets, node=self._node,
-            created_unix_s=max([unix_s, *(each.created_unix_s + 0.001 for each in superseded)]),
+            created_unix_s=unix_s,
             rules=tuple(each.rule for each in plan.steps), finished_unix_s=0.0 if plan.steps else unix_s,
             payload=self._box.encrypt(payload, id_) if self._box.has_key and payload else payload,
         ).with_lines(output.lines)  # fmt: skip
-        await self._table.update(id_, lambda _: operation)
-        for each in superseded if plan.steps else ():
-            await self.cancel(each.id, f"was superseded by the {kind} {id_}")
+
+        def create(_stored: Operation | None) -> Operation:
+            nonlocal operation
+            self._require_free(targets, busy)
+            self._require_capacity(owner)
+            after_others = [other.created_unix_s + 0.001 for other in overlapping(targets, self.all())]
+            operation = replace(operation, created_unix_s=max([unix_s, *after_others]))
+            return operation
+
+        def supersede(stored: Operation | None) -> Operation | None:
+            return stored and stored.cancelled(f"was superseded by the {kind} {id_}")
+
+        changes = [self._table.change(id_, create, reads_kind=True)]
+        if plan.steps:
+            for earlier in overlapping(targets, self.all()):
+                if not earlier.cancellation:
+                    changes.append(self._table.change(earlier.id, supersede))
+        await self._store.commit(*changes)
         return operation
+
+    def _require_capacity(self, owner: str) -> None:
+        unfinished = sum(operation.owner == owner and not operation.is_finished for operation in self.all())
+        if unfinished >= UNFINISHED_PER_OWNER_MAX:
+            raise Conflict(f"{owner} has {UNFINISHED_PER_OWNER_MAX} unfinished operations. Run `fofoca operation ls`.")
 
     async def cancel(self, id_: str, reason: str) -> None:
         await self._table.update(id_, lambda stored: stored and stored.cancelled(reason))
@@ -244,10 +287,7 @@ class Operations:
 
     async def _perform(self, operation: Operation, memo: dict[str, Any], send: Send, output: Output) -> None:
         """Perform the current step until it is over, cancelled or taken over. Raises ApiProblem."""
-        payload = self._box.decrypt(operation.payload, operation.id) if self._box.has_key else operation.payload
-        if payload is None:
-            raise problem("The cluster key that encrypted the operation was removed. Repeat the command.", FAILED)
-        caller, steps = _payload_decoder().decode(zlib.decompress(payload))
+        caller, steps = _read_payload(operation, self._box)
 
         def must_stop() -> bool:
             return (current := self._owned(operation)) is None or current.must_interrupt

@@ -10,7 +10,7 @@ from typing import Protocol
 import trio
 
 from cluster.store import quorum
-from cluster.store.quorum import Outcome, Read, Result, Steps, Swap
+from cluster.store.quorum import Change, Outcome, Result, Step, Steps
 from cluster.store.replica import Record
 from node.store.cache import Cache
 
@@ -31,7 +31,7 @@ class Quorum(Protocol):
 
     async def wait_until_enabled(self) -> None: ...
 
-    async def execute(self, step: Read | Swap) -> Result: ...
+    async def execute(self, step: Step) -> Result: ...
 
     async def read_all(self) -> dict[str, Record] | None:
         """Return all records by key, or None if etcd is unavailable."""
@@ -47,9 +47,10 @@ class Authority:
         self.etcd = etcd
         self._cache = cache
         self._node_count = node_count
+        self._own_guards: dict[str, Record] = {}
 
-    async def commit(self, key: str, decide: Callable[[], Record | None]) -> Outcome:
-        return await self._drive(quorum.commit(key, decide, self._cache.merge))
+    async def commit(self, changes: Sequence[Change]) -> Outcome:
+        return await self._drive(quorum.commit(changes, self._cache.merge, self._own_guards, time.time()))
 
     async def promote(self, keys: Iterable[str]) -> bool:
         """Write the replica's records of some keys to etcd, and return whether a quorum has all of them."""

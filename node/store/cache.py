@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeVar
 
 import trio
 
@@ -21,6 +23,8 @@ EXPIRY_INTERVAL_S = 60.0
 Listener = Callable[[Sequence[Record], Sequence[str]], None]
 """Receives the records of one kind that have changed, and the names of those that have expired."""
 
+T = TypeVar("T")
+
 log = logs.get("store")
 
 
@@ -31,6 +35,8 @@ class Cache:
         self.replica = Replica()
         self.changed = trio.Event()
         """Set at the next change."""
+        self.unusable: dict[str, str] = {}
+        """The reason why each record could not be decoded or applied, by key. A newer record clears it."""
         self._path = path
         self._listeners: defaultdict[str, list[Listener]] = defaultdict(list)
         self._unsaved: set[str] = set()
@@ -42,7 +48,35 @@ class Cache:
     def subscribe(self, kind: str, listener: Listener) -> None:
         """Call `listener` with the current records of a kind, and after each change."""
         self._listeners[kind].append(listener)
-        listener(self.replica.of_kind(kind), ())
+        self._call(listener, self.replica.of_kind(kind), ())
+
+    @contextmanager
+    def isolating(self, key: str) -> Iterator[None]:
+        """Report and suppress an error in the handling of one object.
+
+        Every node has the object, so an error that escaped would stop all agents, and again after each restart.
+        """
+        try:
+            yield
+        except Exception as error:
+            if key not in self.unusable:
+                log.exception("cannot use a cluster object; ignoring it until it is replaced", key=key)
+            self.unusable[key] = str(error) or type(error).__name__
+
+    def deliver(self, objects: Mapping[str, T], receive: Callable[[list[T]], None]) -> None:
+        """Pass objects, which are given by key, to `receive`. If that fails, pass them one by one."""
+        try:
+            receive(list(objects.values()))
+        except Exception as error:
+            if not objects:
+                raise
+            log.warning("cannot apply cluster objects together; applying them one by one", why=str(error))
+            for key, value in objects.items():
+                with self.isolating(key):
+                    receive([value])
+
+    def _call(self, listener: Listener, records: Sequence[Record], expired: Sequence[str]) -> None:
+        self.deliver({record.key: record for record in records}, lambda batch: listener(batch, expired))
 
     def merge(self, records: Iterable[Record]) -> list[Record]:
         """Apply and return the records that are newer than the local ones. They are written to the file soon."""
@@ -50,14 +84,15 @@ class Cache:
         self._notify(newer, ())
         return newer
 
-    async def commit(self, record: Record) -> None:
-        """Write a record to the file, and only then apply it. Raises OSError, with nothing changed, on failure."""
+    async def commit(self, records: Sequence[Record]) -> None:
+        """Write records to the file, and only then apply them. Raises OSError, with nothing changed, on failure."""
         with trio.CancelScope(shield=True):
             async with self._writing:
-                if record.outranks(self.replica.get(record.key)):
-                    await self._write({record.key: record})
-                if self.merge([record]):
-                    self._unsaved.discard(record.key)
+                newer = [record for record in records if record.outranks(self.replica.get(record.key))]
+                await self._write({record.key: record for record in newer})
+                for record in self.merge(newer):
+                    if self.replica.get(record.key) is record:  # A listener can amend it at once.
+                        self._unsaved.discard(record.key)
 
     async def save(self) -> str:
         """Write all applied changes to the file. Return the reason for a failure, or ""."""
@@ -98,10 +133,12 @@ class Cache:
             kinds[record.kind][0].append(record)
         for kind, _, name in (key.partition("/") for key in expired):
             kinds[kind][1].append(name)
+        for key in (*expired, *(record.key for record in records)):
+            self.unusable.pop(key, None)
         if kinds:
             self._unsaved.update(expired, (each.key for each in records))
             self.changed.set()
             self.changed = trio.Event()
         for kind, changes in kinds.items():
             for listener in self._listeners[kind]:
-                listener(*changes)
+                self._call(listener, *changes)

@@ -8,8 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-import msgspec
-
 from cluster.store.replica import Record, decode_record, encode
 from node.base import logs
 from node.base.host.errors import HostError
@@ -23,19 +21,26 @@ log = logs.get("store")
 def read_records(path: Path) -> list[Record]:
     """Return the stored records. Raises HostError if the file cannot be read.
 
-    A damaged file is moved aside, because the other nodes have a copy.
+    A damaged file is moved aside, because the other nodes have a copy. A damaged row is skipped.
     """
     if not path.exists():
         return []
     try:
         with _connect(path) as connection:
-            return [decode_record(row) for (row,) in connection.execute("SELECT record FROM objects")]
+            rows = connection.execute("SELECT CAST(key AS BLOB), CAST(record AS BLOB) FROM objects").fetchall()
     except sqlite3.OperationalError as error:
         raise HostError(f"Cannot read {path}: {error}.") from None
-    except (sqlite3.DatabaseError, msgspec.DecodeError, TypeError) as error:
+    except sqlite3.DatabaseError as error:
         log.error("the file of cluster objects is damaged; fetching them from other nodes", why=str(error))
         set_aside(path, f"the file is damaged: {error}")
         return []
+    records = []
+    for key, row in rows:
+        try:
+            records.append(decode_record(row))
+        except (ValueError, TypeError) as error:
+            log.error("a stored cluster object is damaged; fetching it from other nodes", key=repr(key), why=str(error))
+    return records
 
 
 def write_records(path: Path, changes: Mapping[str, Record | None]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.store.quorum import Change
 from node.base.errors import Conflict
 from node.base.security.secret_box import SecretBox
 from node.store.store import Store
@@ -27,11 +28,21 @@ class Credentials(EncryptedEntries):
         return {each.name: value for each in self.of(group) if (value := self.get(group, each.name)) is not None}
 
     async def put(self, group: str, name: str, value: bytes) -> None:
-        """Store a value. Raises Conflict, or an error of `Store.update`."""
-        if not self._box.has_key:
-            raise Conflict("Cannot store a password or private key: the cluster has no key. Set cluster.key_file.")
-        await self._map.put(StoredSecret(group, name, self._box.encrypt(value, f"{group}/{name}")))
+        """Store a value. Raises Conflict, or an error of `Store.commit`."""
+        await self._table.store.commit(self.change(group, name, value))
 
     async def remove(self, group: str, name: str) -> None:
-        if self._find(group, name) is not None:
-            await self._map.put(StoredSecret(group, name))
+        await self._table.store.commit(self.change(group, name, None))
+
+    def change(self, group: str, name: str, value: bytes | None) -> Change:
+        """Return the change that stores a value, or removes it if `value` is None, for `Store.commit`."""
+        key = f"{group}/{name}"
+
+        def decide(current: StoredSecret | None) -> StoredSecret | None:
+            if value is None:
+                return current if self._find(group, name) is None else StoredSecret(group, name)
+            if not self._box.has_key:
+                raise Conflict("Cannot store a password or private key: the cluster has no key. Set cluster.key_file.")
+            return StoredSecret(group, name, self._box.encrypt(value, key))
+
+        return self._table.change(key, decide)

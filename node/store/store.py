@@ -2,7 +2,7 @@
 
 There are two ways to write:
 
-- `update` makes a change that a user has requested. It is applied only once it is durable, and a refusal has no effect.
+- `commit` runs a transaction for a user's request. It is applied only once it is durable, and a refusal has no effect.
   With high availability, durable means that a quorum of etcd has it. Otherwise it is on this node's disk.
 - `offer` records a fact that is already true, such as a controller's progress, or that must take effect even without a
   quorum, such as a revocation. It is applied at once and becomes durable as soon as possible.
@@ -11,20 +11,24 @@ There are two ways to write:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import trio
 
-from cluster.store.quorum import Outcome
+from cluster.store.quorum import Change, Outcome, decide_all, guards_of
 from cluster.store.repair import split
 from cluster.store.replica import Record
 from node.base.errors import Busy, Conflict, DiskFull, LedgerUnreachable, OutcomeUnknown
+from node.base.security.secret_box import SecretBox
 from node.peers.rpc import Peers, call_all
 from node.store.authority import Authority, Quorum
 from node.store.cache import Cache
 from node.store.exchange import SEND_TIMEOUT_S, Exchange
+from node.store.kinds import Kind
 
 REFRESH_PEERS = 3
 RETRY_S = 1.0
@@ -41,6 +45,15 @@ class Receipt(NamedTuple):
     not_durable: str = ""
 
 
+class OpenTable(Protocol):
+    """The part of a `Table` that `maintenance.py` uses."""
+
+    kind: Kind[Any]
+    box: SecretBox
+
+    def items(self) -> Sequence[tuple[str, Any]]: ...
+
+
 class Store:
     """One node's access to the cluster objects. Keep `run` running. The constructor blocks, and may raise HostError.
 
@@ -53,6 +66,9 @@ class Store:
     ) -> None:
         self.cache = Cache(path)
         self.exchange = Exchange(self.cache, peers, alive)
+        self.tables: dict[str, OpenTable] = {}
+        """The open tables, by the name of their kind."""
+        self._quorum_failures = 0
         self._alive = alive
         self._authority = None if etcd is None else Authority(self.cache, etcd, lambda: 1 + len(list(alive())))
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
@@ -62,13 +78,11 @@ class Store:
 
     @property
     def has_quorum_writes(self) -> bool:
-        """Whether changes are committed to etcd, which makes each `update` atomic in the whole cluster."""
+        """Whether changes are committed to etcd, which makes each `commit` atomic in the whole cluster."""
         return self._active_authority() is not None
 
-    async def update(
-        self, key: str, decide: Callable[[], Record | None], *, announce: bool = True, frees_space: bool = False
-    ) -> Receipt:
-        """Change one object. `decide` returns its new record, or None to change nothing, and may be called again.
+    async def commit(self, *changes: Change, announce: bool = True, frees_space: bool = False) -> Receipt:
+        """Make all of the changes or none. Their keys must differ, and etcd limits their number to about 120.
 
         With `announce`, all reachable nodes have the change on return. Otherwise it spreads within seconds, at less
         cost. `frees_space` permits a removal on a full disk, which then becomes durable when space is available.
@@ -76,21 +90,31 @@ class Store:
         Raises LedgerUnreachable, DiskFull, Busy or an error of `decide` if nothing was changed, and OutcomeUnknown if
         the change may still take effect.
         """
-
-        def decide_newer() -> Record | None:
-            if (record := decide()) is not None and not record.outranks(self.cache.replica.get(key)):
-                raise Conflict(
-                    "Cannot make the change: the stored version is from the future. Check the clocks of all hosts."
-                )
-            return record
-
-        lock = self._locks.setdefault(key, trio.Lock())
-        async with lock:
-            if (authority := self._active_authority()) is not None:
-                changed = await self._commit_to_etcd(authority, key, decide_newer)
+        keys = [*(change.key for change in changes), *guards_of(changes)]
+        assert len(set(keys)) == len(keys), "a transaction can change each object only once"
+        checked = [change._replace(decide=partial(self._decide_newer, change)) for change in changes]
+        failures_before = self._quorum_failures
+        async with AsyncExitStack() as locks:
+            for key in sorted(keys):  # One order for all transactions prevents deadlocks.
+                await locks.enter_async_context(self._locks.setdefault(key, trio.Lock()))
+            authority = self._active_authority()
+            if authority is None:
+                changed = await self._commit_locally(list(decide_all(checked).values()), frees_space=frees_space)
+            elif self._quorum_failures != failures_before:
+                raise _no_quorum(authority)  # Otherwise the timeouts of all waiting requests would add up.
             else:
-                changed = await self._commit_locally(decide_newer(), frees_space=frees_space)
-        return Receipt(await self._send([key])) if changed and announce else Receipt()
+                changed = await self._commit_to_etcd(authority, checked)
+        if changed and announce:
+            return Receipt(await self._send(keys))
+        return Receipt()
+
+    def _decide_newer(self, change: Change) -> Record | None:
+        record = change.decide()
+        if record is not None and not record.outranks(self.cache.replica.get(change.key)):
+            raise Conflict(
+                "Cannot make the change: the stored version is from the future. Check the clocks of all hosts."
+            )
+        return record
 
     def offer_soon(self, records: Iterable[Record], *, announce: bool = True) -> None:
         """Apply records, and replicate the newer ones in the background."""
@@ -142,13 +166,11 @@ class Store:
     def _active_authority(self) -> Authority | None:
         return self._authority if self._authority is not None and self._authority.etcd.is_enabled else None
 
-    async def _commit_to_etcd(self, authority: Authority, key: str, decide: Callable[[], Record | None]) -> bool:
-        outcome = await authority.commit(key, decide)
+    async def _commit_to_etcd(self, authority: Authority, changes: Sequence[Change]) -> bool:
+        outcome = await authority.commit(changes)
         if outcome is Outcome.NO_QUORUM:
-            raise LedgerUnreachable(
-                f"Cannot make the change: {_describe_no_quorum(authority)}. Nothing was changed. "
-                "Try another node, or run `fofoca cluster` to check the members."
-            )
+            self._quorum_failures += 1
+            raise _no_quorum(authority)
         if outcome is Outcome.CONTENDED:
             raise Busy("Cannot make the change: other requests keep changing the same object. Try again.")
         if outcome is Outcome.UNKNOWN:
@@ -159,18 +181,18 @@ class Store:
         await self.cache.save()
         return outcome is Outcome.COMMITTED
 
-    async def _commit_locally(self, record: Record | None, *, frees_space: bool) -> bool:
-        if record is None:
+    async def _commit_locally(self, records: Sequence[Record], *, frees_space: bool) -> bool:
+        if not records:
             return False
         try:
-            await self.cache.commit(record)
+            await self.cache.commit(records)
         except OSError as error:
             if not frees_space:
                 raise DiskFull(
                     f"Cannot store the change on this node ({error.strerror or error}). Nothing was changed. "
                     "Free some disk space, or try another node."
                 ) from None
-            self.cache.merge([record])
+            self.cache.merge(records)
         return True
 
     async def _promote_offers(self, lock: trio.Lock) -> None:
@@ -198,3 +220,10 @@ class Store:
 
 def _describe_no_quorum(authority: Authority) -> str:
     return f"this node cannot reach a quorum of etcd ({authority.etcd.failure})"
+
+
+def _no_quorum(authority: Authority) -> LedgerUnreachable:
+    return LedgerUnreachable(
+        f"Cannot make the change: {_describe_no_quorum(authority)}. Nothing was changed. "
+        "Try another node, or run `fofoca cluster` to check the members."
+    )

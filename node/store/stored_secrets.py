@@ -11,8 +11,9 @@ import msgspec
 
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.base.security.secret_box import SecretBox
-from node.store.entries import Entries, EntryKind, tombstone_lifetime_s
+from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
+from node.store.tables import Table
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.spec.files import SECRET_BYTES_MAX
 
@@ -37,40 +38,32 @@ class StoredSecret(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.owner}/{self.name}"
 
 
-SECRETS = EntryKind(
+SECRETS = Kind(
     "secrets",
-    msgspec.msgpack.Decoder(list[StoredSecret]).decode,
-    lambda each: each.key,
-    lambda each: tombstone_lifetime_s(is_tombstone=not each.sealed),
+    StoredSecret,
+    OwnVersion(
+        lambda secret: secret.key,
+        msgspec.msgpack.Decoder(list[StoredSecret]).decode,
+        lambda secret: tombstone_lifetime_s(is_tombstone=not secret.sealed),
+    ),
+    encrypted={"sealed": lambda secret: secret.key},
 )
 
 
 class EncryptedEntries:
-    """Encrypted values that follow a rotation of the cluster key."""
+    """Encrypted values by owner and name."""
 
-    def __init__(self, store: Store, kind: EntryKind[StoredSecret], box: SecretBox) -> None:
-        self._map = Entries(store, kind)
+    def __init__(self, store: Store, kind: Kind[StoredSecret], box: SecretBox) -> None:
+        self._table = Table(store, kind, box)
         self._box = box
 
     def of(self, owner: str) -> list[StoredSecret]:
         """Return `owner`'s secrets, or all secrets if `owner` is empty."""
-        existing = (each for each in self._map.entries() if each.sealed and owner in ("", each.owner))
+        existing = (each for each in self._table.entries() if each.sealed and owner in ("", each.owner))
         return sorted(existing, key=lambda each: each.key)
 
-    async def reencrypt(self, *, confirm: bool = False) -> None:
-        """Encrypt all secrets with the primary key. With `confirm`, raise Conflict unless they are durable."""
-        self._map.merge(
-            [
-                StoredSecret(each.owner, each.name, sealed, each.version + 1)
-                for each in self.of("")
-                if (sealed := self._box.reencrypt(each.sealed, each.key)) is not None
-            ]
-        )
-        if confirm and (secrets := self.of("")) and (reason := (await self._map.offer(secrets)).not_durable):
-            raise Conflict(f"The stored secrets are not yet durable: {reason}.")
-
     def _find(self, owner: str, name: str) -> StoredSecret | None:
-        entry = self._map.entry(f"{owner}/{name}")
+        entry = self._table.get(f"{owner}/{name}")
         return entry if entry is not None and entry.sealed else None
 
 
@@ -90,7 +83,7 @@ class StoredSecrets(EncryptedEntries):
         return content
 
     async def put(self, owner: str, name: str, content: bytes, *, replace: bool) -> StoredSecret:
-        """Store a secret. Raises InvalidValue, Conflict, or an error of `Store.update`."""
+        """Store a secret. Raises InvalidValue, Conflict, or an error of `Store.commit`."""
         if not _NAME.fullmatch(name):
             raise InvalidValue("name", name[:80], "Use 1 to 63 letters, digits, '.', '_' or '-'.")
         if not 0 < len(content) <= SECRET_BYTES_MAX:
@@ -98,13 +91,23 @@ class StoredSecrets(EncryptedEntries):
         if not self._box.has_key:
             raise Conflict("Cannot store a secret, because the cluster has no key. Set cluster.key_file.")
         entry = StoredSecret(owner, name, self._box.encrypt(content, f"{owner}/{name}"))
-        await self._map.put(entry, lambda: self._check_new(entry, replace=replace))
-        return self._map.entry(entry.key) or entry
+
+        def checked(_current: StoredSecret | None) -> StoredSecret:
+            self._check_new(entry, replace=replace)
+            return entry
+
+        await self._table.store.commit(self._table.change(entry.key, checked, reads_kind=True))
+        return self._table.get(entry.key) or entry
 
     async def remove(self, owner: str, name: str) -> StoredSecret:
-        """Delete a secret, and return it. Raises NotFound, or an error of `Store.update`."""
+        """Delete a secret, and return it. Raises NotFound, or an error of `Store.commit`."""
         removed = []
-        await self._map.put(StoredSecret(owner, name), lambda: removed.append(self._require(owner, name)))
+
+        def remove(_current: StoredSecret | None) -> StoredSecret:
+            removed.append(self._require(owner, name))
+            return StoredSecret(owner, name)
+
+        await self._table.update(f"{owner}/{name}", remove)
         return removed[-1]
 
     def _require(self, owner: str, name: str) -> StoredSecret:

@@ -8,8 +8,9 @@ from typing import Annotated
 
 import msgspec
 
-from node.store.entries import VERSION_MAX, Entries, EntryKind, tombstone_lifetime_s
+from node.store.kinds import VERSION_MAX, Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
+from node.store.tables import Table
 from scheduler.model.events import SuspensionsChanged
 
 
@@ -27,22 +28,24 @@ class Suspension(msgspec.Struct, frozen=True):
     version: Annotated[int, msgspec.Meta(ge=0, le=VERSION_MAX)] = 0
 
 
-SUSPENSIONS = EntryKind(
+SUSPENSIONS = Kind(
     "suspensions",
-    msgspec.msgpack.Decoder(list[Suspension]).decode,
-    lambda each: each.user,
-    lambda each: tombstone_lifetime_s(is_tombstone=not each.suspended),
-    lambda each: int(each.suspended),
+    Suspension,
+    OwnVersion(
+        lambda entry: entry.user,
+        msgspec.msgpack.Decoder(list[Suspension]).decode,
+        lambda entry: tombstone_lifetime_s(is_tombstone=not entry.suspended),
+        lambda entry: int(entry.suspended),
+    ),
 )
 
 
 class Suspensions:
     def __init__(self, store: Store) -> None:
-        self._map = Entries(store, SUSPENSIONS)
+        self._table = Table(store, SUSPENSIONS)
         self._active: dict[str, Suspension] = {}
         self._listener: Callable[[SuspensionsChanged], None] = lambda event: None
-        self._map.subscribe(lambda _former, _entry: self._refresh())
-        self._refresh()
+        self._table.subscribe(lambda _changes: self._refresh())
 
     def get(self, user: str) -> Suspension | None:
         """Return a user's suspension, or None if the user is not suspended."""
@@ -58,9 +61,9 @@ class Suspensions:
         self._refresh()
 
     async def change(self, user: str, by: str, *, suspended: bool) -> Sequence[str]:
-        """Suspend or resume a user, and return the reachable nodes that did not confirm it. See `Store.update`."""
-        return (await self._map.put(Suspension(user, suspended, by, time.time()))).unconfirmed
+        """Suspend or resume a user, and return the reachable nodes that did not confirm it. See `Store.commit`."""
+        return (await self._table.put(Suspension(user, suspended, by, time.time()))).unconfirmed
 
     def _refresh(self) -> None:
-        self._active = {each.user: each for each in self._map.entries() if each.suspended}
+        self._active = {each.user: each for each in self._table.entries() if each.suspended}
         self._listener(SuspensionsChanged(frozenset(self._active)))

@@ -4,43 +4,38 @@ HOSTS = Kind("hosts", Host)
 hosts = Table(store, HOSTS)
 hosts.get("n1")
 await hosts.update("n1", lambda host: replace(host, retired=True))
+await store.commit(hosts.change("n1", retire), hosts.change("n2", retire))
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Generic, TypeVar
 
-import msgspec
-
-from cluster.store.replica import Record, encode, successor
-from node.base import logs
+from cluster.store.quorum import Change
+from cluster.store.replica import Record
+from node.base.security.secret_box import SecretBox
+from node.store.kinds import Kind, with_fields
 from node.store.store import Receipt, Store
+
+__all__ = ["Kind", "Table"]
 
 V = TypeVar("V")
 
-log = logs.get("store")
-
-
-@dataclass(frozen=True)
-class Kind(Generic[V]):
-    """A kind of object. `name` has no slash, and is part of the stored format. msgspec must support `type`."""
-
-    name: str
-    type: type[V]
-
 
 class Table(Generic[V]):
-    """The objects of one kind, by name. Reads use the local replica."""
+    """The objects of one kind, by name. Reads use the local replica. A kind with encrypted fields needs their `box`."""
 
-    def __init__(self, store: Store, kind: Kind[V]) -> None:
-        self._store = store
-        self._kind = kind.name
-        self._decode = msgspec.msgpack.Decoder(kind.type).decode
+    def __init__(self, store: Store, kind: Kind[V], box: SecretBox | None = None) -> None:
+        assert (box is not None) == bool(kind.encrypted), "pass a box exactly if the kind declares encrypted fields"
+        self.store = store
+        self.kind = kind
+        self.box = box or SecretBox(None, kind.name)
         self._values: dict[str, V] = {}
         self._listeners: list[Callable[[Mapping[str, V | None]], None]] = []
+        self._watchers: list[Callable[[V | None, V], None]] = []
+        store.tables[kind.name] = self
         store.cache.subscribe(kind.name, self._on_records)
 
     def get(self, name: str) -> V | None:
@@ -50,22 +45,38 @@ class Table(Generic[V]):
         """Return the names and values, sorted by name."""
         return [(name, self._values[name]) for name in sorted(self._values)]
 
+    def entries(self) -> list[V]:
+        """Return the values in no particular order."""
+        return list(self._values.values())
+
     def subscribe(self, listener: Callable[[Mapping[str, V | None]], None]) -> None:
         """Call `listener` with all objects now, and with the changed ones later. A removed object's value is None."""
         self._listeners.append(listener)
-        listener(dict(self._values))
+        self._deliver(listener, self._values)
 
-    async def update(self, name: str, change: Callable[[V | None], V | None], *, announce: bool = True) -> Receipt:
-        """Replace an object with the result of `change`, which may be called again. None stands for no object.
+    def watch(self, watcher: Callable[[V | None, V], None]) -> None:
+        """Call `watcher` with the former and the new value whenever an object gets a new value."""
+        self._watchers.append(watcher)
 
-        An equal result writes nothing. See `Store.update` for `announce` and the errors.
+    def change(self, name: str, change: Callable[[V | None], V | None], *, reads_kind: bool = False) -> Change:
+        """Return the replacement of an object with the result of `change`, for `Store.commit`.
+
+        None stands for no object, and an equal result writes nothing. `change` may be called again. Set `reads_kind` if
+        it checks other objects of this kind, for example against a limit.
         """
 
         def decide() -> Record | None:
             current = self.get(name)
-            return None if (value := change(current)) == current else self._successor(name, value)
+            value = change(current)
+            if value == current:
+                return None
+            return self._successor(name, value)
 
-        return await self._store.update(f"{self._kind}/{name}", decide, announce=announce)
+        return Change(self.kind.key(name), decide, reads_kind)
+
+    async def update(self, name: str, change: Callable[[V | None], V | None], *, announce: bool = True) -> Receipt:
+        """Commit a single `change`. See `Store.commit` for `announce` and the errors."""
+        return await self.store.commit(self.change(name, change), announce=announce)
 
     def offer_soon(self, name: str, value: V | None, *, announce: bool = False) -> None:
         """Set an object at once, and replicate it in the background.
@@ -73,28 +84,58 @@ class Table(Generic[V]):
         This overwrites concurrent changes, so it suits only an object that has one writer.
         """
         if value != self.get(name):
-            self._store.offer_soon([self._successor(name, value)], announce=announce)
+            self.store.offer_soon([self._successor(name, value)], announce=announce)
 
     async def send(self, name: str) -> None:
         """Send an offered object to all reachable nodes, and wait for their responses."""
-        if (record := self._store.cache.replica.get(f"{self._kind}/{name}")) is not None:
-            await self._store.offer([record])
+        record = self.store.cache.replica.get(self.kind.key(name))
+        if record is not None:
+            await self.store.offer([record])
+
+    # --- Entries that contain their name and version
+
+    async def put(self, entry: V, *, frees_space: bool = False) -> Receipt:
+        """Store an entry with a new version. See `Store.commit`."""
+        assert self.kind.own_version is not None
+        change = self.change(self.kind.own_version.name_of(entry), lambda _: with_fields(entry, version=0))
+        return await self.store.commit(change, frees_space=frees_space)
+
+    async def offer(self, entries: Iterable[V]) -> Receipt:
+        """Apply amendments at once, and replicate them. See `Store.offer`."""
+        return await self.store.offer([self.kind.record(entry) for entry in entries])
+
+    def merge(self, entries: Iterable[V]) -> None:
+        """Apply the newer ones among entries that this node has received or derived. They spread by repair."""
+        self.store.offer_soon(map(self.kind.record, entries), announce=False)
+
+    # --- Records
 
     def _successor(self, name: str, value: V | None) -> Record:
-        key = f"{self._kind}/{name}"
-        return successor(key, self._store.cache.replica.get(key), b"" if value is None else encode(value), time.time())
+        if value is not None:
+            value = self.kind.reencrypted(value, self.box)  # The primary key may have changed since the encryption.
+        current = self.store.cache.replica.get(self.kind.key(name))
+        return self.kind.successor(name, current, value, time.time())
 
-    def _on_records(self, records: Sequence[Record], _expired: Sequence[str]) -> None:
-        changes: dict[str, V | None] = {}
-        for record in records:
-            try:
-                changes[record.name] = self._decode(record.value) if record.value else None
-            except msgspec.DecodeError as error:
-                log.error("cannot decode a cluster object; ignoring it", key=record.key, why=str(error))
+    def _on_records(self, records: Sequence[Record], expired: Sequence[str]) -> None:
+        # If a record is invalid, this raises before anything has changed, and the cache delivers them one by one.
+        changes = {record.name: self.kind.decode(record) for record in records}
+        for name in expired:
+            self._values.pop(name, None)
+        replacements = []
         for name, value in changes.items():
             if value is None:
                 self._values.pop(name, None)
             else:
+                replacements.append((name, self._values.get(name), value))
                 self._values[name] = value
-        for listener in self._listeners if changes else ():
-            listener(changes)
+        for watcher in self._watchers:
+            for name, former, value in replacements:
+                with self.store.cache.isolating(self.kind.key(name)):
+                    watcher(former, value)
+        if changes:
+            for listener in self._listeners:
+                self._deliver(listener, changes)
+
+    def _deliver(self, listener: Callable[[Mapping[str, V | None]], None], changes: Mapping[str, V | None]) -> None:
+        by_key = {self.kind.key(name): (name, value) for name, value in changes.items()}
+        self.store.cache.deliver(by_key, lambda items: listener(dict(items)))

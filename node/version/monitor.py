@@ -91,7 +91,7 @@ class VersionMonitor:
         return VersionStatus(active=active, supported=CURRENT, held=view.held, blockers=blockers, excluded=excluded)
 
     async def set_held(self, held: bool) -> None:
-        """Stop the version from rising, or let it rise again. See `Store.update` for the errors."""
+        """Stop the version from rising, or let it rise again. See `Store.commit` for the errors."""
         await self._hold.update(CLUSTER, lambda _: held or None)
         self._local.hold_file.unlink(missing_ok=True)
 

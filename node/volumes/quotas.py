@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 
 from node.base.errors import Busy
-from node.store.entries import Entries, EntryKind, tombstone_lifetime_s
+from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
+from node.store.tables import Table
 from scheduler.model.job import Constraint
 from scheduler.model.settings import Account, AnySetting, Partition, Setting, User, check_setting
 from scheduler.model.spec.files import BYTES_MAX
@@ -55,36 +56,39 @@ class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
     version: int = 0
 
 
-VOLUME_QUOTAS = EntryKind(
+VOLUME_QUOTAS = Kind(
     "volume-quotas",
-    msgspec.msgpack.Decoder(list[QuotaEntry]).decode,
-    lambda each: each.name,
-    lambda each: tombstone_lifetime_s(is_tombstone=each.quota is None),
+    QuotaEntry,
+    OwnVersion(
+        lambda entry: entry.name,
+        msgspec.msgpack.Decoder(list[QuotaEntry]).decode,
+        lambda entry: tombstone_lifetime_s(is_tombstone=entry.quota is None),
+    ),
 )
 
 
-class VolumeQuotas(Entries[QuotaEntry]):
+class VolumeQuotas(Table[QuotaEntry]):
     def __init__(self, store: Store) -> None:
         super().__init__(store, VOLUME_QUOTAS)
 
     def settings(self) -> dict[str, VolumeQuota]:
         """Return the quotas that are set, by KIND/NAME."""
-        return {f"{KIND}/{name}": each.quota for name, each in sorted(self._entries.items()) if each.quota is not None}
+        return {f"{KIND}/{name}": each.quota for name, each in sorted(self._values.items()) if each.quota is not None}
 
     def for_node(self, labels: Mapping[str, str]) -> list[VolumeQuota]:
         """Return the quotas that apply to a node with these labels."""
         return [each for each in self.settings().values() if first_unmet(each.constraints, labels) is None]
 
-    async def change(self, name: str, value: Callable[[], VolumeQuota | None]) -> None:
+    async def set_quota(self, name: str, value: Callable[[], VolumeQuota | None]) -> None:
         """Set a quota to the result of `value`, which runs within the store's transaction. None removes it.
 
-        Raises InvalidSpec, or an error of `Store.update`.
+        Raises InvalidSpec, or an error of `Store.commit`.
         """
 
-        def decide() -> QuotaEntry:
+        def decide(_current: QuotaEntry | None) -> QuotaEntry:
             if (quota := value()) is not None:
                 self._check(name, quota)
-            return self.successor(QuotaEntry(name, quota))
+            return QuotaEntry(name, quota)
 
         await self.update(name, decide)
 
@@ -99,7 +103,7 @@ class VolumeQuotas(Entries[QuotaEntry]):
         check_setting(
             f"partition/{name}", Partition(constraints=quota.constraints, users=quota.users, accounts=quota.accounts)
         )
-        if name not in self._entries and len(self._entries) >= QUOTAS_MAX:
+        if name not in self._values and len(self._values) >= QUOTAS_MAX:
             raise Busy(f"The limit of {QUOTAS_MAX:,} names for {KIND}/NAME has been reached. Reuse an existing name.")
 
 

@@ -14,8 +14,9 @@ import msgspec
 
 from cluster.store.replica import next_version
 from node.base.errors import Busy
-from node.store.entries import Entries, EntryKind, tombstone_lifetime_s
+from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
+from node.store.tables import Table
 
 VOLUMES_MAX, VOLUMES_PER_OWNER_MAX = 50_000, 200
 """The maximum number of volumes in a cluster and per owner. Deleted volumes do not count."""
@@ -57,32 +58,40 @@ def new_id() -> str:
     return secrets.token_hex(6)
 
 
-VOLUMES = EntryKind(
+VOLUMES = Kind(
     "volumes",
-    decode,
-    lambda each: each.key,
-    lambda each: tombstone_lifetime_s(is_tombstone=not each.node),
-    lambda each: 2 * each.revision + each.created,
+    UserVolume,
+    OwnVersion(
+        lambda volume: volume.key,
+        decode,
+        lambda volume: tombstone_lifetime_s(is_tombstone=not volume.node),
+        lambda volume: 2 * volume.revision + volume.created,
+    ),
 )
 
 
-class VolumeRegistry(Entries[UserVolume]):
+class VolumeRegistry:
+    """The volumes by owner and name. `table` has their entries by key, including those of deleted volumes."""
+
     def __init__(self, store: Store) -> None:
-        super().__init__(store, VOLUMES)
+        self.store = store
+        self.table = Table(store, VOLUMES)
+        self.merge = self.table.merge
+        self.offer = self.table.offer
 
     def get(self, owner: str, name: str) -> UserVolume | None:
         """Return a volume's entry, or None if the volume is unknown or deleted."""
-        entry = self._entries.get(f"{owner}/{name}")
+        entry = self.table.get(f"{owner}/{name}")
         return entry if entry is not None and entry.node else None
 
     def of(self, owner: str) -> list[UserVolume]:
         """Return `owner`'s volumes, or all volumes if `owner` is empty, sorted by owner and name."""
-        existing = (each for each in self._entries.values() if each.node and owner in ("", each.owner))
+        existing = (each for each in self.table.entries() if each.node and owner in ("", each.owner))
         return sorted(existing, key=lambda each: (each.owner, each.name))
 
     def node_of(self, owner: str, name: str) -> str:
         """Return the node that stores a volume, or "" if the volume does not exist."""
-        entry = self._entries.get(f"{owner}/{name}")
+        entry = self.table.get(f"{owner}/{name}")
         return entry.node if entry is not None else ""
 
     def next_entry(self, owner: str, name: str, node: str, unix_s: float) -> UserVolume:
@@ -98,7 +107,7 @@ class VolumeRegistry(Entries[UserVolume]):
 
     def check_limits(self, owner: str, count: int) -> None:
         """Raise Busy if `count` more volumes would exceed the owner's limit or the cluster's."""
-        owners = [each.owner for each in self._entries.values() if each.node]
+        owners = [each.owner for each in self.table.entries() if each.node]
         advice = "remove some with `fofoca volume rm`"
         if (own := owners.count(owner)) + count > VOLUMES_PER_OWNER_MAX:
             raise Busy(f"{owner} has {own} volumes, and the limit is {VOLUMES_PER_OWNER_MAX}; {advice}")
@@ -107,7 +116,7 @@ class VolumeRegistry(Entries[UserVolume]):
 
     def is_superseded(self, owner: str, name: str, node: str) -> bool:
         """Return whether a node's directory of this name is stale, because the volume is elsewhere or was deleted."""
-        entry = self._entries.get(f"{owner}/{name}")
+        entry = self.table.get(f"{owner}/{name}")
         return entry is not None and entry.node != node
 
     def renamed_entry(self, owner: str, name: str, node: str, directories: Container[str], unix_s: float) -> UserVolume:
@@ -118,7 +127,7 @@ class VolumeRegistry(Entries[UserVolume]):
         """
         for number in count(1):
             new = f"{name}-on-{node}{f'-{number}' if number > 1 else ''}"
-            entry = self._entries.get(f"{owner}/{new}")
+            entry = self.table.get(f"{owner}/{new}")
             if new not in directories and (
                 entry is None or not entry.node or (entry.node, entry.former_name) == (node, name)
             ):
@@ -126,6 +135,6 @@ class VolumeRegistry(Entries[UserVolume]):
         return self._new_version(owner, new, node, unix_s, former_name=name)
 
     def _new_version(self, owner: str, name: str, node: str, unix_s: float, former_name: str = "") -> UserVolume:
-        before = self._entries.get(f"{owner}/{name}")
+        before = self.table.get(f"{owner}/{name}")
         version = next_version(before.version if before else 0, unix_s)
         return UserVolume(owner, name, node, version, former_name, id=new_id() if node else "")

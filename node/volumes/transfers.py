@@ -163,7 +163,7 @@ class VolumeTransfers:
         like that of a move, so a failure leaves either the earlier volume or the complete copy.
         """
         volumes, path = self._volumes, self._root / owner / name
-        former = volumes.registry.entry(f"{owner}/{name}") or UserVolume(owner, name, "", 0)
+        former = volumes.registry.table.get(f"{owner}/{name}") or UserVolume(owner, name, "", 0)
 
         async def work(transfer: Transfer) -> None:
             entry = volumes.registry.next_entry(owner, name, self._peers.name, time.time())

@@ -40,7 +40,7 @@ from node.base.errors import (
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import NAME, VolumeError
 from node.peers.rpc import Peers
-from node.store.entries import encode, version_of
+from node.store.kinds import encode_list, version_of
 from node.volumes import directories, staging, subdirectories
 from node.volumes.destinations import awaited_demand, candidates, is_reachable_host
 from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
@@ -95,7 +95,7 @@ class UserVolumes:
         self._is_refreshed = False
         """Whether the registry was compared with another node's since the agent started."""
         self._peers = peers
-        registry.subscribe(self._on_changed)
+        registry.table.watch(self._on_changed)
         peers.register(MISSING_METHOD, self._on_missing)
         peers.register(ABSENT_METHOD, self._on_absent)
         peers.register(CLAIM_METHOD, self._on_claim)
@@ -233,14 +233,14 @@ class UserVolumes:
         """Describe the first of a job's volumes that is missing on its node, or return "" if none is known to be."""
         for entry in filter(None, (self.registry.get(owner, name) for name in spec.files.personal_volumes)):
             try:
-                if decode(await self._peers.call(entry.node, MISSING_METHOD, encode((entry,)), TIMEOUT_S)):
+                if decode(await self._peers.call(entry.node, MISSING_METHOD, encode_list((entry,)), TIMEOUT_S)):
                     return _describe_missing(entry)
             except (PeerError, Busy) as error:
                 log.info("cannot check whether a volume is missing", node=entry.node, why=str(error))
         return ""
 
     async def _on_missing(self, sender: str, payload: bytes) -> bytes:
-        return encode(each for each in decode(payload) if self.is_missing(each))
+        return encode_list(each for each in decode(payload) if self.is_missing(each))
 
     async def mark_created(self, owner: str, spec: JobSpec) -> None:
         """Record on all nodes that the volumes of a task that has just started hold data."""
@@ -272,7 +272,7 @@ class UserVolumes:
         """
         if await self.registry.store.refresh():
             self._is_refreshed = True
-        elif not self.registry.entries():
+        elif not self.registry.table.entries():
             raise Conflict("cannot check whether the volume exists: the other nodes do not respond; try again")
 
     async def _choose(self, machine: Scheduler, owner: str, spec: JobSpec) -> str:
@@ -335,7 +335,7 @@ class UserVolumes:
         while (arbiter := claim.recipient) not in ("", self._peers.name):
             proposed = self.registry.next_entry(owner, name, node, time.time())
             try:
-                response = await self._peers.call(arbiter, CLAIM_METHOD, encode((proposed,)), TIMEOUT_S)
+                response = await self._peers.call(arbiter, CLAIM_METHOD, encode_list((proposed,)), TIMEOUT_S)
             except PeerError as error:
                 log.info("cannot reach the arbiter of a new volume", node=arbiter, why=str(error))
                 claim.on_unreachable()
@@ -348,9 +348,9 @@ class UserVolumes:
 
     async def _register(self, owner: str, name: str, node: str) -> None:
         registry = self.registry
-        await registry.update(
+        await registry.table.update(
             f"{owner}/{name}",
-            lambda: None if registry.node_of(owner, name) else registry.next_entry(owner, name, node, time.time()),
+            lambda old: old if registry.node_of(owner, name) else registry.next_entry(owner, name, node, time.time()),
         )
 
     # --- Changes
@@ -361,22 +361,22 @@ class UserVolumes:
             await self._register(proposed.owner, proposed.name, proposed.node)
         except (LedgerUnreachable, DiskFull) as error:
             raise Busy(str(error)) from None
-        return encode(each for each in self.registry.entries() if each.key == proposed.key)
+        return encode_list(each for each in self.registry.table.entries() if each.key == proposed.key)
 
     async def commit_move(self, entry: UserVolume, moved: UserVolume) -> None:
-        """Replace a volume's entry. Raises Conflict if it has changed, or an error of `Store.update`."""
+        """Replace a volume's entry. Raises Conflict if it has changed, or an error of `Store.commit`."""
 
-        def decide() -> UserVolume:
-            if version_of(self.registry.entry(entry.key)) != entry.version:
+        def decide(current: UserVolume | None) -> UserVolume:
+            if version_of(current) != entry.version:
                 raise Conflict("the volume was deleted or replaced during the move")
             return moved
 
-        await self.registry.update(entry.key, decide)
+        await self.registry.table.update(entry.key, decide)
 
     def follow(self, machine: Scheduler, moved: Callable[[VolumesMoved], None]) -> None:
         """Report the locations of all volumes to the scheduler, now and on every change."""
         self._machine, self._moved = machine, moved
-        moved(_locations(self.registry.entries()))
+        moved(_locations(self.registry.table.entries()))
 
     def _on_changed(self, former: UserVolume | None, entry: UserVolume) -> None:
         self._moved(_locations([entry]))
@@ -500,7 +500,7 @@ class UserVolumes:
 
     async def forget(self, owner: str, name: str) -> None:
         """Remove a volume from the registry on all nodes."""
-        await self.registry.put(UserVolume(owner, name, "", 0), frees_space=True)
+        await self.registry.table.put(UserVolume(owner, name, "", 0), frees_space=True)
 
     async def _on_check_quota(self, sender: str, payload: bytes) -> bytes:
         self.check_quota(payload.decode())
@@ -535,7 +535,7 @@ class UserVolumes:
 
         Mark the volumes that exist as created, which also covers volumes from earlier releases.
         """
-        here = [each for each in self.registry.entries() if each.node == self._peers.name]
+        here = [each for each in self.registry.table.entries() if each.node == self._peers.name]
         changed = await trio.to_thread.run_sync(
             lambda: [each for each in here if not directories.is_recorded(self.directory, each)]
         )

@@ -7,6 +7,7 @@ unreliable network. The simulation checks these guarantees:
 
 - The history of acknowledged changes and quorum reads is linearizable, so no acknowledged change is lost.
 - A refused change never takes effect.
+- A transaction is atomic, and a decision that depends on a whole kind sees all earlier ones.
 - No node ever shows a value that etcd has not committed.
 - After the faults, all replicas and etcd agree.
 """
@@ -18,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from cluster.store import quorum
-from cluster.store.quorum import Outcome, Read, Result, Steps, Swap
+from cluster.store.quorum import Change, Outcome, Result, Scan, Step, Steps, Swap
 from cluster.store.replica import Record, successor
 from sim.faults.history import Operation, find_anomalies
 from sim.faults.store import SimulatedStore
@@ -47,6 +48,7 @@ class ObjectsWorld:
         self._disks: dict[str, list[Record]] = {}
         self._skew_s = {name: self._rng.choice((0.0, 0.0, -3_600.0, 3_600.0)) for name in NODES}
         self._waiting: dict[int, Callable[[Result], None]] = {}
+        self._own_guards: dict[str, dict[str, Record]] = {}
         self._calls = 0
         self._violations: list[str] = []
         self.network.attach(ETCD, on_datagram=self._on_etcd_request)
@@ -57,6 +59,8 @@ class ObjectsWorld:
             self._start(name)
         for _ in range(200):
             self.kernel.at(self._rng.uniform(0, FAULTS_S), self._request)
+        for number in range(40):
+            self.kernel.at(self._rng.uniform(0, FAULTS_S), self._claim_port, number)
         for _ in range(25):
             self.kernel.at(self._rng.uniform(0, FAULTS_S), self._inject_fault)
         self.kernel.run_until(FAULTS_S)
@@ -68,6 +72,7 @@ class ObjectsWorld:
         for key in KEYS:
             self._operate(NODES[0], key, b"")
         self.kernel.run_until(FAULTS_S + SETTLE_S + 1)
+        self._check_ports()
         differing = [
             name for name, each in self._stores.items() if set(each.replica.records()) != {*self._etcd.values()}
         ]
@@ -91,6 +96,7 @@ class ObjectsWorld:
             self.kernel, peers, send, lambda _: self._check_replica(name), partial(self._unix_s, name)
         )
         self._stores[name] = store
+        self._own_guards[name] = {}
         store.merge(self._disks.get(name, ()))
         self.network.attach(name, on_datagram=partial(self._on_datagram, store))
         self._reconcile(name, store)
@@ -148,12 +154,39 @@ class ObjectsWorld:
                 store.announce([record])
             self._check_replica(name)
 
-        self._drive(name, store, quorum.commit(key, decide, store.merge), finish)
+        self._commit(name, [Change(key, decide)], finish)
+
+    def _claim_port(self, number: int) -> None:
+        """Create an object with the lowest port that no other has, together with an object of another kind."""
+        if not self._stores:
+            return
+        name = self._rng.choice(sorted(self._stores))
+        replica = self._stores[name].replica
+
+        def creation(key: str) -> Change:
+            return Change(key, lambda: successor(key, None, b"port %d" % len(replica.of_kind("ports")), UNIX_ZERO_S))
+
+        port = creation(f"ports/{number}")._replace(reads_kind=True)
+        self._commit(name, [port, creation(f"owners/{number}")], lambda _: self._check_replica(name))
+
+    def _check_ports(self) -> None:
+        ports = {record.name: record.value for record in self._etcd.values() if record.kind == "ports"}
+        owners = {record.name: record.value for record in self._etcd.values() if record.kind == "owners"}
+        if ports != owners:
+            self._violations.append("a transaction was applied in part")
+        if len(set(ports.values())) != len(ports):
+            self._violations.append("two objects have the same port")
+
+    def _commit(self, name: str, changes: list[Change], finish: Callable[[Outcome], None]) -> None:
+        store = self._stores[name]
+        steps = quorum.commit(changes, store.merge, self._own_guards[name], self._unix_s(name))
+        self._drive(name, store, steps, finish)
 
     def _reconcile(self, name: str, store: SimulatedStore) -> None:
         if self._stores.get(name) is store:
+            keys = sorted({*KEYS, *self._etcd})
             self._drive(
-                name, store, quorum.promote(KEYS, store.replica, store.merge, self._unix_s(name)), lambda _: None
+                name, store, quorum.promote(keys, store.replica, store.merge, self._unix_s(name)), lambda _: None
             )
             self.kernel.after(RECONCILE_S, self._reconcile, name, store)
 
@@ -167,13 +200,13 @@ class ObjectsWorld:
                 except StopIteration as finished:
                     finish(finished.value)
 
-        def send(step: Read | Swap, attempt: int) -> None:
+        def send(step: Step, attempt: int) -> None:
             self._calls += 1
             self._waiting[self._calls] = lambda result: resume(result._replace(uncertain=attempt > 1))
             self.network.send(name, ETCD, (self._calls, step))
             self.kernel.after(TIMEOUT_S, time_out, self._calls, step, attempt)
 
-        def time_out(call: int, step: Read | Swap, attempt: int) -> None:
+        def time_out(call: int, step: Step, attempt: int) -> None:
             if self._waiting.pop(call, None) is not None and self._stores.get(name) is store:
                 send(step, attempt + 1) if attempt < TRIES else resume(Result(None))
 
@@ -183,6 +216,10 @@ class ObjectsWorld:
 
     def _on_etcd_request(self, source: object, payload: Any) -> None:
         call, step = payload
+        if isinstance(step, Scan):
+            records = tuple(record for record in self._etcd.values() if record.kind == step.kind)
+            self.network.send(ETCD, str(source), (call, Result(records)))
+            return
         swapped = isinstance(step, Swap) and tuple(map(self._etcd.get, step.keys)) == step.old
         if swapped:
             self._store_in_etcd(step.new)

@@ -15,27 +15,24 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.framework.services import Services
 from node.api.schema.documents import KeysDocument, NodeKeysDocument
-from node.base import logs
-from node.base.errors import InvalidValue, NodeError, NotFound, NotPermitted
+from node.base.errors import InvalidValue, NotFound, NotPermitted
 from node.base.security.keys import parse_key
 from node.peers.dependents import Dependents
 from node.peers.key_rotation import KeyTable
+from node.store.maintenance import reencrypt_durably
+from node.store.store import Store
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import Risk, RiskCode
 
 if TYPE_CHECKING:
-    from node.images.registry.shared import SharedRegistries
     from node.peers.key_rotation import KeyRotation
-    from node.store.stored_secrets import EncryptedEntries
 
 NEW = "new"
 KEY_ID = re.compile(r"[0-9a-f]{4}", re.ASCII)
 ADMIN_ACTION = "view and change cluster keys"
 VALID_BODIES = '{"add": "new"}, {"add": BASE64}, {"use": ID} or {"remove": ID}'
 REPLICATION_PAUSES_S = (0.2, 1.0, 2.0)
-
-log = logs.get("keys")
 
 _decode = msgspec.json.Decoder(dict[str, str]).decode
 
@@ -84,13 +81,8 @@ async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
             await trio.sleep(pause_s)
             findings = await dependents.reencrypt()
     remaining = findings.merged()
-    for label, table in (
-        ("the stored secrets", services.secrets),
-        ("the registry logins", services.registries),
-        ("the passwords of backups and the keys of certificates", services.credentials),
-    ):
-        if table is not None and not await _is_confirmed(label, table):
-            remaining.append(label)
+    assert services.store is not None
+    remaining += [f"the stored {kind}" for kind in await _reencrypt_objects(services.store)]
     if nodes := sorted({*unreachable, *findings.silent, *findings.unsupported}):
         remaining.append(f"any jobs with secrets that were submitted through {abbreviate_list(nodes, 5)}")
     if not remaining:
@@ -100,17 +92,14 @@ async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
     return [Risk(RiskCode.IN_USE, danger, remedy, "--force")]
 
 
-async def _is_confirmed(label: str, table: EncryptedEntries | SharedRegistries) -> bool:
-    """Return whether a table is durable under the primary key. This retries, because etcd may be changing leaders."""
-    for pause_s in (0.0, *REPLICATION_PAUSES_S):
-        await trio.sleep(pause_s)
-        try:
-            await table.reencrypt(confirm=True)
-        except NodeError as error:
-            log.warning("cannot encrypt secrets with the primary key", secrets=label, why=str(error))
-        else:
-            return True
-    return False
+async def _reencrypt_objects(store: Store) -> list[str]:
+    """Return the kinds that are not durable under the primary key. This retries, as etcd may be changing leaders."""
+    kinds = await reencrypt_durably(store)
+    for pause_s in REPLICATION_PAUSES_S:
+        if kinds:
+            await trio.sleep(pause_s)
+            kinds = await reencrypt_durably(store)
+    return kinds
 
 
 def _keys(context: RequestContext) -> KeyRotation:

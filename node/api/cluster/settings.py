@@ -149,7 +149,7 @@ async def _change(context: RequestContext, decide: Callable[[], Any]) -> None:
     """
     jobs, name = context.services.jobs, f"{context.path('kind')}/{context.path('name')}"
     if context.path("kind") == quotas.KIND:
-        await context.services.volumes.quotas.change(context.path("name"), decide)
+        await context.services.volumes.quotas.set_quota(context.path("name"), decide)
         if name in _all(context):
             context.record_event(NoticeKind.SETTING_CHANGED, f"{name} is set")
         else:

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from node.operations.runner import Operations
     from node.peers.key_rotation import KeyRotation
     from node.peers.rpc import Peers
-    from node.store.credentials import Credentials
+    from node.store.store import Store
     from node.store.stored_secrets import StoredSecrets
     from node.version.monitor import VersionMonitor
     from node.volumes.transfers import VolumeTransfers
@@ -137,7 +137,7 @@ class Services:
     volume_transfers: VolumeTransfers | None = None
     volume_backups: VolumeBackups | None = None
     ingress: IngressDirectory | None = None
-    credentials: Credentials | None = None
+    store: Store | None = None
     operations: Operations | None = None
     version_monitor: VersionMonitor | None = None
     keys: KeyRotation | None = None

@@ -10,11 +10,12 @@ import ssl
 
 import msgspec
 
-from node.base.errors import Conflict, InvalidValue, NotFound
+from node.base.errors import InvalidValue, NotFound
 from node.base.security.secret_box import SecretBox
 from node.images.registry.known_hosts import is_known_host
-from node.store.entries import VERSION_MAX, Entries, EntryKind, tombstone_lifetime_s
+from node.store.kinds import VERSION_MAX, Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
+from node.store.tables import Table
 
 PURPOSE = "registries"
 REGISTRIES_MAX = 500
@@ -107,7 +108,7 @@ _decode = msgspec.msgpack.Decoder(list[Registry]).decode
 
 
 def decode(data: bytes) -> list[Registry]:
-    """Decode the output of `encode`, dropping invalid entries. Raises ValueError if the data is malformed."""
+    """Decode the output of `encode_list`, dropping invalid entries. Raises ValueError if the data is malformed."""
     return [each for each in _decode(data) if _is_valid(each)]
 
 
@@ -119,23 +120,29 @@ def _is_valid(registry: Registry) -> bool:
     return True
 
 
-REGISTRIES = EntryKind(
-    "registries", decode, lambda each: each.host, lambda each: tombstone_lifetime_s(is_tombstone=not each.allowed)
+def _encryption_context(registry: Registry) -> str:
+    return f"{registry.host}\0{registry.user}"
+
+
+REGISTRIES = Kind(
+    "registries",
+    Registry,
+    OwnVersion(lambda entry: entry.host, decode, lambda entry: tombstone_lifetime_s(is_tombstone=not entry.allowed)),
+    encrypted={"sealed": _encryption_context},
 )
 
 
-class AllowedRegistries(Entries[Registry]):
+class AllowedRegistries(Table[Registry]):
     def __init__(self, store: Store, box: SecretBox) -> None:
-        super().__init__(store, REGISTRIES)
-        self._box = box
+        super().__init__(store, REGISTRIES, box)
 
     def find(self, host: str) -> Registry | None:
-        registry = self._entries.get(host)
+        registry = self._values.get(host)
         return registry if registry is not None and registry.allowed else None
 
     def password(self, registry: Registry) -> str | None:
         """Return the decrypted password, or None if there is none or its encryption key is no longer available."""
-        content = self._box.decrypt(registry.sealed, _encryption_context(registry)) if registry.sealed else None
+        content = self.box.decrypt(registry.sealed, _encryption_context(registry)) if registry.sealed else None
         return None if content is None else content.decode()
 
     def prepare(self, registry: Registry, password: str | None) -> Registry:
@@ -146,44 +153,28 @@ class AllowedRegistries(Entries[Registry]):
         """
         registry = msgspec.structs.replace(registry, authorities=registry.certificates or registry.authorities)
         check(registry)
-        if len(self._entries) >= REGISTRIES_MAX and registry.host not in self._entries:
+        if len(self._values) >= REGISTRIES_MAX and registry.host not in self._values:
             raise InvalidValue(
                 "host", registry.host, f"The cluster has reached its limit of {REGISTRIES_MAX} registries."
             )
-        known = self._entries.get(registry.host)
+        known = self._values.get(registry.host)
         sealed = known.sealed if known is not None and known.user == registry.user else b""
         if password is not None:
-            if not self._box.has_key:
+            if not self.box.has_key:
                 raise InvalidValue(
                     "password",
                     "(hidden)",
                     "Passwords can only be stored in a cluster that has a key (cluster.key_file).",
                 )
-            sealed = self._box.encrypt(password.encode(), _encryption_context(registry))
+            sealed = self.box.encrypt(password.encode(), _encryption_context(registry))
         return msgspec.structs.replace(registry, allowed=True, sealed=sealed)
 
     async def forbid(self, host: str) -> None:
-        """Remove a registry from the allowlist. Raises NotFound if it is not allowed, or an error of `Store.update`."""
+        """Remove a registry from the allowlist. Raises NotFound if it is not allowed, or an error of `Store.commit`."""
 
-        def require_allowed() -> None:
+        def remove(_current: Registry | None) -> Registry:
             if self.find(host) is None:
                 raise NotFound(f"Registry {host} is not in the list of allowed registries.")
+            return Registry(host, allowed=False)
 
-        await self.put(Registry(host, allowed=False), require_allowed)
-
-    async def reencrypt(self, *, confirm: bool = False) -> None:
-        """Encrypt all passwords with the primary key. With `confirm`, raise Conflict unless they are durable."""
-        self.merge(
-            [
-                msgspec.structs.replace(each, version=each.version + 1, sealed=sealed)
-                for each in self._entries.values()
-                if (sealed := self._box.reencrypt(each.sealed, _encryption_context(each))) is not None
-            ]
-        )
-        logins = [each for each in self._entries.values() if each.sealed]
-        if confirm and logins and (reason := (await self.offer(logins)).not_durable):
-            raise Conflict(f"The registry logins are not yet durable: {reason}.")
-
-
-def _encryption_context(registry: Registry) -> str:
-    return f"{registry.host}\0{registry.user}"
+        await self.update(host, remove)

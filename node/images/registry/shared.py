@@ -12,7 +12,7 @@ class SharedRegistries:
     def __init__(self, allowed: AllowedRegistries, client: RegistryClient) -> None:
         self._allowed = allowed
         self._client = client
-        self.forbid, self.reencrypt = allowed.forbid, allowed.reencrypt
+        self.forbid = allowed.forbid
 
     def entries(self) -> Sequence[Registry]:
         return sorted((each for each in self._allowed.entries() if each.allowed), key=lambda each: each.host)

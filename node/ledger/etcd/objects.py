@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-import msgspec
 import trio
 
-from cluster.store.quorum import Read, Result, Swap
+from cluster.store.quorum import Read, Result, Scan, Step, Swap
 from cluster.store.replica import Record, decode_record, encode
 from node.base import logs
 from node.ledger.etcd.client import EtcdAccess, EtcdClient, after_prefix, data, delete, get, is_value, put, transact
@@ -39,6 +36,10 @@ class EtcdObjects:
         self._stored: dict[str, Record] = {}
         self._revision = 0
         self._full_read_due_s = 0.0
+        self._scanned: dict[str, int] = {}
+        """etcd's revision at the latest scan of each kind."""
+        self._damaged: dict[bytes, bytes] = {}
+        """The values that are not records, by path. They count as absent, so that the next write replaces them."""
 
     @property
     def is_enabled(self) -> bool:
@@ -47,12 +48,16 @@ class EtcdObjects:
     async def wait_until_enabled(self) -> None:
         await self._locator.wait_for_move(None)
 
-    async def execute(self, step: Read | Swap) -> Result:
+    async def execute(self, step: Step) -> Result:
         with trio.move_on_after(READ_TIMEOUT_S if isinstance(step, Read) else SWAP_TIMEOUT_S):
             try:
                 etcd = await self._client()
-                return await (self._read(etcd, step) if isinstance(step, Read) else self._swap(etcd, step))
-            except (LedgerError, msgspec.DecodeError) as error:
+                if isinstance(step, Read):
+                    return await self._read(etcd, step)
+                if isinstance(step, Scan):
+                    return await self._scan(etcd, step)
+                return await self._swap(etcd, step)
+            except LedgerError as error:
                 self.failure = str(error).rstrip(".")
                 return Result(None)
         self.failure = "the request timed out"
@@ -76,6 +81,7 @@ class EtcdObjects:
         """Return the client for the current etcd. Raises LedgerError if there is none."""
         if not is_same_location(self._access, self._locator.etcd):
             self._access, self._revision = self._locator.etcd, 0
+            self._scanned.clear()
             await self.close()
         if self._locator.etcd is None:
             raise LedgerError("high availability has been turned off")
@@ -84,46 +90,75 @@ class EtcdObjects:
         return self._etcd
 
     async def _read(self, etcd: EtcdClient, step: Read) -> Result:
-        reads = [get(self._path(key)) for key in step.keys]
-        return Result(_records((await transact(etcd, [], reads, member_timeout_s=MEMBER_TIMEOUT_S))[1]))
+        paths = [self._path(key) for key in step.keys]
+        _, values = await transact(etcd, [], [get(path) for path in paths], member_timeout_s=MEMBER_TIMEOUT_S)
+        return Result(tuple(map(self._decode, paths, values)))
+
+    async def _scan(self, etcd: EtcdClient, step: Scan) -> Result:
+        prefix = self._path(f"{step.kind}/")
+        since = self._scanned.get(step.kind, 0)
+        records, revision = await self._read_range(etcd, prefix, since)
+        if revision < since:  # etcd was restored
+            records, revision = await self._read_range(etcd, prefix, 0)
+        self._scanned[step.kind] = revision
+        return Result(tuple(records.values()))
 
     async def _swap(self, etcd: EtcdClient, step: Swap) -> Result:
-        paths, failures = [self._path(key) for key in step.keys], etcd.member_failures
-        unchanged = [is_value(path, encode(old) if old else None) for path, old in zip(paths, step.old, strict=True)]
-        changes = [put(path, encode(new)) if new else delete(path) for path, new in zip(paths, step.new, strict=True)]
-        swapped, values = await transact(etcd, unchanged, changes, [get(path) for path in paths])
-        if uncertain := etcd.member_failures != failures:
+        paths = [self._path(key) for key in step.keys]
+        conditions = []
+        writes = []
+        for path, old, new in zip(paths, step.old, step.new, strict=True):
+            conditions.append(is_value(path, encode(old) if old else self._damaged.get(path)))
+            if new != old:
+                writes.append(put(path, encode(new)) if new else delete(path))
+        failures = etcd.member_failures
+        swapped, values = await transact(etcd, conditions, writes, [get(path) for path in paths])
+        uncertain = etcd.member_failures != failures
+        if uncertain:
             self.failure = "a member failed"
-        return Result(step.new if swapped else _records(values), swapped, uncertain)
+        records = step.new if swapped else tuple(map(self._decode, paths, values))
+        return Result(records, swapped, uncertain)
 
-    async def _read_changes(self, etcd: EtcdClient) -> None:
-        since = 0 if trio.current_time() >= self._full_read_due_s else self._revision
-        stored, revision = dict(self._stored) if since else {}, 0
-        start, end = self._prefix, after_prefix(self._prefix)
+    async def _read_range(self, etcd: EtcdClient, prefix: bytes, since: int) -> tuple[dict[str, Record], int]:
+        """Return the records below a prefix that have changed since a revision, and etcd's current revision."""
+        records = {}
+        revision = 0
+        start = prefix
+        end = after_prefix(prefix)
         while True:
             request = {"key": start, "range_end": end, "limit": str(PAGE_RECORDS), "min_mod_revision": str(since)}
             response = await etcd.call("/v3/kv/range", request)
             revision = revision or int(response["header"]["revision"])
             for row in response.get("kvs", ()):
                 start = data(row, "key") + b"\0"
-                try:
-                    record = decode_record(data(row, "value"))
-                except msgspec.DecodeError as error:
-                    log.error("cannot decode a cluster object in etcd", key=repr(start[:-1]), why=str(error))
-                else:
-                    stored[record.key] = record
+                record = self._decode(data(row, "key"), data(row, "value"))
+                if record is not None:
+                    records[record.key] = record
             if not response.get("more"):
-                break
-        self._stored, self._revision = stored, revision
+                return records, revision
+
+    async def _read_changes(self, etcd: EtcdClient) -> None:
+        since = 0 if trio.current_time() >= self._full_read_due_s else self._revision
+        records, revision = await self._read_range(etcd, self._prefix, since)
+        self._stored = self._stored | records if since else records
+        self._revision = revision
         if not since:
             self._full_read_due_s = trio.current_time() + FULL_READ_INTERVAL_S
         elif revision < since:  # etcd was restored
             self._revision = 0
+            self._scanned.clear()
             await self._read_changes(etcd)
 
     def _path(self, key: str) -> bytes:
         return self._prefix + key.encode()
 
-
-def _records(values: Sequence[bytes | None]) -> tuple[Record | None, ...]:
-    return tuple(None if each is None else decode_record(each) for each in values)
+    def _decode(self, path: bytes, value: bytes | None) -> Record | None:
+        self._damaged.pop(path, None)
+        if value is None:
+            return None
+        try:
+            return decode_record(value)
+        except ValueError as error:
+            log.error("cannot decode a cluster object in etcd; ignoring it", key=repr(path), why=str(error))
+            self._damaged[path] = value
+            return None

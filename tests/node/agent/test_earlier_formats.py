@@ -8,7 +8,7 @@ import pytest
 
 from node.agent.earlier_formats import delete_earlier_files, import_earlier_files
 from node.base.host.errors import HostError
-from node.store.entries import encode
+from node.store.kinds import encode_list
 from node.store.suspensions import Suspension, Suspensions
 from tests.node.store.nodes import lone_store
 
@@ -17,7 +17,7 @@ ANA = Suspension("ana", True, "olga", 1.0, int(time.time() * 1000))
 
 async def test_files_are_imported_and_then_deleted(tmp_path):
     file = tmp_path / "suspensions"
-    file.write_bytes(encode([ANA]))
+    file.write_bytes(encode_list([ANA]))
     store = lone_store(tmp_path / "objects.db")
     import_earlier_files(store, tmp_path)
     assert file.exists()

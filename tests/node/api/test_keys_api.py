@@ -15,10 +15,7 @@ import pytest
 from cluster import KeyRing
 from node.api.app import build
 from node.base.errors import KeysNotInSync
-from node.base.security.secret_box import SecretBox
-from node.images.registry.allowed import AllowedRegistries
 from node.peers.key_rotation import KeyTable, NodeKeys
-from node.store.stored_secrets import StoredSecrets
 from scheduler.settings.store import ClusterSettings
 from tests.node.store.nodes import lone_store
 
@@ -61,9 +58,7 @@ def keys(cluster: Any) -> FakeKeys:
     node, fake = cluster["n1"], FakeKeys()
     node.peers._methods.clear()
     node.services.jobs.machine.parts.settings = SimpleNamespace(settings=ClusterSettings())
-    box = SecretBox(None, "")
-    secrets, registries = StoredSecrets(lone_store(), box), AllowedRegistries(lone_store(), box)
-    node.services = replace(node.services, keys=fake, secrets=secrets, registries=registries)
+    node.services = replace(node.services, keys=fake, store=lone_store())
     node.app = build(node.services)
     node.states |= {"n1": "alive", "n2": "alive", "n3": "down", "n4": "left"}
     return fake

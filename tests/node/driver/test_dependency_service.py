@@ -17,6 +17,7 @@ from scheduler.model.spec.transfers import Input
 from scheduler.model.task import Result
 from tests.node.images.test_image_garbage_collection import Cluster
 from tests.node.shell import SPEC, CountingLedger, Wire, running
+from tests.node.store.nodes import lone_store
 
 OLD_KEY, NEW_KEY = b"o" * 32, b"n" * 32
 HELD = replace(SPEC, queueing=replace(SPEC.queueing, hold=True))
@@ -30,7 +31,7 @@ def encrypted(ring):
 async def test_pending_and_finished_jobs_need_only_the_new_key_after_a_rotation(autojump_clock):
     ring, wire, ledger = KeyRing(OLD_KEY), Wire(), CountingLedger()
     async with running(ledger) as node:
-        DependencyService(node.effects, wire.join("n1"), list, ring)
+        DependencyService(node.effects, lone_store(), wire.join("n1"), list, ring)
         wire.join("previous")
         jobs = [await node.submit(encrypted(ring)) for _ in range(2)]
         await node.effects.request(CancelJob(jobs[0], 0.0))
@@ -61,7 +62,7 @@ async def test_image_of_a_pending_job_on_another_node_is_retained(tmp_path, lose
     digest = await cluster.put("n2", "app")
     async with running(CountingLedger()) as node:
         await cluster.add("n1")
-        DependencyService(node.effects, cluster.nodes["n1"]._peers, list, None)
+        DependencyService(node.effects, lone_store(), cluster.nodes["n1"]._peers, list, None)
         job = await node.submit(replace(HELD, image="app", image_digest=digest))
         await (cluster.put("n2", "app", text="new") if loses_name_by == "import" else images.remove("app", "latest"))
         assert (await images.prune(0, dry_run=False), images.store.resolve(digest) is None) == ([], False)
@@ -91,7 +92,7 @@ async def test_last_two_copies_of_an_image_survive_concurrent_pruning(tmp_path):
 async def test_waiting_job_needs_its_uploads_and_the_artifacts_of_its_inputs(autojump_clock):
     peers = Wire().join("n1")
     async with running(CountingLedger()) as node:
-        service = DependencyService(node.effects, peers, list, None)
+        service = DependencyService(node.effects, lone_store(), peers, list, None)
         source = await node.submit()
         await trio.sleep(5)
         (start,) = node.of(StartContainer)

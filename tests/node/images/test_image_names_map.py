@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from node.images import names as image_names
 from node.images.errors import ImageError
 from node.images.names import ImageNames, NamedImage, decode
-from node.store.entries import VERSION_MAX, encode
+from node.store.kinds import VERSION_MAX, encode_list
 from tests.node.store.nodes import lone_store
 
 NOW = int(time.time() * 1000)
@@ -56,8 +56,8 @@ def test_name_exchange_converges_and_is_idempotent(one: list[NamedImage], other:
     first, second = empty_names(), empty_names()
     first.merge(one)
     second.merge(other)
-    second.merge(decode(encode(first.entries())))
-    first.merge(decode(encode(second.entries())))
+    second.merge(decode(encode_list(first.entries())))
+    first.merge(decode(encode_list(second.entries())))
     assert entry_set(first) == entry_set(second)
     assert first.store.cache.replica.digest == second.store.cache.replica.digest
 
@@ -106,13 +106,16 @@ def test_name_over_limit_is_rejected_without_evicting_others(monkeypatch: pytest
 )
 def test_invalid_entry_is_dropped_when_decoding(entry: NamedImage) -> None:
     valid = NamedImage("sound:1", DIGESTS[0], 1)
-    assert decode(encode([entry, valid])) == [valid]
+    assert decode(encode_list([entry, valid])) == [valid]
 
 
 def test_loaded_names_are_normalized_like_docker_and_newest_wins() -> None:
     """The file of an older release may have two spellings of the same name."""
     long, short = "docker.io/library/busybox:latest", "busybox:latest"
     for first, second in ((long, short), (short, long)):
-        names, stored = empty_names(), encode([NamedImage(first, DIGESTS[0], 2), NamedImage(second, DIGESTS[1], 1)])
+        names, stored = (
+            empty_names(),
+            encode_list([NamedImage(first, DIGESTS[0], 2), NamedImage(second, DIGESTS[1], 1)]),
+        )
         names.store.cache.merge(image_names.IMAGE_NAMES.read_list(stored))
         assert entry_set(names) == {(short, DIGESTS[0], 2)}

@@ -27,6 +27,7 @@ from node.images.registry.client import RegistryClient
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
 from node.images.registry.shared import SharedRegistries
 from node.images.store import ImageStore
+from node.store.maintenance import reencrypt, reencrypt_durably
 from node.store.store import Store
 from tests.node.api.test_tls import write_certificate
 from tests.node.images.docker_registry import (
@@ -439,7 +440,7 @@ async def test_registry_login_survives_key_rotation(tmp_path: Path) -> None:
     offline.merge(here.entries())
     for each in (ring, offline_ring):
         each.use(each.add(b"n" * 32))
-    await here.reencrypt()
+    reencrypt(here.store)
     for each in (ring, offline_ring):
         each.remove(each.list()[0][0])
     assert offline.password(offline.entries()[0]) is None
@@ -453,11 +454,10 @@ async def test_key_rotation_on_full_disk_does_not_stop_agent(tmp_path: Path) -> 
     (tmp_path / "data").mkdir()
     ring = KeyRing(b"k" * 32)
     allowed = AllowedRegistries(lone_store(tmp_path / "data" / "registries"), SecretBox(ring, PURPOSE))
-    shared = SharedRegistries(allowed, RegistryClient(allowed))
     await allowed.put(allowed.prepare(Registry("a", user=USER), PASSWORD))
     ring.use(ring.add(b"n" * 32))
     (tmp_path / "data").rename(tmp_path / "away")
-    await shared.reencrypt()
+    assert await reencrypt_durably(allowed.store) == ["registries"]
     assert allowed.password(allowed.entries()[0]) == PASSWORD
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing, suppress
+
 import pytest
 import trio
 
@@ -9,7 +12,7 @@ from cluster.store.replica import Record
 from node.base.errors import Conflict, DiskFull, LedgerUnreachable, OutcomeUnknown
 from node.base.host.errors import HostError
 from node.driver.cluster_objects import ClusterObjects
-from node.ledger.etcd.client import EtcdAccess
+from node.ledger.etcd.client import EtcdAccess, put, transact
 from node.store import authority, cache, exchange, store
 from node.store.tables import Kind, Table
 from scheduler.model.settings import User
@@ -221,6 +224,87 @@ async def test_enabling_high_availability_copies_the_objects_to_etcd(nodes, url)
     nodes.wire.cut.add("n1")
     (second,) = start(nodes, "n2")
     await eventually(lambda: len(second.items()) == 300)
+
+
+@in_both_modes
+async def test_transaction_makes_all_of_its_changes_or_none(nodes):
+    first, second = start(nodes, "n1", "n2")
+
+    def refuse(_):
+        raise Conflict("no")
+
+    with pytest.raises(Conflict):
+        await first.store.commit(first.change("a", lambda _: 1), first.change("b", refuse))
+    seen = []
+    second.subscribe(seen.append)
+    await first.store.commit(first.change("a", lambda _: 1), first.change("b", lambda _: 2))
+    assert seen == [{}, {"a": 1, "b": 2}]
+
+
+@in_both_modes
+async def test_concurrent_changes_respect_a_limit_on_their_kind(nodes, mode):
+    tables = start(nodes, "n1", "n2", "n3") if mode == "etcd" else start(nodes, "n1") * 3
+    nodes.wire.cut.update(nodes.stores)
+    accepted = []
+
+    async def create(table, name):
+        def decide(_):
+            if len(table.items()) >= 4:
+                raise Conflict("too many")
+            return 1
+
+        with suppress(Conflict):
+            await table.store.commit(table.change(name, decide, reads_kind=True))
+            accepted.append(name)
+
+    async with trio.open_nursery() as nursery:
+        for number, table in enumerate(tables * 4):
+            nursery.start_soon(create, table, str(number))
+    assert len(accepted) == 4
+
+
+@with_etcd
+async def test_damaged_value_in_etcd_is_replaced_from_a_replica(nodes, tmp_path):
+    (table,) = start(nodes, "n1")
+    await table.update("a", lambda _: 7)
+    client = nodes.locators["n1"].client()
+    await transact(client, [], [put(f"/test/{tmp_path.name}/objects/counts/a".encode(), b"\xc1")])
+    await client.close()
+    await table.update("a", lambda count: count + 1)
+    assert table.get("a") == 8
+
+
+async def test_bad_object_is_reported_and_does_not_affect_the_others():
+    table = Table(lone_store(), COUNTS)
+    inverses = {}
+    table.subscribe(lambda changes: inverses.update({name: 1 / count for name, count in changes.items()}))
+    values = {"garbage": b"\xc1", "zero": b"\x00", "two": b"\x02"}
+    table.store.offer_soon(Record(f"counts/{name}", 1, 0, value) for name, value in values.items())
+    assert inverses == {"two": 0.5}
+    assert set(table.store.cache.unusable) == {"counts/garbage", "counts/zero"}
+    await table.update("garbage", lambda _: 1)
+    assert set(table.store.cache.unusable) == {"counts/zero"}
+
+
+async def test_undecodable_setting_does_not_hide_the_others_after_a_restart():
+    objects = lone_store()
+    async with running(CountingLedger()) as first, running(CountingLedger()) as restarted:
+        ClusterObjects(first.effects, objects).follow()
+        await home_of(first).change_setting("user/ana", lambda: User(shares=3), "root")
+        valid = objects.cache.replica.get("settings/user/ana").value
+        objects.offer_soon([Record("settings/user/bad", 1, 0, b"\xc1")])
+        objects.offer_soon([Record("settings/user/text", 1, 0, valid.replace(b"ana", b"\xff\xff\xff"))])
+        ClusterObjects(restarted.effects, objects).follow()
+        assert await restarted.effects.wait_durable() is None
+        assert dict(restarted.effects.machine.settings()) == {"user/ana": User(shares=3)}
+    assert set(objects.cache.unusable) == {"settings/user/bad", "settings/user/text"}
+
+
+async def test_damaged_row_does_not_lose_the_rest_of_the_file(tmp_path):
+    await Table(lone_store(tmp_path / "objects.db"), COUNTS).update("a", lambda _: 7)
+    with closing(sqlite3.connect(tmp_path / "objects.db")) as connection, connection:
+        connection.execute("INSERT INTO objects VALUES ('counts/b', x'c1')")
+    assert Table(lone_store(tmp_path / "objects.db"), COUNTS).items() == [("a", 7)]
 
 
 def test_damaged_file_is_moved_aside(tmp_path):

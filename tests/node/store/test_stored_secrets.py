@@ -30,7 +30,6 @@ async def test_job_gets_its_owners_secret_on_any_node(tmp_path: Path) -> None:
     with pytest.raises(Conflict, match="already exists"):
         await first.put("ana", "db", b"new password", replace=False)
     await first.put("ana", "db", b"new password", replace=True)
-    await second.reencrypt()
     assert b"password" not in (tmp_path / "n2").read_bytes()
     jobs, spec = JobSecrets(RING, second.content), replace(SPEC, files=Files(secrets=(Secret(name="a", stored="db"),)))
     (secret,) = jobs.encrypt("ana", spec).files.secrets

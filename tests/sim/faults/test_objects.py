@@ -35,6 +35,11 @@ def test_simulation_detects_an_unknown_outcome_that_is_reported_as_a_refusal(mon
     assert any("refused" in each for seed in range(3) for each in ObjectsWorld(seed).run())
 
 
+def test_simulation_detects_a_check_of_a_whole_kind_without_its_guard(monkeypatch):
+    monkeypatch.setattr(quorum, "guards_of", lambda changes: {})
+    assert "two objects have the same port" in ObjectsWorld(0).run()
+
+
 def test_simulation_detects_versions_that_rely_on_the_clock_alone(monkeypatch):
     monkeypatch.setattr(replica, "next_version", lambda current, unix_s: int(unix_s * 1000))
     assert any(ObjectsWorld(seed).run() for seed in range(3))
