@@ -157,7 +157,7 @@ def disk_sync_ms(top: Path) -> float:
 
 
 def _runs_agent(cmdline: list[str], configs: set[str]) -> bool:
-    return not configs.isdisjoint(cmdline) and cmdline[1:4] == ["-m", "node.cli", "agent"]
+    return not configs.isdisjoint(cmdline) and cmdline[2:4] == ["node.cli", "agent"]
 
 
 def report(running: list[float], summary: dict[str, float], as_json: bool) -> None:

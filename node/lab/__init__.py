@@ -12,6 +12,8 @@ Start reading at `control.py`.
 - `state.py`: lab.json, the record of a running lab.
 - `network.py`: namespaces, links and partitions.
 - `relay.py`: access to the nodes from this machine's shell and browser.
+- `node_ports.py` and `forwarding.py`: the ports that the relay finds, and its connections.
+- `uplink.py`: the outside access of an online lab.
 - `host_process.py`: the first process of a node.
 - `fork_server.py`: the fast start of a large lab's agents.
 - `blackhole.py`: the silent replacement for a node that is powered off.

@@ -33,7 +33,7 @@ POLL_S = 0.02
 
 def remove_all() -> list[str]:
     """Remove the lab. Return one line for each item that could not be removed."""
-    stop_processes([*host_process_pids(), *etcd_pids()])
+    stop_processes([*host_process_pids(), *etcd_pids(), *uplink_pids()])
     kill_containers(layout.cgroup_root())
     names = network.namespaces() if layout.is_root() else []
     _kill_until_gone(lambda: set(_in_namespaces(names)), KILL_TIMEOUT_S)
@@ -60,7 +60,7 @@ def _lxc_locks() -> Path:
 
 def leftovers() -> Iterator[str]:
     """Yield one line for each of the lab's processes, namespaces, cgroups and directories that still exists."""
-    yield from (f"process {pid}" for pid in (*host_process_pids(), *etcd_pids()))
+    yield from (f"process {pid}" for pid in (*host_process_pids(), *etcd_pids(), *uplink_pids()))
     if layout.is_root():
         yield from (f"network namespace {name}" for name in network.namespaces())
         yield from (f"cgroup {path}" for path in _cgroup_directories(layout.cgroup_root()))
@@ -89,6 +89,12 @@ def etcd_pids() -> list[int]:
     """Return the PIDs of the lab's etcd members. Without namespaces they outlive their host processes."""
     start = os.fsencode(f"--data-dir={layout.data_directory()}/")
     return [pid for pid in _own_pids() if any(word.startswith(start) for word in command_line(pid))]
+
+
+def uplink_pids() -> list[int]:
+    """Return the PID of an online lab's slirp4netns, which runs outside the lab's namespaces."""
+    words = {os.fsencode(layout.UPLINK_PROGRAM), os.fsencode(layout.NETNS_DIRECTORY / layout.fabric())}
+    return [pid for pid in _own_pids() if words <= set(command_line(pid))]
 
 
 def stop_processes(roots: Iterable[int], node: str = "") -> None:

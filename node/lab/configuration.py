@@ -1,8 +1,7 @@
 """Write the configuration files of a lab's agents, and the cluster key.
 
 Timeouts are shorter than in a real cluster, so that a failed node's tasks visibly move within seconds. A large lab
-detects
-failures more slowly.
+detects failures more slowly.
 """
 
 from __future__ import annotations
@@ -22,6 +21,8 @@ from node.lab import layout
 from node.lab.host_process import HOSTS
 from node.lab.state import LabNode
 
+RUN_MODULE = (sys.executable, str(Path(__file__).parents[2] / "_fofoca_main.py"))
+"""The equivalent of `python -m` that ignores the user's modules."""
 SEEDS_MAX = 3
 JOINS_PER_SEED = 9
 LOST_GRACE_S = 3.0
@@ -195,7 +196,7 @@ def _table(name: str, values: dict[str, Any]) -> str:
 
 
 def agent_command(node: LabNode) -> list[str]:
-    return [sys.executable, "-m", "node.cli", "agent", "--config", node.config, "--first-start", str(first_start(node))]
+    return [*RUN_MODULE, "node.cli", "agent", "--config", node.config, "--first-start", str(first_start(node))]
 
 
 def first_start(node: LabNode) -> Path:

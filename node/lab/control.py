@@ -19,7 +19,8 @@ from node.base.client import high_availability
 from node.base.errors import ClientError
 from node.base.host.errors import HostError
 from node.images import upload
-from node.lab import administrator, cleanup, configuration, hosts, layout, network, state
+from node.images.reference import HUB
+from node.lab import administrator, cleanup, configuration, hosts, layout, network, state, uplink
 from node.lab.errors import LabFailure, LabMisuse
 from node.lab.hosts import LabPlan
 from node.lab.lock import locked
@@ -179,6 +180,8 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
     progress(f"creating {plan.nodes} nodes")
     if isolated:
         network.make_fabric()
+        if plan.online:
+            uplink.connect()
         for node in lab.nodes:
             network.make_node(node.number, len(lab.nodes))
         lab = hosts.start_relay(lab)
@@ -191,6 +194,8 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
     lab = hosts.switch_on_all(lab)
     state.store(lab)
     wait_until_joined(lab, JOIN_TIMEOUT_S + plan.nodes, progress)
+    if plan.online:
+        agents(lab).put(f"/v1/registries/{HUB}", {})
     if plan.protected:
         progress("enabling high availability")
         _protect(lab)

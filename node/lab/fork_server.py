@@ -30,7 +30,7 @@ from node.lab import host_process
 PRELOADED = ("node.agent.agent", "node.api.app")
 ARGUMENTS_FIELD = 48
 """The field of /proc/PID/stat with the start address of the command line. The next field has the end address."""
-INTERPRETER_WORDS = len(["python", "-m", "MODULE"])
+INTERPRETER_WORDS = len(["python", "_fofoca_main.py", "MODULE"])
 
 
 def _set_command_line(command: list[str]) -> None:
@@ -57,7 +57,7 @@ def _exit_with(function: Callable[[], object]) -> NoReturn:
 
 
 def _run_agent(barrier: int, command: list[str]) -> NoReturn:
-    """Run `python -m MODULE ARGUMENT...` in this process, with the same effect as `exec`.
+    """Run an agent's command line in this process, with the same effect as `exec`.
 
     The agent starts when the pipe `barrier` closes. Agents that join together share their gossip packets.
     """

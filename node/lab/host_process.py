@@ -76,14 +76,15 @@ def _mount(source: str, target: str, kind: str | None, flags: int) -> None:
 
 
 def set_node_identity(directory: Path, propagation: int = MS_SLAVE) -> None:
-    """Give this process the host name of the node in `directory`, and mount the lab's hosts file on /etc/hosts."""
+    """Give this process the host name of the node in `directory`, and the lab's hosts file and resolv.conf."""
     _check(_libc.unshare(CLONE_NEWNS | CLONE_NEWUTS), "unshare")
     _mount("none", "/", None, MS_REC | propagation)
     name = directory.name.encode()
     _check(_libc.sethostname(name, len(name)), "sethostname")
-    hosts = directory.with_name(HOSTS)
-    if hosts.exists() and os.path.exists("/etc/hosts"):
-        _mount(str(hosts), "/etc/hosts", None, MS_BIND)
+    for file_name in (HOSTS, "resolv.conf"):
+        source = directory.with_name(file_name)
+        if source.exists() and os.path.exists(f"/etc/{file_name}"):
+            _mount(str(source), f"/etc/{file_name}", None, MS_BIND)
 
 
 def _set_up_mounts(directory: Path) -> None:

@@ -10,13 +10,13 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from node.base import lab_hints
 from node.base.host import cgroups
 from node.lab import configuration, layout, state
-from node.lab.configuration import NodeShape
+from node.lab.configuration import RUN_MODULE, NodeShape
 from node.lab.errors import LabFailure
 from node.lab.state import Lab, LabNode
 
@@ -33,6 +33,7 @@ class LabPlan:
     shape: NodeShape = field(default_factory=NodeShape)
     image: bool = True
     protected: bool = False
+    online: bool = False
 
 
 def describe(plan: LabPlan, isolated: bool) -> tuple[Lab, list[configuration.NodeEndpoint]]:
@@ -90,7 +91,7 @@ def start_relay(lab: Lab) -> Lab:
     If its ports are in use, the lab runs without it.
     """
     # `host_process_pids` matches the trailing slash.
-    command = [sys.executable, "-m", "node.lab.relay", f"{layout.data_directory()}/", str(len(lab.nodes))]
+    command = [*RUN_MODULE, "node.lab.relay", f"{layout.data_directory()}/", str(len(lab.nodes))]
     done = _run_detached(command, cgroups.detect().hierarchies)
     prefix = done.stdout.strip()
     if done.returncode != 0 or not prefix:
@@ -110,7 +111,7 @@ def switch_on_all(lab: Lab) -> Lab:
     commands = [_host_command(node, configuration.agent_command(node)) for node in lab.nodes]
     padding = " " * max(len(os.fsencode(" ".join(command))) for command in commands)
     done = _run_detached(
-        [sys.executable, "-m", "node.lab.fork_server", padding],
+        [*RUN_MODULE, "node.lab.fork_server", padding],
         cgroups.detect().hierarchies if lab.isolated else (),
         json.dumps(commands),
         DETACH_TIMEOUT_S + len(commands),
@@ -127,11 +128,11 @@ def _with_host_process(node: LabNode, pid: int) -> LabNode:
 def start_blackhole(node: LabNode) -> None:
     """Make the ports of a node without a network namespace behave like those of a failed host."""
     ports = [str(node.api_port), str(node.gossip_port), str(node.door_port)]
-    _start_host_process(node, [sys.executable, "-m", "node.lab.blackhole", node.host, *ports])
+    _start_host_process(node, [*RUN_MODULE, "node.lab.blackhole", node.host, *ports])
 
 
 def _host_command(node: LabNode, command: list[str]) -> list[str]:
-    return [sys.executable, "-m", "node.lab.host_process", node.netns or "-", node.data, node.log, *command]
+    return [*RUN_MODULE, "node.lab.host_process", node.netns or "-", node.data, node.log, *command]
 
 
 def _start_host_process(node: LabNode, command: list[str]) -> int:
@@ -150,17 +151,26 @@ def _run_detached(
             command,
             capture_output=True,
             input=stdin,
+            env=_environment(),
             text=True,
             timeout=timeout_s,
             check=False,
-            preexec_fn=lambda: _join_root_cgroups(groups),
+            preexec_fn=lambda: join_root_cgroups(groups),
         )
     except subprocess.TimeoutExpired:
-        program = " ".join(command[1:3])
+        program = command[len(RUN_MODULE)]
         raise LabFailure(f"`{program}` did not start within {timeout_s:g} s. This machine is too busy.") from None
 
 
-def _join_root_cgroups(groups: Iterable[cgroups.Hierarchy]) -> None:
+def _environment() -> dict[str, str]:
+    environment = dict(os.environ)
+    lab = state.load()
+    if lab is not None and lab.isolated:
+        environment[lab_hints.NETWORK_VARIABLE] = lab_hints.ONLINE if layout.has_uplink() else lab_hints.SEALED
+    return environment
+
+
+def join_root_cgroups(groups: Iterable[cgroups.Hierarchy]) -> None:
     """Leave the caller's cgroups, such as those of a login session, by joining the root cgroups.
 
     The host process is PID 1 of its node, and the agent and LXC create their cgroups below its cgroup. With cgroup v2,

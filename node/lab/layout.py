@@ -19,6 +19,8 @@ GATEWAY_PORT = 8650
 MEMBER_PORT = 7947
 FABRIC_BRIDGE = "fab0"
 CONTAINERS_BRIDGE = "br0"
+ROUTER_ADDRESS = "10.78.0.254"
+UPLINK_PROGRAM = "slirp4netns"
 NETNS_DIRECTORY = Path("/run/netns")
 
 
@@ -52,6 +54,19 @@ def key_path() -> Path:
 def data_directory() -> Path:
     """Return the directory that contains each node's data directory."""
     return Path("/var/lib") / resource_name() if is_root() else user_directory(resource_name()) / "nodes"
+
+
+def relayed_ports_path() -> Path:
+    return state_directory() / "ports.json"
+
+
+def resolv_conf() -> Path:
+    """Return the path of the nodes' /etc/resolv.conf, which exists only in a lab with an uplink."""
+    return data_directory() / "resolv.conf"
+
+
+def has_uplink() -> bool:
+    return resolv_conf().exists()
 
 
 def homes_directory() -> Path:

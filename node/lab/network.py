@@ -6,8 +6,8 @@
     fofoca-n2             ------ p2 /
 
 Containers attach to br0, and agents route to each other's containers over up0. No traffic reaches the machine's own
-network. A cut is a pair of drop rules in the fabric's nftables table. Both sides stay up but receive nothing from each
-other, as with a broken switch.
+network, unless the lab has an uplink (`uplink.py`). A cut is a pair of drop rules in the fabric's nftables table. Both
+sides stay up but receive nothing from each other, as with a broken switch.
 """
 
 from __future__ import annotations
@@ -40,6 +40,16 @@ def make_fabric() -> None:
     _ip_batch(fabric, ["link set lo up", f"link add {bridge} type bridge", f"link set {bridge} up"])
 
 
+def make_router(rules: str) -> None:
+    """Make the fabric's namespace route the nodes' packets, subject to the nftables script `rules`."""
+    bridge = layout.FABRIC_BRIDGE
+    _nft([rules])
+    # By default a bridge has the MAC address of one of its ports, which would change when that node is powered off.
+    _ip("-n", layout.fabric(), "link", "set", bridge, "address", _hardware_address(0))
+    _ip("-n", layout.fabric(), "addr", "add", f"{layout.ROUTER_ADDRESS}/24", "dev", bridge)
+    _run(["ip", "netns", "exec", layout.fabric(), "tee", "/proc/sys/net/ipv4/ip_forward"], "1")
+
+
 def make_node(number: int, node_count: int) -> None:
     """Create a node's namespace and connect it to the fabric.
 
@@ -70,6 +80,8 @@ def make_node(number: int, node_count: int) -> None:
         ],
     )
     _ip_batch(layout.fabric(), [f"link set {port} master {layout.FABRIC_BRIDGE}", f"link set {port} up"])
+    if layout.has_uplink():
+        _ip("-n", name, "route", "add", "default", "via", layout.ROUTER_ADDRESS)
 
 
 def _hardware_address(number: int) -> str:

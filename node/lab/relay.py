@@ -2,8 +2,11 @@
 namespaces.
 
 Node N is available at 127.78.LAB.N on its usual ports. LAB is the first number that no other lab uses. Loopback
-addresses ensure that traffic for a lab, and above all its token, never leaves the machine. A node sees these
-connections as coming from its own 127.0.0.1, so its gateway treats them as public requests.
+addresses ensure that traffic for a lab, and above all its token, never leaves the machine. A node sees connections to its
+API and gateway as coming from its own 127.0.0.1, so the gateway treats them as public requests.
+
+Published ports and the ingress are relayed while a node has them. Those of services and the ingress are also available
+at the shared address 127.78.LAB.254, which acts as a load balancer in front of all nodes.
 
 One relay process runs per lab, and `lab down` finds it in the same way as the host processes. The command prints the
 addresses' common prefix once they are bound, and returns:
@@ -14,21 +17,26 @@ addresses' common prefix once they are bound, and returns:
 from __future__ import annotations
 
 import os
+import resource
 import socket
 import sys
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 
 import trio
 
-from node.lab import layout
-from node.lab.host_process import detach, enter_network, set_network
+from node.lab import layout, state
+from node.lab.forwarding import Forwarder, Node, socket_type
+from node.lab.host_process import detach
+from node.lab.node_ports import Port, Use
 
 LABS_MAX = 256
-BACKLOG = 64
+BACKLOG = 128
 PORTS = (layout.API_PORT, layout.GATEWAY_PORT)
-CONNECT_TIMEOUT_S = 10.0
+SHARED = 254
+"""The last byte of the shared address."""
+POLL_S = 0.5
+POLL_PER_NODE_S = 0.01
 
 Listeners = dict[tuple[int, int], socket.socket]
 """Listening sockets by node number and port."""
@@ -51,57 +59,88 @@ def _bind_all(prefix: str, nodes: int) -> Listeners:
         listeners: Listeners = {}
         for number in range(1, nodes + 1):
             for port in PORTS:
-                listener = listeners[number, port] = taken.enter_context(socket.socket())
-                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                listener.bind((f"{prefix}.{number}", port))
-                listener.listen(BACKLOG)
+                listeners[number, port] = taken.enter_context(_listen(f"{prefix}.{number}", Port(port)))
         taken.pop_all()
     return listeners
 
 
-def socket_inside(number: int, original_netns: int) -> socket.socket:
-    """Create a socket in a node's network namespace, and then return to the namespace `original_netns`.
-
-    Raises OSError if the node is powered off.
-    """
-    enter_network(layout.namespace(layout.node_name(number)))
-    try:
-        inside = socket.socket()
-        inside.setblocking(False)
-        return inside
-    finally:
-        set_network(original_netns)
+def _listen(address: str, port: Port) -> socket.socket:
+    with ExitStack() as undo:
+        listener = undo.enter_context(socket.socket(type=socket_type(port)))
+        is_stream = port.protocol == "tcp"
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_stream)
+        listener.bind((address, port.number))
+        if is_stream:
+            listener.listen(BACKLOG)
+        undo.pop_all()
+    return listener
 
 
-async def _serve(listeners: Listeners) -> None:
-    original_netns = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+class PublishedPorts:
+    """The machine's listeners for the ports that the nodes currently publish."""
+
+    def __init__(self, prefix: str, nodes: list[Node], nursery: trio.Nursery) -> None:
+        self._prefix = prefix
+        self._nodes = nodes
+        self._nursery = nursery
+        self._forwarders: dict[tuple[int, Port], Forwarder] = {}
+        self._shared_numbers: dict[Port, int] = {}
+        """The number that each port last had on the shared address, so that a URL survives a service's restart."""
+        self._recorded: dict[str, str] | None = None
+
+    def reconcile(self) -> None:
+        """Open and close listeners, and record the shared ones. The next call retries whatever fails."""
+        wanted = self._wanted()
+        for key in self._forwarders.keys() - wanted.keys():
+            self._forwarders.pop(key).close()
+        for (host, port), nodes in wanted.items():
+            if (host, port) in self._forwarders:
+                self._forwarders[host, port].nodes = nodes
+                continue
+            with suppress(OSError):
+                listener = self._listen_shared(port) if host == SHARED else _listen(f"{self._prefix}.{host}", port)
+                forwarder = self._forwarders[host, port] = Forwarder(port, nodes)
+                self._nursery.start_soon(forwarder.serve, listener, self._nursery)
+        with suppress(OSError):
+            self._record()
+
+    def _wanted(self) -> dict[tuple[int, Port], list[Node]]:
+        """Return the nodes behind each listener, by the last byte of its address and its port."""
+        wanted: dict[tuple[int, Port], list[Node]] = {}
+        for node in self._nodes:
+            node.refresh()
+            for port, use in node.ports.items():
+                wanted[node.number, port] = [node]
+                if use is not Use.TASK:
+                    wanted.setdefault((SHARED, port), []).append(node)
+        return wanted
+
+    def _listen_shared(self, port: Port) -> socket.socket:
+        address = f"{self._prefix}.{SHARED}"
+        try:
+            listener = _listen(address, port._replace(number=self._shared_numbers.get(port, port.number)))
+        except OSError:  # A program of the machine has this port on all addresses, so take any free port.
+            listener = _listen(address, port._replace(number=0))
+        self._shared_numbers[port] = listener.getsockname()[1]
+        return listener
+
+    def _record(self) -> None:
+        shared = sorted(port for host, port in self._forwarders if host == SHARED)
+        addresses = {str(port): f"{self._prefix}.{SHARED}:{self._shared_numbers[port]}" for port in shared}
+        if addresses != self._recorded:
+            state.store_relayed_ports(addresses)
+            self._recorded = addresses
+
+
+async def _serve(prefix: str, listeners: Listeners) -> None:
+    nodes = {number: Node(number) for number, _ in listeners}
     async with trio.open_nursery() as nursery:
         for (number, port), listener in listeners.items():
-            accepting = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
-            nursery.start_soon(trio.serve_listeners, partial(_relay, number, port, original_netns), [accepting])
-
-
-async def _relay(number: int, port: int, original_netns: int, outside: trio.SocketStream) -> None:
-    """Copy bytes in both directions until both sides have closed or one has failed."""
-    with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
-        inner = trio.socket.from_stdlib_socket(socket_inside(number, original_netns))
-        with inner:
-            await inner.bind(("127.0.0.1", 0))
-            with trio.fail_after(CONNECT_TIMEOUT_S):
-                await inner.connect((layout.underlay_address(number), port))
-            inside = trio.SocketStream(inner)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_copy, outside, inside, nursery.cancel_scope)
-                nursery.start_soon(_copy, inside, outside, nursery.cancel_scope)
-
-
-async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
-    try:
-        async for data in source:
-            await target.send_all(data)
-        await target.send_eof()
-    except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-        both.cancel()
+            nursery.start_soon(Forwarder(Port(port), [nodes[number]]).serve, listener, nursery)
+        published = PublishedPorts(prefix, list(nodes.values()), nursery)
+        while True:
+            published.reconcile()
+            await trio.sleep(POLL_S + POLL_PER_NODE_S * len(nodes))
 
 
 def main(_data: Path, nodes: int) -> int:
@@ -115,7 +154,9 @@ def main(_data: Path, nodes: int) -> int:
         print(prefix)
         return 0
     detach()
-    trio.run(_serve, listeners)
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    trio.run(_serve, prefix, listeners)
     return 0
 
 

@@ -97,6 +97,21 @@ def store(lab: Lab) -> None:
     temporary.replace(target)
 
 
+def relayed_ports() -> dict[str, str]:
+    """Return this machine's HOST:PORT for each port of a service or the ingress, by keys such as `8088/tcp`."""
+    try:
+        addresses: dict[str, str] = json.loads(layout.relayed_ports_path().read_bytes())
+    except FileNotFoundError:  # The lab has no relay.
+        return {}
+    return addresses
+
+
+def store_relayed_ports(addresses: dict[str, str]) -> None:
+    temporary = layout.relayed_ports_path().with_suffix(".tmp")
+    temporary.write_text(json.dumps(addresses))
+    temporary.replace(layout.relayed_ports_path())
+
+
 def start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks since boot, or 0 if it does not exist or is a zombie."""
     try:

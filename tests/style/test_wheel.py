@@ -28,7 +28,7 @@ def test_wheel_contains_exactly_the_packages(tmp_path: Path) -> None:
     subprocess.run(command, cwd=source, check=True, capture_output=True)
     (wheel,) = tmp_path.glob("*.whl")
     names = zipfile.ZipFile(wheel).namelist()
-    assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == ROOTS
+    assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == {*ROOTS, "_fofoca_main.py"}
     wanted = {
         path.relative_to(ROOT).as_posix()
         for root in ROOTS

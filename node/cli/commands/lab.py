@@ -79,9 +79,13 @@ def lab() -> None:
     "[default: on with three or more nodes, if etcd is installed]",
 )  # fmt: skip
 @click.option("--protected", is_flag=True, help="Another name for --ha.")
+@click.option(
+    "--online", is_flag=True,
+    help="Give nodes and containers this machine's outside access and DNS, and allow images from Docker Hub.",
+)  # fmt: skip
 def up(
     nodes: int, cpu: str, memory: str, runtime: str, overcommit: float | None, catalogue: str | None, ha: bool | None,
-    protected: bool,
+    protected: bool, online: bool,
 ) -> None:  # fmt: skip
     """Start a lab and wait until all nodes can reach each other."""
     from node.gateway.proxy.catalogue import read_catalogue
@@ -98,9 +102,9 @@ def up(
         catalogue = str(Path(catalogue).resolve())
     shape = NodeShape(parse_cpu(cpu, "cpu"), parse_size(memory, "memory"), overcommit, overcommit, catalogue)
     with progress_line(SLOW_S) as progress:
-        started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected), progress)
+        started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected, online=online), progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"
-    print(f"{count}. {description(started_lab)} {'The lab is highly available. ' * protected}Try: fofoca nodes")
+    print(f"{count}. {description(started_lab)} {'The lab is highly available. ' * protected}Try: fofoca node ls")
     if ha is None and not protected and nodes >= HOSTS_MIN:
         print("The lab is not highly available, because etcd is not installed (on Debian: etcd-server).")
 
@@ -119,12 +123,15 @@ def down() -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def status(as_json: bool) -> None:
     """Show the state of each lab node, and the addresses at which you can reach it from this machine."""
+    from node.lab import layout, state
     from node.lab import status as looking
 
     running = looking.running()
     rows = [_status_of(running, node) for node in running.nodes]
+    ports = state.relayed_ports()
     if as_json:
-        output.print_json({"runtime": running.runtime, "isolated": running.isolated, "nodes": rows})
+        access = {"online": layout.has_uplink() or not running.isolated, "ports": ports}
+        output.print_json({"runtime": running.runtime, "isolated": running.isolated, **access, "nodes": rows})
         return
     print(description(running))
     output.print_table(
@@ -140,6 +147,8 @@ def status(as_json: bool) -> None:
         ],
         [list(row.values()) for row in rows],
     )
+    for port, address in ports.items():
+        print(f"Port {port} is published at {address}")
 
 
 @lab.command(short_help="Log in to the web console.")

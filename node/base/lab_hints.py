@@ -1,0 +1,40 @@
+"""Explain the errors that a lab's network causes. On a real host, every hint is empty."""
+
+from __future__ import annotations
+
+import os
+import re
+
+NETWORK_VARIABLE = "FOFOCA_LAB_NETWORK"
+"""Set to `SEALED` or `ONLINE` for the agents of a lab whose nodes have network namespaces."""
+SEALED = "sealed"
+ONLINE = "online"
+
+_SEALED_HINT = " This lab has no outside access. To enable it, run `fofoca lab down` and `fofoca lab up --online`."
+_LOOPBACK_HINT = " A lab cannot reach this machine's loopback. Use another address of the machine."
+_LOOPBACK = re.compile(r"localhost|127\.[0-9.]+|::1")
+_NETWORK_ERRORS = re.compile(
+    r"network (is )?unreachable|ENETUNREACH|EAI_AGAIN|bad address '|failure (in name resolution|resolving)"
+    r"|(could not|couldn't|unable to) resolve host|name or service not known|dns error|server misbehaving"
+    r"|can't find \S+ (SERVFAIL|REFUSED)|UnknownHostException|failed to fetch|from versions: none",
+    re.IGNORECASE,
+)
+"""The messages of common C libraries, language runtimes and package managers when there is no route or DNS server."""
+
+
+def sealed_hint() -> str:
+    """Return the sentences to append to an error that outside access could prevent."""
+    return _SEALED_HINT if os.environ.get(NETWORK_VARIABLE) == SEALED else ""
+
+
+def connection_hint(host: str) -> str:
+    """Return the sentences to append to the error of a failed connection to `host`."""
+    if os.environ.get(NETWORK_VARIABLE) and _LOOPBACK.fullmatch(host):
+        return sealed_hint() + _LOOPBACK_HINT
+    return sealed_hint()
+
+
+def output_hint(output: str) -> str:
+    """Return the sentences to append to the error of a program, if its output reports a missing network."""
+    hint = sealed_hint()
+    return hint if hint and _NETWORK_ERRORS.search(output) else ""

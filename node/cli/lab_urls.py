@@ -1,0 +1,52 @@
+"""Print the URLs at which this machine reaches the services of a lab."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from node.command_support import connect
+from node.lab import layout, state
+
+RELAY_TIMEOUT_S = 3.0
+POLL_S = 0.1
+HTTPS = "443/tcp"
+
+
+def has_relay() -> bool:
+    """Return whether the selected cluster is a lab that relays published ports to this machine."""
+    return connect.lab_runtime() == "lxc" and layout.relayed_ports_path().exists()
+
+
+def print_urls(service: dict[str, Any]) -> None:
+    """Print a URL for each published port and ingress rule of a service in a lab."""
+    if not has_relay() or not service["ready"]:
+        return
+    name = service["name"]
+    ports = [_node_port(text) for text in service["publish"]]
+    addresses = _wait_for_relay(ports)
+    for port in ports:
+        if port in addresses:
+            scheme = "udp" if port.endswith("/udp") else "https" if port == HTTPS else "http"
+            print(f"{name} is published at {scheme}://{addresses[port]}")
+    if HTTPS not in addresses:
+        return
+    for rule in connect.agents().get("/v1/host-names").json():
+        if rule["service"] == name and rule["owner"] == service["owner"]:
+            url = f"https://{rule['host']}{rule['path']}"
+            print(f"{name} is behind the ingress. Try: curl -k --connect-to ::{addresses[HTTPS]} {url}")
+
+
+def _node_port(published: str) -> str:
+    """Convert a text such as `8088:80/tcp:local` to `8088/tcp`."""
+    number, container_port = published.split(":")[:2]
+    return f"{number}/{container_port.partition('/')[2]}"
+
+
+def _wait_for_relay(ports: list[str]) -> dict[str, str]:
+    deadline_s = time.monotonic() + RELAY_TIMEOUT_S
+    while True:
+        addresses = state.relayed_ports()
+        if addresses.keys() >= set(ports) or time.monotonic() > deadline_s:
+            return addresses
+        time.sleep(POLL_S)
