@@ -5,6 +5,7 @@ It runs in a work directory with the files of `SOURCE`, and creates `PACKAGES`, 
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import shutil
@@ -21,6 +22,13 @@ def _run(*command: str) -> None:
         sys.exit(exit_code)
 
 
+def _python_with_pip() -> str:
+    """Return an interpreter that has pip. Debian's Python often has it only in virtual environments."""
+    if importlib.util.find_spec("pip") is None and subprocess.call([sys.executable, "-m", "venv", "bootstrap"]) == 0:
+        return os.path.abspath("bootstrap/bin/python")
+    return sys.executable
+
+
 def _find_uv() -> str:
     """Return the image's uv, or else install it from the package index."""
     search_path = os.pathsep.join((os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)))
@@ -29,7 +37,7 @@ def _find_uv() -> str:
     options = ("--quiet", "--disable-pip-version-check", "--no-cache-dir", "--only-binary=:all:", "--target=tools")
     index = urlsplit(os.environ.get("PIP_INDEX_URL", ""))
     trusted = ["--trusted-host", index.netloc.rpartition("@")[2]] if index.scheme == "http" else []  # as uv does
-    if subprocess.call([sys.executable, "-m", "pip", "install", *options, *trusted, "uv"]):
+    if subprocess.call([_python_with_pip(), "-m", "pip", "install", *options, *trusted, "uv"]):
         sys.exit(
             "error: The image has no uv, and pip cannot install it. Check the package index, or add uv to the image."
         )

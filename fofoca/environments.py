@@ -166,6 +166,9 @@ def _follow(operations: Operations, job_id: int) -> Operation[str]:
     task = (yield from operations.tasks(job_id))[1][0]
     if status.state != "succeeded":
         error = re.search(r"(?ms)^\s*(?:error:|\u00d7).*", output)
-        cause = " ".join(re.sub(r"[\u00d7\u2500-\u25ff]", "", error[0]).split())[:1000] if error else task.reason
+        cause = task.reason
+        if error:
+            message = " ".join(re.sub(r"[\u00d7\u2500-\u25ff]", "", error[0]).split())[:1000]
+            cause = f"{message} ({task.reason})"
         raise JobFailed(job_id, status.state, f"It cannot install the packages: {cause}")
     return task.artifacts

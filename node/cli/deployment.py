@@ -18,7 +18,7 @@ from fofoca.archives import Archive
 from fofoca.files import upload_archive
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
-from node.cli import job_body, output
+from node.cli import job_body, lab_urls, output
 from node.cli.commands import compose_volumes
 from node.cli.operating import operate, perform_here, query, wait_for_service
 from node.cli.progress import transfer_progress
@@ -139,6 +139,8 @@ def deploy_project(
                 each.copy_folders(checked.volumes, validate=False)
         if not plan:
             operate(request(), plan_deployment(first.project, first.owner, body))
+    if not plan and not first.as_json:
+        lab_urls.print_urls_of({deployment.name for deployment in deployments}, first.owner)
 
 
 @contextmanager

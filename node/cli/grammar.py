@@ -123,7 +123,7 @@ ALIASES = {
     "stats": "top", "info": "cluster show", "setting": "settings", "project": "compose", "cronjob": "schedule",
     "job submit": "submit", "job run": "run", "job stop": "job cancel", "job kill": "job cancel",
     "service update": "service deploy", "service ps": "service show", "service undo": "service rollback",
-    "schedule suspend": "schedule pause", "schedule trigger": "schedule run",
+    "schedule suspend": "schedule pause", "schedule trigger": "schedule run", "pull": "image pull",
     "image load": "image import", "image save": "image export", "node ps": "node show", "node undrain": "node uncordon",
 }  # fmt: skip
 """Spellings that the help does not show."""

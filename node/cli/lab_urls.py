@@ -13,14 +13,14 @@ POLL_S = 0.1
 HTTPS = "443/tcp"
 
 
-def has_relay() -> bool:
+def _has_relay() -> bool:
     """Return whether the selected cluster is a lab that relays published ports to this machine."""
     return connect.lab_runtime() == "lxc" and layout.relayed_ports_path().exists()
 
 
 def print_urls(service: dict[str, Any]) -> None:
     """Print a URL for each published port and ingress rule of a service in a lab."""
-    if not has_relay() or not service["ready"]:
+    if not _has_relay() or not service["ready"]:
         return
     name = service["name"]
     ports = [_node_port(text) for text in service["publish"]]
@@ -35,6 +35,15 @@ def print_urls(service: dict[str, Any]) -> None:
         if rule["service"] == name and rule["owner"] == service["owner"]:
             url = f"https://{rule['host']}{rule['path']}"
             print(f"{name} is behind the ingress. Try: curl -k --connect-to ::{addresses[HTTPS]} {url}")
+
+
+def print_urls_of(names: set[str], owner: str | None) -> None:
+    """Print the URLs of several services in a lab. Names of services that ran once as jobs are skipped."""
+    if not _has_relay():
+        return
+    for service in connect.agents().get("/v1/services", owner=owner).json():
+        if service["name"] in names:
+            print_urls(service)
 
 
 def _node_port(published: str) -> str:

@@ -15,7 +15,7 @@ from cluster.operations import Line, LineKind, Operation
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
-from node.cli import output
+from node.cli import lab_urls, output
 from node.cli.progress import progress_line
 from node.cli.volume_transfer import PROGRESS_S, interrupt_on_termination
 from node.command_support import connect
@@ -110,6 +110,8 @@ def wait_for_service(status: Document, owner: str | None, *, detach: bool = Fals
     if not detach:
         with _failure_as_exit_code():
             require_deployed(status, version)
+        if not as_json:
+            lab_urls.print_urls(status)
 
 
 def perform_here(plan: Plan) -> None:

@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 
 COMMANDS = {
     "list": "fofoca job ls", "get": "fofoca job ls", "describe": "fofoca job show", "delete": "fofoca job cancel",
-    "attach": "fofoca logs -f", "start": "fofoca container start", "pull": "fofoca registry allow",
-    "image pull": "fofoca registry allow", "up": "fofoca compose up", "down": "fofoca compose down",
+    "attach": "fofoca logs -f", "start": "fofoca container start",
+    "up": "fofoca compose up", "down": "fofoca compose down",
     "apply": "fofoca compose up", "stack": "fofoca compose up", "deploy": "fofoca service deploy",
     "create": "fofoca service deploy", "scale": "fofoca service scale", "restart": "fofoca service restart",
     "rollback": "fofoca service rollback", "cron": "fofoca schedule", "crontab": "fofoca schedule",

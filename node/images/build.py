@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from node.base import lab_hints
 from node.base.config.sections import ImagesSection
 from node.base.errors import InvalidValue
 from node.base.plain_text import printable
@@ -98,7 +99,8 @@ async def build(
             for line in build_log.feed(chunk):
                 yield line
         if await process.wait() != 0:
-            raise ImageError(f"mmdebstrap failed: {build_log.reason or f'exit code {process.returncode}'}")
+            reason = build_log.reason or f"exit code {process.returncode}"
+            raise ImageError(f"mmdebstrap failed: {reason}{lab_hints.sealed_hint()}")
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Endpoints to list, import, build, export, remove and prune images.
+"""Endpoints to list, import, pull, build, export, remove and prune images.
 
 Image data is streamed to and from the store of the node that receives the request. Administrators manage the names that
 all users share. Other users can own images, within a quota (see node/images/user_names.py).
@@ -112,7 +112,27 @@ async def _stream_build(context: RequestContext, name: str, tag: str, request: B
             line: object = {"image": _document(context, step)} if isinstance(step, Image) else {"progress": step}
             yield msgspec.json.encode(line) + b"\n"
     except Exception as error:  # noqa: BLE001 (the status line is already sent, and from_error logs unexpected errors)
-        yield b'{"problem": ' + bytes(from_error(error).body) + b"}\n"
+        yield _problem_line(error)
+
+
+@route("POST /v1/images/{reference:path}/pull", responses=(ResponseType("application/x-ndjson"),))
+async def pull(context: RequestContext) -> Response:
+    """Pull an image from an allowed registry. The response has the same lines as that of a build."""
+    pinned = await context.services.images.pin(context.path("reference"))
+    return StreamingResponse(_stream_pull(context, pinned), media_type="application/x-ndjson")
+
+
+async def _stream_pull(context: RequestContext, pinned: str) -> AsyncIterator[bytes]:
+    yield msgspec.json.encode({"progress": f"Pulling {pinned}"}) + b"\n"
+    try:
+        image = await context.services.images.pull(pinned)
+        yield msgspec.json.encode({"image": _document(context, image, visible_users=())}) + b"\n"
+    except Exception as error:  # noqa: BLE001 (as in `_stream_build`)
+        yield _problem_line(error)
+
+
+def _problem_line(error: Exception) -> bytes:
+    return b'{"problem": ' + bytes(from_error(error).body) + b"}\n"
 
 
 @route("GET /v1/images/{reference:path}", headers=MISSING)

@@ -1,10 +1,11 @@
-"""`fofoca image`: import, build, list and remove images."""
+"""`fofoca image`: import, pull, build, list and remove images."""
 
 from __future__ import annotations
 
 import json
 import shlex
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -21,6 +22,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 IMPORT_TIMEOUT_S = 600.0  # the node needs time to extract and sync a large image
+PULL_TIMEOUT_S = 6 * 3600.0
 DONE_PERCENT = 100
 USERS_SHOWN_MAX = 10
 DIGEST_SHOWN = len("sha256:") + 12
@@ -51,6 +53,19 @@ def import_image(name: str, path: Path) -> Any:
     chunks = upload.read(path)
     target = f"/v1/images/{quote(name, safe=':')}"
     return _print_notes(connect.agents().put_stream(target, with_progress(chunks), IMPORT_TIMEOUT_S).json())
+
+
+@image.command("pull", short_help="Pull an image from a registry.")
+@click.argument("name", metavar="NAME[:TAG][@DIGEST]")
+@show.json_option(lambda image: _print_stored(image))
+@connect.connection_options
+def pull(name: str) -> Any:
+    """Pull an image from an allowed registry, and print its name, digest and size.
+
+    Jobs and services pull their images automatically. Use this command to download one ahead of time.
+    """
+    chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/pull", {}, PULL_TIMEOUT_S)
+    return _follow_steps(chunks, "pull", name)
 
 
 @image.command("busybox", short_help="Create a small image from this host's busybox.")
@@ -84,7 +99,7 @@ def _print_notes(image: dict[str, Any]) -> dict[str, Any]:
 
 def _print_stored(image: dict[str, Any]) -> None:
     size = show.size(image["size_bytes"])
-    print(f"{image['name']}:{image['tag']}  {image['digest']}  {size}", flush=True)
+    print(f"{_reference(image)}  {image['digest']}  {size}", flush=True)
     if size.isdigit():  # scripts parse the line above, so it has no unit
         print(f"note: {size} is the image's size in bytes", file=sys.stderr)
 
@@ -130,14 +145,19 @@ def _build_suite(name: str, suite: str, include: tuple[str, ...], variant: str |
     packages = [package for each in include for package in each.split(",") if package]
     request = {"suite": suite, "include": packages, **({"variant": variant} if variant else {})}
     chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/build", request, IMPORT_TIMEOUT_S)
+    return _follow_steps(chunks, "build", name)
+
+
+def _follow_steps(chunks: Iterator[bytes], verb: str, name: str) -> Any:
+    """Print the progress of a build or a pull, and return the image."""
     for line in map(json.loads, iter_lines(chunks)):
         if "progress" in line:
             print(printable(line["progress"]), file=sys.stderr, flush=True)
         elif "problem" in line:
-            raise CommandError(f"Cannot build {name}: {line['problem'].get('detail')}", TASK_FAILED)
+            raise CommandError(f"Cannot {verb} {name}: {line['problem'].get('detail')}", TASK_FAILED)
         else:
             return _print_notes(line["image"])
-    raise CommandError(f"Cannot build {name}: the node closed the connection before the build finished.", TASK_FAILED)
+    raise CommandError(f"Cannot {verb} {name}: the node closed the connection before the {verb} finished.", TASK_FAILED)
 
 
 def _reference(image: dict[str, Any]) -> str:

@@ -33,6 +33,7 @@ PROGRESS_S = 3.0
 STOP_S_MAX = 30.0
 """How long to wait for the tasks of a cancelled job to stop."""
 CODE_MAX = 255
+COMMAND_NOT_FOUND = 127
 
 
 @click.command(cls=job.JobCommand)
@@ -68,12 +69,17 @@ def run(
     \b
     fofoca run --image busybox -- echo hello
     fofoca run -it --image busybox -- sh
+    fofoca run -it ubuntu:24.04 bash
     """
     if pip and (interactive or tty):
         raise click.UsageError("--pip cannot be combined with -i or -t. Use an image with the packages.")
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
-    follow_job(job_body.submit_job(command, given, pip=pip, attached=1), quiet=quiet)
+    code = follow_output(job_body.submit_job(command, given, pip=pip, attached=1), quiet=quiet)
+    may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
+    if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
+        print(f"fofoca: If {command[0]} is an image, use --image {command[0]}.", file=sys.stderr)
+    raise click.exceptions.Exit(code)
 
 
 def follow_job(accepted: dict[str, Any], *, quiet: bool) -> NoReturn:

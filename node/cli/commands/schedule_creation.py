@@ -12,7 +12,23 @@ from node.cli.options.job import JobCommand
 ONLY_FOR_JOBS = "workflow", "pip", "test_only"
 
 
-@click.command("create", cls=JobCommand, params=[each for each in submit.params if each.name not in ONLY_FOR_JOBS])
+class ScheduleCommand(JobCommand):
+    """A job command whose first argument can be the name."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args or args[0].startswith("-"):
+            return super().parse_args(ctx, args)
+        name = args[0]
+        rest = super().parse_args(ctx, ["--name", *args])
+        if ctx.params["name"] != name and not ctx.resilient_parsing:
+            raise click.UsageError(f"The schedule has two names, {name} and {ctx.params['name']}. Remove one.", ctx)
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return ["[NAME]", *super().collect_usage_pieces(ctx)]
+
+
+@click.command("create", cls=ScheduleCommand, params=[option for option in submit.params if option.name not in ONLY_FOR_JOBS])
 def create(**given: Any) -> None:
     """Create or replace a schedule. It needs --every, and accepts the options of `submit`."""
     if given["every"] is None:

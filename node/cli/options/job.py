@@ -5,6 +5,8 @@ The options come from the table in scheduler/model/options.py. `job_body.py` con
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Any
@@ -27,6 +29,8 @@ ALIASES = {
     "rlimit": ("--ulimit",),
 }
 """Additional names for options, as users of docker and sbatch type them."""
+TAGGED_IMAGE = re.compile(r"[a-z0-9][\w./@-]*(:\w[\w./@-]*){1,3}", re.ASCII)
+"""Matches an image with a tag, a digest or a registry's port. Other images look like commands."""
 NAME = "workload_name"
 """The key of the context's `meta` under which `NamedJobCommand` stores the name."""
 SUBMISSION_OPTIONS = (
@@ -124,10 +128,11 @@ class JobCommand(click.Command):
     """A click command with job options.
 
     It records whether the positional arguments followed `--`. If they did, they are always a command, even if the first
-    one names a script.
+    one names a script. Otherwise the first one can also be an image with a tag, as in `docker run`.
     """
 
     allow_interspersed_args = False
+    accepts_image_argument = True
     only_in_full_help: tuple[str, ...] = ("env_file", "timezone", "overlap", "missed", "pip", "node_api", "ca_file")
     """The common and command-specific options that the short help omits."""
     also_in_short_help: tuple[str, ...] = ()
@@ -156,11 +161,26 @@ class JobCommand(click.Command):
         rest = super().parse_args(ctx, args)
         before = len(original_args) - len(ctx.params["command"]) - 1
         ctx.meta[DASHES] = before >= 0 and original_args[before] == "--"
+        if self.accepts_image_argument and not ctx.meta[DASHES]:
+            _take_image_argument(ctx)
         return rest
+
+
+def _take_image_argument(context: click.Context) -> None:
+    given = context.params
+    if given["image"] or given["args"] or not given["command"]:
+        return
+    first, *command = given["command"]
+    if TAGGED_IMAGE.fullmatch(first) and not os.path.exists(first):
+        given["image"] = first
+        given["command"] = tuple(command[1:] if command[:1] == ["--"] else command)
+        context.meta[DASHES] = True
 
 
 class NamedJobCommand(JobCommand):
     """A command whose first argument is a name. It also accepts Docker's form, `--name NAME IMAGE [COMMAND]`."""
+
+    accepts_image_argument = False
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[NAME] = first = args[0] if args and not args[0].startswith("-") else ""

@@ -36,7 +36,7 @@ from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
 from node.containers.allocations.ranges.range_runner import RangeRunner
 from node.containers.allocations.services import RunnerServices
-from node.containers.allocations.task_logs.last_lines import last_lines
+from node.containers.allocations.task_logs.last_lines import last_lines, with_last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
 from node.containers.runtime.protocol import Exit, RecoveredContainer
@@ -268,7 +268,7 @@ class AllocationRunner:
         self.credentials.revoke(str(id))
         await live.committed.wait()
         if not ended.success and live.stop_grace_s is None:
-            ended = msgspec.structs.replace(ended, last_lines=self._last_lines(str(id)))
+            ended = with_last_lines(ended, self._last_lines(str(id)))
         live.watching.cancel()
         if live.needs_epilog and (hooks := self._services.hooks) is not None and hooks.apply_to(live.allocation.spec):
             live.started = False  # there is no container left to stop

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from fofoca.transport.trust import client_tls_context
-from node.base import logs
+from node.base import lab_hints, logs
 from node.base.errors import first_message
 from node.base.lazy_module import lazy_module
 from node.base.plain_text import printable
@@ -194,7 +194,8 @@ class RegistryClient:
                 raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {reason}. {hint}") from error
             if "SSL" in reason:
                 reason += f". If the registry uses plain HTTP, run `fofoca registry allow {host} --plain-http`"
-            raise RegistryUnavailable(f"Cannot reach registry {host}{self.node_suffix}: {reason}.") from error
+            hint = "" if "SSL" in reason else lab_hints.connection_hint(url.host)
+            raise RegistryUnavailable(f"Cannot reach registry {host}{self.node_suffix}: {reason}.{hint}") from error
 
     async def _client(self, registry: Registry, proxy: str) -> httpx.AsyncClient:
         known = self._clients.get((registry.host, proxy))

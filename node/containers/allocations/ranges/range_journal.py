@@ -15,7 +15,7 @@ from node.containers.allocations.container_spec import result
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.ranges.range_tasks import full_spec, task_spec
 from node.containers.allocations.services import RunnerServices
-from node.containers.allocations.task_logs.last_lines import last_lines
+from node.containers.allocations.task_logs.last_lines import last_lines, with_last_lines
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.range_directory import JournalEntry, JournalStep, RangeDirectory
@@ -133,7 +133,7 @@ class RangeJournal:
         ended = result(self._workers.explain(common, exit_), self.work.spec)
         if ended.success or entry.step is JournalStep.ENDED:
             return ended
-        return msgspec.structs.replace(ended, last_lines=last_lines(self._output.read, name))
+        return with_last_lines(ended, last_lines(self._output.read, name))
 
     def _write_spec(self, entry: JournalEntry, common: ContainerSpec) -> None:
         """Write the spec of a long-running task, whose worker could only lock an empty spec file.

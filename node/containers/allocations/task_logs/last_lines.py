@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
+import msgspec
+
+from node.base import lab_hints
 from node.containers.runtime.protocol import LogChunk, Stream
+from scheduler.model.task import Result
 
 LINES_MAX, LINE_LENGTH_MAX = 5, 160
 READ_BYTES = 2048
@@ -22,6 +26,14 @@ def last_lines(read: ReadLog, name: str) -> str:
     errors = _tail(read, name, "stderr", LINES_MAX)
     remaining = LINES_MAX - len(errors)
     return "\n".join([*(_tail(read, name, "stdout", remaining) if remaining else ()), *errors])
+
+
+def with_last_lines(failure: Result, lines: str) -> Result:
+    """Add the last lines to a failure, and name the cause if they show that a sealed lab is at fault."""
+    hint = lab_hints.output_hint(lines)
+    if hint and failure.exit_code:
+        failure = msgspec.structs.replace(failure, error=f"{failure.describe()}.{hint.removesuffix('.')}")
+    return msgspec.structs.replace(failure, last_lines=lines)
 
 
 def _tail(read: ReadLog, name: str, stream: Stream, count: int) -> list[str]:

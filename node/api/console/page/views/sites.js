@@ -12,7 +12,7 @@ export function sites(context) {
     title: 'Sites',
     noun: 'site',
     about: 'A site starts with its first request, and sleeps when it is idle.',
-    empty: ['See ', h('code', {}, 'fofoca site --help'), ' to create one.'],
+    empty: ['The first request to the gateway creates a site. ', h('code', {}, 'fofoca site --help'), ' has an example.'],
     fetch: (signal) => context.api.list('/v1/sites', { signal }),
     key: (site) => site.key,
     columns: ['site', 'state', 'application', 'host names', 'node', '#job', '#idle for', 'reason'],
