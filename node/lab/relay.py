@@ -2,8 +2,8 @@
 namespaces.
 
 Node N is available at 127.78.LAB.N on its usual ports. LAB is the first number that no other lab uses. Loopback
-addresses ensure that traffic for a lab, and above all its token, never leaves the machine. A node sees connections to its
-API and gateway as coming from its own 127.0.0.1, so the gateway treats them as public requests.
+addresses ensure that traffic for a lab, and above all its token, never leaves the machine. A node sees connections
+to its API and gateway as coming from its own 127.0.0.1, so the gateway treats them as public requests.
 
 Published ports and the ingress are relayed while a node has them. Those of services and the ingress are also available
 at the shared address 127.78.LAB.254, which acts as a load balancer in front of all nodes.

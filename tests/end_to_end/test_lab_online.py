@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import re
 import shutil
 import socket
+import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from node.images.busybox import build_busybox_rootfs
 from tests.end_to_end.command_line import FOFOCA, eventually
 from tests.end_to_end.outside_world import INDEX_ADDRESS, MACHINE_ADDRESS, PAGE, PROGRAMS, inside, outside_world
 from tests.end_to_end.transcript import ROOT, run_transcript
@@ -25,6 +26,20 @@ pytestmark = [
 ]
 CURL = ("curl", "--silent", "--show-error", "--fail", "--max-time", "20")
 SMALL = ("--cpu", "50m", "--memory", "64M")
+UDP_ECHO = b"""
+#include <netinet/in.h>
+int main(void) {
+    struct sockaddr_in address = {AF_INET, htons(5300)};
+    socklen_t size = sizeof address;
+    char data[100];
+    int server = socket(AF_INET, SOCK_DGRAM, 0);
+    bind(server, (void *)&address, size);
+    for (;;) {
+        int length = recvfrom(server, data, sizeof data, 0, (void *)&address, &size);
+        sendto(server, data, length, 0, (void *)&address, size);
+    }
+}
+"""
 WARM_EXECUTOR = """
 import fofoca, os, socket
 def call():
@@ -149,10 +164,12 @@ class TestSealedLab:
         eventually("the connection is refused", lambda: world.run(*CURL, url).returncode == 7)
 
     def test_compose_prints_urls_for_loopback_and_udp_ports(self, world, tmp_path):
-        dns = "echo ola.test 192.0.2.7 >/tmp/zone; exec busybox dnsd -c /tmp/zone -p 5300"
+        build_busybox_rootfs(tmp_path / "root")
+        subprocess.run(["gcc", "-static", "-xc", "-o", tmp_path / "root/echo", "-"], input=UDP_ECHO, check=True)
+        world.output(FOFOCA, "image", "import", "echo", tmp_path / "root")
         services = {
             "web": {"image": "busybox", "command": self.HTTPD[3:], "ports": ["127.0.0.1:8091:80"]},
-            "dns": {"image": "busybox", "command": ["sh", "-c", dns], "ports": ["8092:5300/udp"]},
+            "echo": {"image": "echo", "command": ["/echo"], "ports": ["8092:5300/udp"]},
         }
         (tmp_path / "compose.yaml").write_text(json.dumps({"name": "shop", "services": services}))
         output = world.output(FOFOCA, "compose", "up", directory=tmp_path)

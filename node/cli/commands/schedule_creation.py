@@ -28,7 +28,9 @@ class ScheduleCommand(JobCommand):
         return ["[NAME]", *super().collect_usage_pieces(ctx)]
 
 
-@click.command("create", cls=ScheduleCommand, params=[option for option in submit.params if option.name not in ONLY_FOR_JOBS])
+@click.command(
+    "create", cls=ScheduleCommand, params=[option for option in submit.params if option.name not in ONLY_FOR_JOBS]
+)
 def create(**given: Any) -> None:
     """Create or replace a schedule. It needs --every, and accepts the options of `submit`."""
     if given["every"] is None:

@@ -26,6 +26,13 @@ def site() -> None:
     """Manage sites. A site is a container that starts when a request arrives and sleeps when it is idle.
 
     A site's KEY is the key of its backend, such as b:u:shimoo:1.
+
+    The first request to the gateway creates a site from its headers (docs/guides/sites.md). In a lab:
+
+    \b
+    fofoca lab exec n1 -- sh -c 'curl $FOFOCA_DOOR \\
+      -H "Host: demo.example" -H "X-User: ana" \\
+      -H "X-Backend: b:u:ana:1" -H "X-Application: demo;port=8080"'
     """
 
 
