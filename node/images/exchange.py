@@ -17,7 +17,7 @@ from itertools import cycle
 from pathlib import Path
 
 from cluster.store.replica import next_version
-from node.base import logs
+from node.base import lab_hints, logs
 from node.base.config.sections import ImagesSection
 from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError, UnknownImage
 from node.images.build import BuildRequest
@@ -178,7 +178,7 @@ class ImageExchange:
 
     def _not_allowed_message(self, name: ImageName) -> str:
         host = origin_of(name.name).host
-        hint = f"To allow it, an operator can run `fofoca registry allow {host}`."
+        hint = f"To allow it, an operator can run `fofoca registry allow {host}`.{lab_hints.sealed_hint()}"
         shared = (each.name for each in self._names.entries() if each.digest and not each.name.startswith(REGISTRY))
         suggestion = did_you_mean(str(name), shared)
         return (
@@ -241,6 +241,35 @@ class ImageExchange:
                 if isinstance(step, Image):
                     await self._publish_name(f"{name}:{tag}", step.digest, step.size_bytes)
                 yield step
+
+    async def pin(self, reference: str) -> str:
+        """Return NAME[:TAG]@DIGEST for `pull`. Unlike `digest_of`, this never falls back to a stored image."""
+        written, digest = split_pin(reference)
+        name = parse_image_name(written)
+        known = self._names.find(str(name))
+        if known is not None and not known.registry_digest and not name.name.startswith(REGISTRY) and not digest:
+            raise Conflict(
+                f"Cannot pull {name}: an imported image has this name. Remove it with `fofoca image rm {name}`."
+            )
+        if self.pulls is None or not self.pulls.is_allowed(name.name) or name.name.startswith(REGISTRY):
+            raise UnknownImage(reference, self._not_allowed_message(name))
+        if digest:
+            return f"{name.name}@{digest}"
+        try:
+            return await self.pulls.pin(name.name, name.tag)
+        except RegistryRefused as error:
+            raise UnknownImage(reference, str(error)) from None
+
+    async def pull(self, pinned: str) -> Image:
+        """Store the image that `pin` returned on this node. Raises ImageError on failure."""
+        image = self.store.resolve(await self.ensure_content(pinned))
+        if image is None:
+            raise ImageError(f"Image {pinned} was removed while it was being pulled. Try again.")
+        name, registry_digest = split_pin(pinned)
+        if ":" not in name.rpartition("/")[2]:
+            return _with_name(image, "")
+        await self._name_pulled(image, name, registry_digest)  # The content may have been pulled under another tag.
+        return _with_name(image, name)
 
     async def prune(self, unused_for_s: float, dry_run: bool) -> Sequence[UnusedImage]:
         """Remove and return the local images that are expendable and have been unused for `unused_for_s`."""
