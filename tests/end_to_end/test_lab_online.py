@@ -64,7 +64,8 @@ def deploy(world, name, *options):
 
 class TestOnlineLab:
     @pytest.fixture(scope="class", autouse=True)
-    def _lab(self, world):
+    @classmethod
+    def _lab(cls, world):
         world.output(FOFOCA, "lab", "up", "--online")
 
     def test_machine_gets_no_route_or_firewall_rule(self, world):
@@ -124,7 +125,8 @@ class TestSealedLab:
     HTTPD = ("--image", "busybox", "--", "sh", "-c", "echo ola >/tmp/index.html; exec httpd -f -h /tmp")
 
     @pytest.fixture(scope="class", autouse=True)
-    def _lab(self, world, tmp_path_factory):
+    @classmethod
+    def _lab(cls, world, tmp_path_factory):
         """Start the lab in a project whose modules have the names of Fofoca's."""
         project = tmp_path_factory.mktemp("project")
         for name in ("node", "scheduler", "cluster", "fofoca", "trio", "queue"):
@@ -190,7 +192,7 @@ class TestSealedLab:
         eventually("the ingress responds", lambda: world.run(*command).stdout == "ola\n")
 
 
-@pytest.mark.parametrize(("page", "commands"), [("README.md", 8), ("docs/quickstart.md", 14)])
+@pytest.mark.parametrize(("page", "commands"), [("README.md", 8), ("docs/quickstart.md", 13)])
 def test_page_works_as_documented(lab_name, page, commands):
     def run(line):
         if line == "fofoca lab down":

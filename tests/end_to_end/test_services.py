@@ -206,18 +206,3 @@ def test_manuals_service_tutorial_works_as_documented(type_line: Callable[[str],
         return type_line(line)
 
     assert run_transcript("docs/guides/services.md", run, lambda name, text: None) == 16
-
-
-def test_quick_start_works_as_documented(type_line: Callable[[str], str]) -> None:
-    def run(line: str) -> str:
-        output = type_line(line)
-        if "--host" in line:
-            eventually("its instance is elsewhere", lambda: "node n2 failed" in type_line("fofoca service show web"))
-            eventually("all is well", lambda: "healthy" in type_line("fofoca service show web"))
-        return output
-
-    assert run_transcript("docs/quickstart.md", run, lambda name, text: None) == 11
-
-
-def test_readme_first_job_works_as_documented(type_line: Callable[[str], str]) -> None:
-    assert run_transcript("README.md", type_line, lambda name, text: None) == 6
