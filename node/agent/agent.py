@@ -30,9 +30,10 @@ from node.agent import api_setup, volume_backups
 from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import delete_earlier_files
+from node.agent.edges import Edges
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
-from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector, use_single_malloc_arena
+from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
 from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host
 from node.agent.network import join_cluster
@@ -46,12 +47,9 @@ from node.api.framework.server import serve
 from node.base import logs
 from node.base.config.addresses import join_address
 from node.base.config.agent import AgentConfig
-from node.base.config.node_address import with_node_address
-from node.base.errors import IdentityTaken, NodeError, first_leaf
+from node.base.errors import IdentityTaken
 from node.base.host.boot import BootRecord
-from node.base.host.process_tree import child_pids, reap
 from node.base.supervision import start_supervised
-from node.containers.runtime.errors import ContainerError
 from node.driver.dependency_service import DependencyService
 from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
@@ -65,18 +63,16 @@ from node.ledger.managed_etcd.ha_status import KEY as PROTECTION
 from node.ledger.managed_etcd.ha_status import HaStatusTable, decode_status, failover_status
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.ledger.managed_etcd.local_member import LocalMember
-from node.ledger.protocol import Content, Ledger, LedgerTaken
+from node.ledger.protocol import Content, Ledger
 from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
-from node.network.bridges import NetworkError
 from node.peers.events.log import EventSink
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from node.store.maintenance import reencrypt
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
-from scheduler.model.errors import SchedulerError
 from scheduler.model.events import GossipReceived, HomeHeldUntil
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
@@ -86,78 +82,9 @@ from scheduler.placement.image_locality import GOSSIP_KEY as IMAGES
 STOP_TIMEOUT_S = 2.0
 FINAL_RESPONSE_GRACE_S = 1.0
 """Time that a failover agent gets to finish its open requests once it is no longer needed."""
-REAP_S = 1.0
 HELD_UNTIL_CHECK_S = 0.5
 
 log = logs.get("agent")
-
-
-class AgentFailed(NodeError):
-    """The agent cannot run because the host or its configuration lacks something that it needs."""
-
-
-def run(config: AgentConfig, first_start: Path | None = None) -> None:
-    """Run an agent until it receives SIGTERM or SIGINT.
-
-    `first_start` is a marker file that exists only while this node has never been started. The agent removes it.
-
-    Raises NodeError if the agent cannot run. Any other exception is a bug.
-    """
-    os.umask(0o077)
-    use_single_malloc_arena()
-    logs.configure(config.log.level, config.log.format, config.node_name)
-    try:
-        config = with_node_address(config)
-        number_lost = 0
-        while True:
-            agent = Agent(config, first_start=first_start, excluded_number=number_lost)
-            try:
-                trio.run(_run_agent, agent)
-            except BaseExceptionGroup as errors:
-                if errors.subgroup(LedgerTaken) is None:
-                    raise
-                log.warning(
-                    "another node took over this node's ledger in etcd; restarting the agent to reclaim its jobs"
-                )
-                continue
-            if agent.retained_name:
-                config = config.with_node_name(agent.retained_name)
-                logs.configure(config.log.level, config.log.format, config.node_name)
-            elif agent.number_lost:
-                number_lost = agent.number_lost
-            elif not agent.must_restart:
-                return
-    except BaseException as error:
-        if (cause := _to_operator_error(first_leaf(error))) is error:
-            raise
-        raise cause from error
-
-
-async def _run_agent(agent: Agent) -> None:
-    trio.lowlevel.spawn_system_task(_reap_children, child_pids())
-    await agent.run()
-
-
-async def _reap_children(children: set[int]) -> None:
-    """Reap inherited child processes when they exit.
-
-    An agent that restarts within the same process is still the parent of the supervisors that it started before, but it
-    no longer tracks them as its children.
-    """
-    while children := {pid for pid in children if not reap(pid)}:  # noqa: ASYNC110
-        await trio.sleep(REAP_S)
-
-
-def _to_operator_error(error: BaseException) -> BaseException:
-    """Convert an agent failure into an error for the operator. Unexpected exceptions are logged with a traceback."""
-    if isinstance(error, OSError):
-        where = f"{error.filename}: " if error.filename else ""
-        return AgentFailed(f"{where}{error.strerror or error}")
-    if isinstance(error, ContainerError | NetworkError | SchedulerError):
-        return AgentFailed(str(error))
-    if isinstance(error, Exception) and not isinstance(error, NodeError):
-        log.exception("the agent stopped because of an internal error")
-    return error
 
 
 async def reconcile_allocations(
@@ -213,6 +140,7 @@ class Agent:
     def __init__(
         self,
         config: AgentConfig,
+        edges: Edges,
         failover_host: str = "",
         event_sink: EventSink | None = None,
         first_start: Path | None = None,
@@ -229,12 +157,13 @@ class Agent:
         process.
         """
         self._config = config
+        self._edges = edges
         self._failover_host = failover_host
         self._name = config.node_name
         self._directory = DataDirectory(config.data_dir)
         self._boot = BootRecord(self._directory.boot)
-        self._managed_etcd = None if failover_host else LocalMember(config, self._directory.root)
-        self._assembly = Assembly(config, self._directory, failover_host, event_sink)
+        self._managed_etcd = None if failover_host else LocalMember(config, self._directory.root, edges.etcd)
+        self._assembly = Assembly(config, self._directory, edges, failover_host, event_sink)
         self._manager = ServiceManager(os.environ)
         self._first_start = first_start
         self._excluded_number = excluded_number
@@ -245,7 +174,7 @@ class Agent:
         self.must_restart = False
         self.retained_name = ""
         self._is_handed_over = False
-        self._ready = False
+        self.is_ready = False
         self._is_new = False
         self._stop = trio.Event()
 
@@ -322,7 +251,7 @@ class Agent:
         async for number in signals:
             log.info("stopping", signal=signal.Signals(number).name)
             self._manager.notify("STOPPING=1")
-            if self._ready and not self._stop.is_set():
+            if self.is_ready and not self._stop.is_set():
                 self._stop.set()
             else:
                 root_scope.cancel()
@@ -525,7 +454,7 @@ class Agent:
 
     async def _serve(self, base: BaseParts, parts: SchedulerParts) -> None:
         services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._location)
-        backups = volume_backups.assemble(self._directory.backups, base, parts)
+        backups = volume_backups.assemble(self._directory.backups, base, parts, self._edges.restic)
         machine, is_failover = parts.driver.machine, bool(self._failover_host)
         ingress = IngressDirectory(base.store, base.credentials, machine)
         services = replace(services, is_failover_agent=is_failover, volume_backups=backups, ingress=ingress)
@@ -542,7 +471,7 @@ class Agent:
                 start_supervised(serving, logins.run, listening.users_socket.parent)
             base.members.publish(parts.number, base.gossip.boot_epoch, settled=True)
             log.info("ready", number=parts.number, api=self._assembly.api_address, runtime=base.runtime.name)
-            self._ready = True
+            self.is_ready = True
             if self._is_new:
                 base.events.local.emit([Notice(NoticeKind.NODE_JOINED, "joined the cluster", node=self._name)])
             if not self._failover_host:
@@ -550,8 +479,9 @@ class Agent:
                 tune_garbage_collector()
                 serving.start_soon(collect_garbage_periodically)
                 start_supervised(serving, backups.run)
-                path, address_of = self._directory.ingress, parts.services.control.address_of
-                caddy = IngressController(path, ingress, machine, base.peers, address_of, parts.sites.config.listen)
+                process = self._edges.caddy(self._directory.ingress)
+                address_of = parts.services.control.address_of
+                caddy = IngressController(process, ingress, machine, base.peers, address_of, parts.sites.config.listen)
                 start_supervised(serving, caddy.run)
                 start_supervised(serving, volume_backups.restore_automatically, base, backups, send)
             await self._stop.wait()
@@ -595,7 +525,7 @@ class Agent:
         async def run_failover_agent(config: AgentConfig) -> None:
             store_events = base.events.local.emit
             await Agent(
-                config, failover_host=self._name, event_sink=store_events, location=self._location
+                config, self._edges, failover_host=self._name, event_sink=store_events, location=self._location
             ).run_failover()
 
         @cache  # The manager polls, and the members rarely change.

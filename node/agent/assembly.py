@@ -24,6 +24,7 @@ from node.agent.actions import ActionHandlers
 from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import import_earlier_files
+from node.agent.edges import Edges
 from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import open_configured, settings_of
 from node.agent.notify.notifier import Notifier
@@ -142,6 +143,7 @@ class Assembly:
         self,
         config: AgentConfig,
         directory: DataDirectory,
+        edges: Edges,
         failover_host: str = "",
         event_sink: EventSink | None = None,
     ) -> None:
@@ -157,7 +159,7 @@ class Assembly:
         self._keys = config.cluster_keys()
         self._local_version = LocalVersion(directory.root, has_data=directory.ledger.exists())
         self.version = self._local_version.active
-        self.containers = NodeContainers(config, directory, failover_host, has_keys=self._keys is not None)
+        self.containers = NodeContainers(config, directory, edges, failover_host, has_keys=self._keys is not None)
         self.tls = server_context(config.api.tls_cert, config.api.tls_key or "") if config.api.tls_cert else None
 
     @property

@@ -11,6 +11,7 @@ import trio
 
 from node.agent import user_programs
 from node.agent.data_directory import DataDirectory
+from node.agent.edges import Edges
 from node.agent.parts import BaseParts
 from node.base import logs
 from node.base.config.agent import AgentConfig
@@ -42,7 +43,7 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
-from node.containers.runtime.factory import RuntimeKind, lxc_problems, open_runtime
+from node.containers.runtime.factory import RuntimeKind, lxc_problems
 from node.containers.runtime.runtime import Runtime
 from node.driver.demand import INTERVAL_S as DEMAND_INTERVAL_S
 from node.driver.demand import DemandSampler
@@ -90,9 +91,12 @@ class NodeContainers:
     be authenticated.
     """
 
-    def __init__(self, config: AgentConfig, directory: DataDirectory, failover_host: str, *, has_keys: bool) -> None:
+    def __init__(
+        self, config: AgentConfig, directory: DataDirectory, edges: Edges, failover_host: str, *, has_keys: bool
+    ) -> None:
         self._config = config
         self._directory = directory
+        self._edges = edges
         self._failover_host = failover_host
         self._name = config.node_name
         self._has_keys = has_keys
@@ -101,7 +105,7 @@ class NodeContainers:
 
     async def runtime(self, policy: LimitPolicy, devices: Instances) -> Runtime:
         settings = self._config.runtime
-        runtime = await open_runtime(
+        runtime = await self._edges.open_runtime(
             cast(RuntimeKind, settings.kind),
             self._directory.root,
             settings.cgroup_root,

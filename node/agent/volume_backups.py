@@ -8,6 +8,7 @@ import trio
 
 from node.agent.parts import BaseParts, SchedulerParts
 from node.backup.volumes.catalogue import BackupCatalogue
+from node.backup.volumes.restic import Restic
 from node.backup.volumes.runner import VolumeBackups
 from node.base import logs
 from node.base.errors import NodeError
@@ -20,7 +21,7 @@ CHECK_S, RETRY_S = 5.0, 300.0
 log = logs.get("backups")
 
 
-def assemble(directory: Path, base: BaseParts, parts: SchedulerParts) -> VolumeBackups:
+def assemble(directory: Path, base: BaseParts, parts: SchedulerParts, restic: type[Restic]) -> VolumeBackups:
     def is_gone(host: str) -> bool:
         return host in base.hosts.removed() or not base.hosts.is_known(host)
 
@@ -30,7 +31,7 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts) -> VolumeB
 
     volumes, set_frozen = base.volumes, parts.runner.freezer.set_frozen
     catalogue = BackupCatalogue(
-        directory, volumes.registry, base.credentials, base.peers, volumes.hosts, is_gone, is_cordoned
+        directory, volumes.registry, base.credentials, base.peers, volumes.hosts, is_gone, is_cordoned, restic
     )
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, set_frozen)
 

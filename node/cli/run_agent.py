@@ -14,13 +14,13 @@ from node.command_support.exit_codes import CommandError
 def run_agent(path: Path, first_start: Path | None) -> None:
     """Run the agent until SIGTERM. `first_start` is a marker file that exists until the node has started once."""
     gc.disable()  # imports create no garbage, and collection would add 10% to their time
-    from node.agent import agent
+    from node.agent import restarts
     from node.base.config import agent as config
     from node.ledger.protocol import LedgerCorrupt
 
     gc.enable()
     try:
-        agent.run(config.load(path), first_start)
+        restarts.run(config.load(path), first_start)
     except IdentityTaken as error:
         raise CommandError(str(error), exit_codes.IDENTITY_TAKEN) from None
     except LedgerCorrupt as error:

@@ -27,7 +27,7 @@ from typing import NoReturn
 
 from node.lab import host_process
 
-PRELOADED = ("node.agent.agent", "node.api.app")
+PRELOADED = ("node.agent.restarts", "node.api.app")
 ARGUMENTS_FIELD = 48
 """The field of /proc/PID/stat with the start address of the command line. The next field has the end address."""
 INTERPRETER_WORDS = len(["python", "_fofoca_main.py", "MODULE"])

@@ -39,9 +39,11 @@ class BackupCatalogue:
     def __init__(
         self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
         hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool], is_cordoned: Callable[[str], bool],
+        restic_type: type[Restic],
     ) -> None:  # fmt: skip
         self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
+        self._restic_type = restic_type
         self.work = directory / "work"
         self._registry, self._credentials, self._peers = registry, credentials, peers
         self.hosts, self._is_gone, self._is_cordoned = hosts, is_gone, is_cordoned
@@ -213,12 +215,12 @@ class BackupCatalogue:
             raise Conflict("The password of the backup repository is unavailable. Was its cluster key removed?")
         env = {"RESTIC_PASSWORD": password.decode()}
         if node:
-            return Restic(RemoteRepository(self._peers, node, policy.repository), env, self.work)
+            return self._restic_type(RemoteRepository(self._peers, node, policy.repository), env, self.work)
         # Without keys, restic would request some from a cloud's metadata service.
         if (keys := self._credentials.get(S3_KEYS, policy.s3_url)) is None:
             raise Conflict(f"The cluster has no keys for {policy.s3_url}. Run `fofoca volume backup storage`.")
         env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"] = msgspec.json.decode(keys)
-        return Restic(f"s3:{policy.s3_url}/{policy.repository}", env, self.work)
+        return self._restic_type(f"s3:{policy.s3_url}/{policy.repository}", env, self.work)
 
 
 async def _initialize_bucket(restic: Restic) -> None:

@@ -7,7 +7,6 @@ nodes load them from there, and forward ACME challenges to the issuer. A new iss
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 import trio
@@ -35,11 +34,11 @@ class IngressController:
     """
 
     def __init__(
-        self, path: Path, directory: IngressDirectory, machine: Scheduler, peers: Peers,
+        self, caddy: CaddyProcess, directory: IngressDirectory, machine: Scheduler, peers: Peers,
         address_of: Callable[[str], str], gateway: str | None,
     ) -> None:  # fmt: skip
         self._directory, self._machine, self._peers, self._address_of = directory, machine, peers, address_of
-        self._caddy = CaddyProcess(path)
+        self._caddy = caddy
         self._gateway = gateway
         self._usable_s: dict[str, float] = {}
         """When each ingress node was last reachable and without a problem."""

@@ -33,12 +33,12 @@ LOGGED_OUTPUT_MAX = 600
 class LocalMember:
     """This node's ledger location, its etcd member, and its eligibility as a member."""
 
-    def __init__(self, config: AgentConfig, root: Path) -> None:
+    def __init__(self, config: AgentConfig, root: Path, process_type: type[EtcdProcess] = EtcdProcess) -> None:
         """Load the state from the data directory `root`. Raises LedgerError if it cannot be read."""
         self._config = config
         self._directory = root / DIRECTORY
         self._address = config.node.address or config.gossip.host
-        self.process = EtcdProcess(
+        self.process = process_type(
             self._directory,
             config.node_name,
             self._address,
