@@ -1,0 +1,97 @@
+"""A simulated process: the trio tasks of one run of an agent, and the resources that the kernel holds for them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from typing import TYPE_CHECKING, Any
+
+import trio
+from trio.lowlevel import spawn_system_task as spawn_in_trio
+
+if TYPE_CHECKING:
+    from tests.simulation.host import Host
+
+CURRENT: ContextVar[Process | None] = ContextVar("process", default=None)
+"""The process of the running task. It is None in the scenario's own tasks."""
+
+
+class Killed(BaseException):
+    """A killed process tried to have an effect.
+
+    trio cannot discard a task, so a killed process unwinds. Every edge raises this, so that no cleanup takes place.
+    """
+
+
+class Process:
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self.is_alive = True
+        self.resources: dict[object, Callable[[], None]] = {}
+        """The function that releases each open socket, lock, database and task tree."""
+        self._signals: trio.MemorySendChannel[int] | None = None
+
+    def kill(self) -> None:
+        self.is_alive = False
+        with acting_as(None):
+            while self.resources:
+                _, release = self.resources.popitem()
+                release()
+
+    def send_signal(self, number: int) -> None:
+        if self._signals is None:
+            self.kill()
+        else:
+            self._signals.send_nowait(number)
+
+    @contextmanager
+    def receive_signals(self) -> Iterator[trio.MemoryReceiveChannel[int]]:
+        self._signals, received = trio.open_memory_channel[int](math.inf)
+        try:
+            yield received
+        finally:
+            self._signals = None
+
+    def spawn(self, function: Callable[..., Awaitable[object]], *arguments: Any) -> trio.lowlevel.Task:
+        """Start a task tree. An exception that escapes from it terminates the process."""
+        context = copy_context()
+        context.run(CURRENT.set, self)
+        return spawn_in_trio(self._run, function, arguments, context=context)
+
+    async def _run(self, function: Callable[..., Awaitable[object]], arguments: tuple[Any, ...]) -> None:
+        if not self.is_alive:
+            return
+        scope = trio.CancelScope()
+        self.resources[scope] = scope.cancel
+        try:
+            with scope:
+                await function(*arguments)
+        except BaseException as error:  # noqa: BLE001 (the errors of a killed process never happened)
+            if self.is_alive:
+                self.host.record_failure(error)
+                self.kill()
+        finally:
+            self.resources.pop(scope, None)
+
+
+def current_process() -> Process | None:
+    """Return the calling process, or None for the scenario. Raises Killed if the process is dead."""
+    process = CURRENT.get()
+    if process is not None and not process.is_alive:
+        raise Killed
+    return process
+
+
+def current_host() -> Host:
+    return current_process().host
+
+
+@contextmanager
+def acting_as(process: Process | None) -> Iterator[None]:
+    token = CURRENT.set(process)
+    try:
+        yield
+    finally:
+        CURRENT.reset(token)

@@ -1,0 +1,155 @@
+"""Substitutes for restic, for Caddy, and for the programs that copy volumes."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import secrets
+import shutil
+import tarfile
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import trio
+
+from node.backup.volumes.repositories import CONFIG
+from node.backup.volumes.restic import TOP, Restic
+from node.base.errors import Conflict, NodeError
+from node.base.host.durable_file import read_text_or_empty, write_durably
+from node.gateway.ingress.caddy_process import SHARED_FILE, CaddyProcess
+from tests.simulation.edges.process import current_host
+
+RUN_S = 0.2
+
+
+def _archive(directory: Path) -> bytes:
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w", format=tarfile.GNU_FORMAT) as archive:
+        archive.add(directory, ".", filter=lambda entry: entry.replace(mtime=0))
+    return content.getvalue()
+
+
+def _extract(content: bytes, directory: Path) -> None:
+    try:
+        with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+            archive.extractall(directory, filter="data")
+    except (tarfile.TarError, OSError) as error:
+        raise Conflict(f"cannot extract the archive: {error}") from error
+
+
+async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]]) -> list[str]:
+    await trio.sleep(RUN_S)
+    await send(_archive(directory))
+    return []
+
+
+async def unpack(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
+    _extract(b"".join([chunk async for chunk in chunks]), directory)
+    await flush(directory)
+    return []
+
+
+async def copy(source: Path, target: Path) -> None:
+    _extract(_archive(source), target)
+    await flush(target)
+
+
+async def flush(directory: Path) -> None:
+    await trio.to_thread.run_sync(current_host().disk.sync_tree, directory)
+
+
+def delete(path: Path) -> None:
+    if path.exists():
+        shutil.rmtree(path)
+
+
+async def usage_by_directory(_root: Path, **_: object) -> dict[str, int]:
+    await trio.sleep(RUN_S)
+    return {}
+
+
+async def run_program(_command: Sequence[str], *_: object, **__: object) -> tuple[int, bytes, str]:
+    """Succeed without output, in place of `sync` and `find`."""
+    await trio.sleep(RUN_S)
+    return 0, b"", ""
+
+
+class SimulatedRestic(Restic):
+    """Stores each snapshot as one file in the real repository of a node. S3 is unreachable."""
+
+    async def run(self, *arguments: str, mounted: Path | None = None, accepted: int = 0) -> bytes:
+        await trio.sleep(RUN_S)
+        if isinstance(self.location, str):
+            raise Conflict("restic failed: the S3 server is unreachable")
+        try:
+            return msgspec.json.encode(await self._execute(arguments, mounted))
+        except NodeError as error:
+            raise Conflict(f"restic failed: {error}") from error
+
+    async def _execute(self, arguments: Sequence[str], mounted: Path | None) -> object:
+        password = hashlib.sha256(self._env["RESTIC_PASSWORD"].encode()).digest()
+        if arguments[0] == "init":
+            if await self.location.size(CONFIG) is not None:
+                raise Conflict("the repository already exists")
+            await self._write(CONFIG, password)
+        elif await self._read(CONFIG) != password:
+            raise Conflict("wrong password")
+        match [word for word in arguments if not word.startswith("--")]:
+            case ["snapshots"]:
+                return [{"id": name, "tags": (await self._load(name))["tags"]} for name in await self._find("")]
+            case ["backup", *_]:
+                return {"snapshot_id": await self._save({"tags": [], "files": _archive(mounted)})}
+            case ["tag", tags, prefix]:
+                for name in await self._find(prefix):
+                    await self._save({**await self._load(name), "tags": tags.split(",")})
+                    await self.location.delete(f"snapshots/{name}")
+            case ["forget", *prefixes]:
+                for name in await self._find(*prefixes):
+                    await self.location.delete(f"snapshots/{name}")
+            case ["restore", target, prefix]:
+                for name in await self._find(prefix):
+                    _extract((await self._load(name))["files"], Path(target) / TOP)
+            case [command, *_] if command not in ("init", "cat", "unlock"):
+                raise NotImplementedError(f"The simulated restic lacks the command {command}.")
+        return None
+
+    async def _find(self, *prefixes: str) -> list[str]:
+        return sorted(name for name in await self.location.sizes("snapshots/") if name.startswith(prefixes))
+
+    async def _load(self, name: str) -> dict[str, Any]:
+        return await self._read(f"snapshots/{name}")
+
+    async def _save(self, snapshot: dict[str, Any]) -> str:
+        name = secrets.token_hex(32)
+        await self._write(f"snapshots/{name}", snapshot)
+        return name
+
+    async def _read(self, name: str) -> Any:
+        size_bytes = await self.location.size(name)
+        if not size_bytes:
+            raise Conflict(f"{name} does not exist")
+        return msgspec.msgpack.decode(b"".join([chunk async for chunk in self.location.read(name, 0, size_bytes)]))
+
+    async def _write(self, name: str, value: object) -> None:
+        async def chunks() -> AsyncIterator[bytes]:
+            yield msgspec.msgpack.encode(value)
+
+        await self.location.write(name, chunks())
+
+
+class SimulatedCaddy(CaddyProcess):
+    """Stores the configuration and the shared files, and serves no requests."""
+
+    def _is_running(self) -> bool:
+        return False
+
+    def apply(self, config: bytes, acme_root: str, files: Mapping[str, bytes]) -> None:
+        self._storage.mkdir(parents=True, exist_ok=True)
+        for name, content in files.items():
+            if SHARED_FILE.fullmatch(name):
+                (self._storage / name).parent.mkdir(parents=True, exist_ok=True)
+                write_durably(self._storage / name, content)
+        if read_text_or_empty(self._config) != config.decode():
+            write_durably(self._config, config)

@@ -1,0 +1,206 @@
+"""The containers of a simulated host, and the record of everything that they ran.
+
+tests/node/containers/runtime/fake_runtime.py lists the commands. In addition, `unhealthy` fails all health checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from node.containers.allocations.container_spec import allocation_of
+from node.containers.runtime.errors import EnterError, StartError
+from node.containers.runtime.protocol import AttachCommand, Exit, RecoveredContainer, Usage
+from node.containers.runtime.spec import ContainerSpec, Feature
+from scheduler.model.task import AllocationId
+from tests.node.containers.runtime.fake_runtime import ALL_FEATURES, FakeHost, FakeRuntime, _Container
+from tests.simulation.edges.process import current_host, current_process
+from tests.simulation.edges.range_workers import SimulatedWorkers
+
+if TYPE_CHECKING:
+    from tests.simulation.host import Host
+
+START_S = 0.05
+UNHEALTHY = "unhealthy"
+
+
+class Run:
+    """One container that really started."""
+
+    def __init__(self, workloads: Workloads, container: _Container) -> None:
+        self._workloads = workloads
+        self._container = container
+        self.host = workloads.machine.name
+        self.name = container.spec.name
+        allocation_id = AllocationId.parse(self.name)
+        self.job = allocation_id.job
+        self.index = allocation_id.index
+        self.attempt = allocation_id.attempt
+        self.allocation = allocation_of(container.spec)
+        self.started_unix_s = workloads.clock.unix_s()
+
+    def __repr__(self) -> str:
+        return f"Run({self.name} on {self.host}, {self.started_unix_s} to {self.ended_unix_s})"
+
+    @property
+    def spec(self) -> ContainerSpec:
+        return self._container.spec
+
+    @property
+    def ended_unix_s(self) -> float | None:
+        ending = self._workloads.exit_of(self._container)
+        return None if ending is None else ending.ended_unix_s
+
+    @property
+    def exit(self) -> Exit | None:
+        """The outcome, or None if the container still runs or its host lost power."""
+        ending = self._workloads.exit_of(self._container)
+        return None if ending is None or ending.error else ending
+
+    @property
+    def cpu_ns(self) -> int:
+        return self._workloads.cpu_ns(self._container)
+
+
+class Workloads(FakeHost):
+    """The containers of one host, which outlive its agents."""
+
+    def __init__(self, machine: Host) -> None:
+        super().__init__(START_S)
+        self.machine = machine
+        self.clock = machine.cluster.clock
+        self.runs: list[Run] = []
+        self.range_workers: dict[Path, int] = {}
+        """The number of workers in each range's directory."""
+        self._supervisor = FakeRuntime(self, self.clock.monotonic)
+
+    def exit_of(self, container: _Container) -> Exit | None:
+        """Return a container's exit with its usage and with wall clock times, or None if it has not exited."""
+        ending = self._supervisor._poll_exit(container)
+        if ending is None:
+            return None
+        ending = replace(ending, ended_unix_s=self.clock.unix_at(ending.ended_unix_s))
+        if container.started_s is None:
+            return ending
+        ending = replace(ending, started_unix_s=self.clock.unix_at(container.started_s))
+        if ending.error:
+            return ending
+        return replace(ending, cpu_ns=self.cpu_ns(container), memory_peak_bytes=container.spec.memory_bytes // 2)
+
+    def cpu_ns(self, container: _Container) -> int:
+        ran_s = min(self.clock.now_s, container.ends_at_s) - container.started_s
+        return round(ran_s * container.spec.cpu_milli * 1e6)
+
+    def running(self) -> list[_Container]:
+        started = (container for container in self.containers.values() if container.started_s is not None)
+        return [container for container in started if self._supervisor._poll_exit(container) is None]
+
+    def is_listening(self, address: tuple[str, int]) -> bool:
+        """Return whether a container accepts connections at an address. Containers listen on all their ports."""
+        for container in self.running():
+            spec = container.spec
+            if spec.network is not None and spec.network.address.startswith(f"{address[0]}/"):
+                return spec.argv[0] != UNHEALTHY
+        return False
+
+    def lose_power(self) -> None:
+        for container in self.running():
+            container.plan(self.clock.now_s, Exit(error="its supervisor exited without recording the exit"))
+        self.range_workers.clear()
+
+
+class SimulatedRuntime(FakeRuntime):
+    """Takes the place of LXC, or of the process runtime of a failover agent."""
+
+    host: Workloads
+
+    def __init__(self, workloads: Workloads, root: Path, name: str) -> None:
+        super().__init__(workloads, workloads.clock.monotonic)
+        self._name = name
+        self.workers = SimulatedWorkers(root / "containers", self)
+
+    @property
+    def name(self) -> str:
+        return self._name
+
+    @property
+    def features(self) -> frozenset[Feature]:
+        return ALL_FEATURES if self._name == "lxc" else frozenset()
+
+    @property
+    def abilities(self) -> frozenset[str]:
+        return super().abilities - {"cpuset"}
+
+    async def prepare(self, spec: ContainerSpec) -> None:
+        self.host.machine.disk.require_space()
+        await super().prepare(spec)
+        for volume in spec.files.volume_directories:
+            self._mount(volume)
+
+    def _mount(self, volume: Any) -> None:
+        """Create a volume's directory, as its first mount does."""
+        root = volume.root
+        if root.is_per_owner:
+            (root.path / volume.owner / volume.folder).mkdir(parents=True, exist_ok=True)
+
+    async def start(self, spec: ContainerSpec) -> int:
+        if reason := self.host.machine.start_error:
+            await trio.sleep(START_S)
+            self._get_container(spec.name).exit = Exit(error=reason, ended_unix_s=self._clock())
+            raise StartError(spec.name, reason)
+        return await super().start(spec)
+
+    def _run(self, container: _Container, now_s: float) -> None:
+        try:
+            current_process()
+        except BaseException:
+            container.started_s = None
+            raise
+        self.host.runs.append(Run(self.host, container))
+        super()._run(container, now_s)
+
+    async def wait(self, name: str) -> Exit:
+        container = self._get_container(name)
+        await super().wait(name)
+        return self.host.exit_of(container)
+
+    def _recovered(self, name: str, container: _Container) -> RecoveredContainer:
+        recovered = super()._recovered(name, container)
+        started_unix_s = container.started_s and self.host.clock.unix_at(container.started_s)
+        return replace(recovered, exit=self.host.exit_of(container), started_unix_s=started_unix_s)
+
+    def adopt(self, name: str) -> RecoveredContainer:
+        return self._recovered(name, self._get_container(name))
+
+    def usage(self) -> Mapping[str, Usage]:
+        return {
+            container.spec.name: Usage(container.spec.memory_bytes // 2, self.host.cpu_ns(container), 1)
+            for container in self.host.running()
+        }
+
+    def allow_devices(self, _rules: Sequence[str]) -> None:
+        """Do nothing, because simulated containers open no devices."""
+
+    def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
+        raise EnterError(name, "a simulated container cannot be entered")
+
+    image_roots = attach_command
+
+
+async def open_runtime(kind: str, root: Path, *_: object) -> SimulatedRuntime:
+    await trio.lowlevel.checkpoint()
+    host = current_host()
+    if kind == "process":
+        return SimulatedRuntime(Workloads(host), root, kind)
+    return SimulatedRuntime(host.workloads, root, "lxc")
+
+
+async def probe_command(runtime: SimulatedRuntime, name: str, argv: tuple[str, ...]) -> str:
+    await trio.sleep(START_S)
+    container = runtime.host.containers.get(name)
+    is_healthy = container is not None and container.spec.argv[0] != UNHEALTHY and "false" not in argv
+    return "" if is_healthy else "exit code 1"

@@ -1,0 +1,194 @@
+"""A simulated host: its disk, its containers, and a real agent under a service manager."""
+
+from __future__ import annotations
+
+import base64
+import signal
+import socket
+import traceback
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from node.agent.edges import Edges
+from node.agent.restarts import Restarts, is_operator_error
+from node.base.config.agent import AgentConfig, from_tables
+from node.base.errors import first_leaf
+from node.base.security.keys import ClusterKeys, read_keys
+from tests.simulation.edges.disk import Disk
+from tests.simulation.edges.etcd_server import EtcdServer, SimulatedEtcdProcess
+from tests.simulation.edges.process import Process, acting_as
+from tests.simulation.edges.programs import SimulatedCaddy, SimulatedRestic
+from tests.simulation.edges.runtime import Workloads, open_runtime
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster import Cluster
+
+API_PORT = 8642
+GOSSIP_PORT = 7946
+RESTART_S = 2.0
+POLL_S = 0.25
+EDGES = Edges(open_runtime, SimulatedEtcdProcess, SimulatedRestic, SimulatedCaddy)
+
+
+@dataclass(frozen=True)
+class HostSpec:
+    cpus: int = 4
+    memory_bytes: int = 8 << 30
+    config: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """Sections of the agent's configuration file."""
+
+
+@dataclass(frozen=True)
+class Crash:
+    host: str
+    unix_s: float
+    error: BaseException
+    traceback: str
+
+
+class Host:
+    def __init__(self, cluster: Cluster, name: str, serial: int, spec: HostSpec, keys: ClusterKeys) -> None:
+        """Install a host, and leave it switched off. `serial` counts all hosts that the cluster has ever had."""
+        self.cluster = cluster
+        self.name = name
+        self.spec = spec
+        former = cluster.hosts.get(name)
+        self.address = former.address if former else f"192.0.2.{serial}"
+        self.container_prefix = f"10.{128 + serial}."
+        self.disk = Disk(cluster.root / f"disk{serial}", cluster.clock, cluster.rng)
+        self.data_dir = self.disk.root / "data"
+        self.workloads = Workloads(self)
+        self.containers = self.workloads.containers
+        self.start_error = ""
+        """The reason why every container fails to start, or "" on a healthy host."""
+        self.is_powered = False
+        self.is_destroyed = False
+        self.boot_count = 0
+        self.kernel = Process(self)
+        """The owner of the tasks that outlive the agent."""
+        self.etcd_server: EtcdServer | None = None
+        self._agent: Process | None = None
+        self._is_enabled = False
+        self._key_file = self.disk.root / "cluster.key"
+        self._first_start = self.disk.root / "first-start"
+        self._install(keys, is_new=former is None)
+        self.config = self._configuration()
+
+    def _install(self, keys: ClusterKeys, *, is_new: bool) -> None:
+        self._key_file.touch(0o600)
+        self._key_file.write_bytes(b"\n".join([b"# version %d" % keys.version, *map(base64.b64encode, keys.keys)]))
+        if is_new:
+            self._first_start.touch()
+        self.disk.sync_tree(self.disk.root)
+
+    def _configuration(self) -> AgentConfig:
+        others = [host for host in self.cluster.hosts.values() if not host.is_destroyed]
+        tables: dict[str, dict[str, Any]] = {
+            "node": {"name": self.name, "address": self.address, "data_dir": str(self.data_dir)},
+            "cluster": {"key_file": str(self._key_file), "seeds": [f"{host.address}:{GOSSIP_PORT}" for host in others]},
+            "gossip": {"host": self.address, "port": GOSSIP_PORT},
+            "api": {"host": self.address, "port": API_PORT},
+            "runtime": {"address_pool": f"{self.container_prefix}0.0/22"},
+            "network": {"mode": "routed"},
+            "resources": {
+                "cpu_milli": 1000 * self.spec.cpus,
+                "memory_bytes": self.spec.memory_bytes,
+                "reserve_cpu_milli": 0,
+                "reserve_memory_bytes": 0,
+            },
+        }
+        for section, values in self.spec.config.items():
+            tables.setdefault(section, {}).update(values)
+        return from_tables(tables)
+
+    @property
+    def keys(self) -> ClusterKeys:
+        return read_keys(self._key_file)
+
+    @property
+    def is_running(self) -> bool:
+        return self._agent is not None and self._agent.is_alive
+
+    @property
+    def is_ready(self) -> bool:
+        is_listening = self.cluster.network.bound_at(self, socket.SOCK_STREAM, (self.address, API_PORT)) is not None
+        return is_listening and self.agent.is_ready
+
+    async def wait_ready(self) -> None:
+        while not self.is_ready:
+            await trio.sleep(POLL_S)
+
+    def start(self) -> None:
+        """Switch the host on if necessary, and start its agent."""
+        if self.is_destroyed:
+            return
+        self._is_enabled = True
+        if not self.is_powered:
+            self.is_powered = True
+            self.boot_count += 1
+            self.kernel = Process(self)
+        self._start_if_enabled()
+
+    def _start_if_enabled(self) -> None:
+        if self._is_enabled and not self.is_running:
+            self._start_agent(Restarts(self.config, self._first_start, EDGES))
+
+    def _start_agent(self, restarts: Restarts) -> None:
+        self._agent = Process(self)
+        self._agent.spawn(self._run_agent, self._agent, restarts)
+
+    async def _run_agent(self, process: Process, restarts: Restarts) -> None:
+        self.agent = restarts.next_agent()
+        must_restart = await restarts.run(self.agent)
+        if process.is_alive:
+            process.kill()
+            if must_restart and self._is_enabled:
+                self._start_agent(restarts)
+            else:
+                self._restart_later()
+
+    def _restart_later(self) -> None:
+        self.cluster.clock.call_at(self.cluster.clock.now_s + RESTART_S, self._start_if_enabled)
+
+    def record_failure(self, error: BaseException) -> None:
+        """Record the exception that terminated the agent, and restart the agent as systemd would."""
+        cause = first_leaf(error)
+        with acting_as(None):
+            crash = Crash(self.name, self.cluster.clock.unix_s(), cause, "".join(traceback.format_exception(cause)))
+        failures = self.cluster.exits if is_operator_error(cause) else self.cluster.crashes
+        failures.append(crash)
+        self._restart_later()
+
+    def stop(self) -> None:
+        """Send SIGTERM to the agent."""
+        self._is_enabled = False
+        if self.is_running:
+            self._agent.send_signal(signal.SIGTERM)
+
+    def crash(self) -> None:
+        """Kill the agent. Containers and the etcd member continue."""
+        self._is_enabled = False
+        if self.is_running:
+            self._agent.kill()
+
+    def power_cut(self) -> None:
+        if self.is_powered:
+            self._power_off()
+            self.disk.lose_unsynced_writes()
+
+    def destroy(self) -> None:
+        """Lose the host and its disk permanently."""
+        self.is_destroyed = True
+        self._power_off()
+
+    def _power_off(self) -> None:
+        self.is_powered = False
+        self.crash()
+        self.kernel.kill()
+        if self.etcd_server is not None:
+            self.etcd_server.kill()
+            self.etcd_server = None
+        self.workloads.lose_power()
