@@ -6,7 +6,6 @@ this notification removes the host, as `fofoca cluster remove` does.
 
 from __future__ import annotations
 
-import msgspec
 import trio
 
 from node.agent.assembly import gossip_settings
@@ -48,9 +47,7 @@ async def announce_departure(config: AgentConfig) -> bool:
                     continue
                 peers.set_member(other, None, decode_announcement(known.state[ANNOUNCEMENT_KEY]).api_address)
                 try:
-                    await peers.call(
-                        other, RETIRED_METHOD, msgspec.msgpack.encode((peers.name, boot_epoch)), 2 * RETIRED_TIMEOUT_S
-                    )
+                    await peers.call(other, RETIRED_METHOD, (peers.name, boot_epoch), 2 * RETIRED_TIMEOUT_S)
                 except PeerError as error:
                     log.debug("cannot announce this node's departure", to=other, why=str(error))
                 else:

@@ -25,13 +25,15 @@ from node.images.names import IMAGE_NAMES
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import Content, LedgerError
+from node.peers.method import BYTES, TEXT, Method
 from node.peers.rpc import Peers, call_all
 from node.store.maintenance import backed_up_records, decodable
 from node.store.store import Store
 from scheduler.core.records import SITES
 
-METHOD = "ledger.backup"
-FIRST, NEXT = b"first", b"next"
+METHOD = Method("ledger.backup", TEXT, BYTES)
+"""Returns the FIRST or the NEXT piece of a backup of the ledger, and empty bytes at its end."""
+FIRST, NEXT = "first", "next"
 PROBE_TIMEOUT_S = 15.0
 CALL_TIMEOUT_S = 120.0
 ETCD_TIMEOUT_S = 300.0
@@ -148,17 +150,17 @@ class BackupCollector:
         if home != self._config.node_name:
             # A connection to a host that has just lost power stays open, so the long timeout would apply.
             with suppress(PeerRefused):
-                await self._peers.call(home, HOMES_METHOD, b"", PROBE_TIMEOUT_S)
+                await self._peers.call(home, HOMES_METHOD, None, PROBE_TIMEOUT_S)
         while piece := await self._next_piece(home, NEXT if pieces else FIRST):
             pieces.append(piece)
         return b"".join(pieces)
 
-    async def _next_piece(self, home: str, request: bytes) -> bytes:
+    async def _next_piece(self, home: str, request: str) -> bytes:
         if home == self._config.node_name:
             return await self._on_read(home, request)
         return await self._peers.call(home, METHOD, request, CALL_TIMEOUT_S)
 
-    async def _on_read(self, sender: str, request: bytes) -> bytes:
+    async def _on_read(self, sender: str, request: str) -> bytes:
         """Return the next piece of a snapshot of this node's ledger, or b"" at its end."""
         if request == FIRST:
             if (abandoned := self._streams.pop(sender, None)) is not None:

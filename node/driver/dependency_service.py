@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import islice
 
-import msgspec
 import trio
 
 from cluster.encryption import KeyRing
@@ -18,7 +17,15 @@ from node.base.errors import NodeError
 from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.files.exchange import FileExchange
-from node.peers.dependents import ARTIFACTS_METHOD, LABELS_MAX, QUERY_METHOD, REENCRYPT_METHOD, Dependents, Query
+from node.peers.dependents import (
+    ARTIFACTS_METHOD,
+    LABELS_MAX,
+    QUERY_METHOD,
+    REENCRYPT_METHOD,
+    Dependents,
+    Labels,
+    Query,
+)
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
 from node.store.maintenance import referenced
@@ -33,8 +40,6 @@ REENCRYPT_INTERVAL_S = 60.0
 REPLACEMENTS_PER_COMMIT = 200
 
 log = logs.get("dependents")
-
-_encode = msgspec.msgpack.encode
 
 
 class DependencyService:
@@ -89,14 +94,13 @@ class DependencyService:
             needed.setdefault(owner, []).append(digest)
         return needed
 
-    async def _on_query(self, _sender: str, payload: bytes) -> bytes:
-        query = msgspec.msgpack.decode(payload, type=Query)
+    async def _on_query(self, _sender: str, query: Query) -> Labels:
         labels = self._labels(workloads(self._parts), query.kind)
-        return _encode({key: each[:LABELS_MAX] for key, each in labels.items() if key.startswith(query.prefixes)})
+        return {key: each[:LABELS_MAX] for key, each in labels.items() if key.startswith(query.prefixes)}
 
-    async def _on_artifacts(self, _sender: str, payload: bytes) -> bytes:
-        inputs, jobs = msgspec.msgpack.decode(payload, type=list[str]), self._parts.home.jobs
-        return _encode({each: archives for each in inputs if (archives := archives_of_input(jobs, each))})
+    async def _on_artifacts(self, _sender: str, inputs: list[str]) -> Labels:
+        jobs = self._parts.home.jobs
+        return {each: archives for each in inputs if (archives := archives_of_input(jobs, each))}
 
     # --- Secrets
 
@@ -143,6 +147,6 @@ class DependencyService:
             await trio.lowlevel.checkpoint()
         return replacements
 
-    async def _on_reencrypt(self, _sender: str, _payload: bytes) -> bytes:
+    async def _on_reencrypt(self, _sender: str, _request: None) -> Labels:
         labels = await self.reencrypt()
-        return _encode({"outdated": labels[:LABELS_MAX]})
+        return {"outdated": labels[:LABELS_MAX]}

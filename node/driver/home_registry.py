@@ -102,8 +102,11 @@ class HomeRegistry:
     def timelines(self, name: str) -> frozenset[str]:
         return frozenset(each.timeline for each in self._homes.values() if each.name == name and each.timeline)
 
+    def listing(self) -> HomeList:
+        return HomeList(self.complete, tuple(self._homes.values()))
+
     def encoded(self) -> bytes:
-        return msgspec.msgpack.encode(HomeList(self.complete, tuple(self._homes.values())))
+        return msgspec.msgpack.encode(self.listing())
 
     async def persist_forever(self) -> None:
         """Write the registry whenever an entry is added, until cancelled. Failed writes are retried."""

@@ -21,6 +21,7 @@ from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
 from node.images.errors import ImageError
 from node.images.exchange import ImageExchange
+from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from node.volumes import implied
 from node.volumes.project_plan import plan_together
@@ -53,7 +54,7 @@ from scheduler.settings.associations import has_qos
 from scheduler.settings.job_policy import NODE
 from scheduler.settings.quotas import limits_submissions, submission_demands
 
-HEADROOM_METHOD = "quotas.headroom"
+HEADROOM_METHOD: Method[Draws, QuotaHeadroom] = Method("quotas.headroom", msgpack(Draws), msgpack(QuotaHeadroom))
 LEADER_TIMEOUT_S = 5.0
 
 
@@ -317,14 +318,13 @@ class HomeService:
         if not draws or self._peers is None or leader == self.machine.parts.node:
             return self.machine.quota_headroom(draws)
         try:
-            response = await self._peers.call(leader, HEADROOM_METHOD, msgspec.msgpack.encode(draws), LEADER_TIMEOUT_S)
-            return msgspec.msgpack.decode(response, type=QuotaHeadroom)
-        except (PeerError, msgspec.DecodeError):
+            return await self._peers.call(leader, HEADROOM_METHOD, draws, LEADER_TIMEOUT_S)
+        except PeerError:
             return None
 
-    async def _on_quota_headroom(self, _sender: str, body: bytes) -> bytes:
+    async def _on_quota_headroom(self, _sender: str, draws: Draws) -> QuotaHeadroom:
         await trio.lowlevel.checkpoint()
-        return msgspec.msgpack.encode(self.machine.quota_headroom(msgspec.msgpack.decode(body, type=Draws)))
+        return self.machine.quota_headroom(draws)
 
     async def _forecast_resolved(self, owner: str, spec: JobSpec) -> Forecast:
         if nodes := set((await self._provide_volumes(owner, spec, dry_run=True)).values()):

@@ -16,9 +16,10 @@ import trio
 from cluster import Member, MemberChanged, StateChanged, Status
 from node.base import logs
 from node.base.errors import Busy, PeerError
-from node.driver.home_registry import HomeRegistry, decode
+from node.driver.home_registry import HomeList, HomeRegistry
 from node.peers.gossip import WAITING_KEY, GossipService
-from node.peers.rpc import Peers, call_all
+from node.peers.method import NOTHING, Method, msgpack
+from node.peers.rpc import Peers
 from scheduler.core.records import SERVICES
 from scheduler.model.events import Event, MemberDown, MemberForgotten, MemberUp
 from scheduler.model.gossip import to_gossip_event, to_member_event
@@ -27,10 +28,10 @@ from scheduler.model.timeline import Timeline, Timelines
 
 ANNOUNCEMENT_KEY = "card"
 JOIN_LOG_S = 10.0
-HOMES_METHOD = "homes"
+HOMES_METHOD = Method("homes", NOTHING, msgpack(HomeList))
 HOMES_TIMEOUT_S = 2.0
 REGISTRY_SOURCES_MAX = 3
-RETIRED_METHOD = "node.retired"
+RETIRED_METHOD = Method("node.retired", msgpack(tuple[str, int]), NOTHING)
 RETIRED_TIMEOUT_S = 5.0
 
 log = logs.get("members")
@@ -143,11 +144,11 @@ class Members:
 
     async def fetch_homes(self, name: str) -> None:
         """Merge a node's registry of home nodes into the local one."""
-        with suppress(PeerError, Busy, msgspec.MsgspecError):
-            self.homes.merge(decode(await self._peers.call(name, HOMES_METHOD, b"", HOMES_TIMEOUT_S)))
+        with suppress(PeerError, Busy):
+            self.homes.merge(await self._peers.call(name, HOMES_METHOD, None, HOMES_TIMEOUT_S))
 
-    async def _on_homes(self, _sender: str, _payload: bytes) -> bytes:
-        return self.homes.encoded()
+    async def _on_homes(self, _sender: str, _request: None) -> HomeList:
+        return self.homes.listing()
 
     async def claim_number(self, *, boot_epoch: int, seeds: bool, probe_interval_s: float, excluded: int = 0) -> int:
         """Claim a permanent node number other than `excluded`, and return it.
@@ -251,26 +252,14 @@ class Members:
         else:
             self._post_state(change.name, change.key, change.value)
 
-    async def _on_retired(self, sender: str, payload: bytes) -> bytes:
-        """Handle the notification of node/agent/departure.py by removing the host.
-
-        The node that receives it first forwards it, because nodes on the previous release do not read the record.
-        """
-        name, boot_epoch = msgspec.msgpack.decode(payload, type=tuple[str, int])
+    async def _on_retired(self, _sender: str, retired: tuple[str, int]) -> None:
+        """Handle the notification of node/agent/departure.py by removing the host."""
+        name, boot_epoch = retired
         member = self._gossip.member(name)
         if self.remove_host is None:
             raise Busy(f"Node {self._me} is still starting.")
         if name != self._me and (member is None or member.boot_epoch == boot_epoch):
             await self.remove_host(name)
-
-        async def forward(node: str) -> None:
-            try:
-                await self._peers.call(node, RETIRED_METHOD, payload, RETIRED_TIMEOUT_S)
-            except (PeerError, Busy) as error:
-                log.info("cannot notify a node that another one has retired", node=node, why=str(error))
-
-        await call_all(self.alive() if sender == name else (), forward)
-        return b""
 
     def _post_state(self, name: str, key: str, value: bytes | None) -> None:
         if name != self._me and self._post and (event := to_gossip_event(name, key, value)) is not None:

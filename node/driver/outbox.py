@@ -22,10 +22,12 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import Busy, InvalidValue, PeerError
+from node.base.errors import Busy, PeerError
+from node.peers.method import Codec, Method, msgpack
 from node.peers.rpc import Peers
 
-METHOD = "deliver"
+_BATCH: Codec[Sequence[bytes]] = msgpack(list[bytes])
+METHOD = Method("deliver", _BATCH, _BATCH)
 DELIVER_TIMEOUT_S, DELIVER_TIMEOUT_MAX_S = 5.0, 20.0
 SLOW_FACTOR = 4.0
 """After a slow call, the next timeout is this multiple of its duration.
@@ -47,7 +49,6 @@ REPLY_WAIT_S = 0.1
 """How long a response waits for replies to become durable. Later replies are sent separately."""
 
 log = logs.get("outbox")
-_decode = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 class _Queue(msgspec.Struct):
@@ -147,36 +148,32 @@ class Outbox:
             try:
                 self._receive(to, await self._call(to, batch))
                 await self._wait_for_backlog()
-            except (PeerError, Busy, InvalidValue) as error:
+            except (PeerError, Busy) as error:
                 log.debug("messages not delivered", to=to, messages=len(batch), why=str(error))
         queue.draining = False
         self._start_sending(to, queue)
 
-    async def _call(self, to: str, batch: Sequence[bytes]) -> bytes:
+    async def _call(self, to: str, batch: Sequence[bytes]) -> Sequence[bytes]:
         began_s, timeout_s = trio.current_time(), self._long_timeouts_s.pop(to, DELIVER_TIMEOUT_S)
         try:
-            return await self._peers.call(to, METHOD, msgspec.msgpack.encode(batch), timeout_s)
+            return await self._peers.call(to, METHOD, batch, timeout_s)
         finally:
             if (timeout_s := SLOW_FACTOR * (trio.current_time() - began_s)) > DELIVER_TIMEOUT_S:
                 self._long_timeouts_s[to] = min(timeout_s, DELIVER_TIMEOUT_MAX_S)
 
-    def _receive(self, sender: str, payload: bytes) -> trio.Event | None:
-        try:
-            messages = _decode(payload)
-        except msgspec.DecodeError as error:
-            raise InvalidValue(METHOD, payload[:16], f"The payload must be a list of messages ({error}).") from None
+    def _receive(self, sender: str, messages: Sequence[bytes]) -> trio.Event | None:
         return self._received(sender, *messages) if messages else None
 
-    async def _deliver(self, sender: str, payload: bytes) -> bytes:
-        async with self._large_batch_turn if len(payload) > LARGE_BATCH_BYTES else nullcontext():
-            replied = self._receive(sender, payload)
+    async def _deliver(self, sender: str, messages: Sequence[bytes]) -> Sequence[bytes]:
+        async with self._large_batch_turn if sum(map(len, messages)) >= LARGE_BATCH_BYTES else nullcontext():
+            replied = self._receive(sender, messages)
         await self._wait_for_backlog()
         with self._responding(sender) as queue:
             if replied is not None:
                 with trio.move_on_after(REPLY_WAIT_S):
                     await replied.wait()
             # To preserve the order, do not piggyback messages while an outgoing call to that node is in flight.
-            return msgspec.msgpack.encode([] if queue.draining else queue.next_batch())
+            return [] if queue.draining else queue.next_batch()
 
     @contextmanager
     def _responding(self, sender: str) -> Iterator[_Queue]:

@@ -31,11 +31,12 @@ from node.network.container_network import ContainerNetwork
 from node.network.dns.names import NameQuery, TaskAddresses
 from node.network.routes import Routes, has_route_to, sync_routes, usable
 from node.network.rules import RemoteContainer
+from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.model.task import AllocationId
 
 KEY = "net"
-METHOD = "network.tasks"
+METHOD = Method("network.tasks", msgpack(frozenset[str]), msgpack(list[TaskAddresses]))
 DIGESTS_MAX = 24
 """Limited because a node may gossip only about a thousand bytes in total."""
 POOLS_MAX = 8
@@ -69,8 +70,6 @@ class NetworkStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decode_status = msgspec.msgpack.Decoder(NetworkStatus).decode
-_decode_owners = msgspec.msgpack.Decoder(tuple[str, ...]).decode
-_decode_tasks = msgspec.msgpack.Decoder(tuple[TaskAddresses, ...]).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -331,9 +330,9 @@ class PeerNetworks:
     async def _query(self, name: str, node: _PeerNode, owners: frozenset[str]) -> bool:
         version = node.status.version
         try:
-            response = await self._peers.call(name, METHOD, _encode(tuple(owners)), CALL_TIMEOUT_S)
-            tasks = tuple(each for each in _decode_tasks(response) if each.owner in owners)[:TASKS_MAX]
-        except (PeerError, Busy, msgspec.MsgspecError) as error:
+            response = await self._peers.call(name, METHOD, owners, CALL_TIMEOUT_S)
+            tasks = tuple(each for each in response if each.owner in owners)[:TASKS_MAX]
+        except (PeerError, Busy) as error:
             log.debug("cannot fetch a node's tasks", node=name, why=str(error))
             return False
         if self._nodes.get(name) is node:  # the node was not removed in the meantime
@@ -381,9 +380,8 @@ class PeerNetworks:
                 del self._admitted[each]
         self._pending_rules |= previous ^ node.admitted
 
-    async def _on_tasks_request(self, sender: str, payload: bytes) -> bytes:
-        owners = frozenset(_decode_owners(payload))
-        return _encode([each for each in self._local_tasks() if each.owner in owners])
+    async def _on_tasks_request(self, sender: str, owners: frozenset[str]) -> list[TaskAddresses]:
+        return [each for each in self._local_tasks() if each.owner in owners]
 
 
 def _remote_tasks(node: _PeerNode) -> Iterator[_RemoteTask]:

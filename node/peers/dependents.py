@@ -13,10 +13,10 @@ import msgspec
 
 from node.base import logs
 from node.base.errors import Busy, PeerError
+from node.peers.method import Method, Request, msgpack
 from node.peers.rpc import UNKNOWN_METHOD, Peers, call_all
 from scheduler.dependencies import DataKind
 
-QUERY_METHOD, ARTIFACTS_METHOD, REENCRYPT_METHOD = "dependents.query", "dependents.artifacts", "dependents.reencrypt"
 QUERY_TIMEOUT_S, REENCRYPT_TIMEOUT_S = 2.0, 15.0
 LABELS_MAX = 20
 """The number of workloads that one node reports for each piece of data."""
@@ -31,6 +31,12 @@ class Query(msgspec.Struct, frozen=True):
     prefixes: tuple[str, ...]
 
 
+Labels = dict[str, list[str]]
+QUERY_METHOD = Method("dependents.query", msgpack(Query), msgpack(Labels))
+ARTIFACTS_METHOD = Method("dependents.artifacts", msgpack(list[str]), msgpack(Labels))
+REENCRYPT_METHOD: Method[None, Labels] = Method("dependents.reencrypt", msgpack(None), msgpack(Labels))
+
+
 class Findings(NamedTuple):
     """The merged responses of all reachable nodes."""
 
@@ -38,7 +44,7 @@ class Findings(NamedTuple):
     silent: list[str]
     """The nodes that did not respond, so their workloads are unknown."""
     unsupported: list[str]
-    """The nodes that run the previous release, which cannot respond."""
+    """The nodes that do not serve the call."""
 
     def merged(self) -> list[str]:
         """Return all values, regardless of their keys."""
@@ -81,18 +87,22 @@ class Dependents:
         """Make every node encrypt its workloads' secrets with its primary key, and return the workloads that remain."""
         return await self._collect(REENCRYPT_METHOD, None, REENCRYPT_TIMEOUT_S)
 
-    async def _collect(self, method: str, request: object, timeout_s: float = QUERY_TIMEOUT_S) -> Findings:
+    async def _collect(
+        self, method: Method[Request, Labels], request: Request, timeout_s: float = QUERY_TIMEOUT_S
+    ) -> Findings:
         nodes = [self._peers.name, *self._alive()]
-        payload, findings = msgspec.msgpack.encode(request), Findings({}, sorted({*self._homes()} - {*nodes}), [])
+        findings = Findings({}, sorted({*self._homes()} - {*nodes}), [])
 
         async def query(node: str) -> dict[str, list[str]]:
             try:
-                response = await self._peers.call(node, method, payload, timeout_s)
+                return await self._peers.call(node, method, request, timeout_s)
             except (PeerError, Busy) as error:
-                log.info("cannot query a node about its workloads", node=node, method=method, why=str(error))
-                (findings.unsupported if error.error_code == UNKNOWN_METHOD else findings.silent).append(node)
+                log.info("cannot query a node about its workloads", node=node, method=method.name, why=str(error))
+                if error.error_code == UNKNOWN_METHOD:
+                    findings.unsupported.append(node)
+                else:
+                    findings.silent.append(node)
                 return {}
-            return msgspec.msgpack.decode(response, type=dict[str, list[str]])
 
         for _, response in sorted((await call_all(nodes, query)).items()):
             for key, values in response.items():

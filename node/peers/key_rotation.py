@@ -21,9 +21,10 @@ from cluster.encryption import KEY_BYTES
 from node.base import logs
 from node.base.errors import Busy, InvalidValue, KeysNotInSync, PeerError
 from node.base.security.keys import ClusterKeys, write_keys
+from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers, call_all
 
-METHOD = "keys"
+METHOD = Method("keys", msgpack(ClusterKeys), msgpack(ClusterKeys))
 CALL_TIMEOUT_S = 5.0
 RETRIES_S = (0.5, 1.0, 2.0, 4.0, 8.0)
 ROUNDS_MAX = 3
@@ -32,7 +33,6 @@ SYNC_INTERVAL_S = 1.0
 log = logs.get("keys")
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(ClusterKeys).decode
 
 
 class NodeKeys(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ class KeyRotation:
         self._apply_lock = trio.Lock()
         self._subscribers: list[Callable[[], None]] = []
         peers.register(METHOD, self._on_keys)
-        peers.replicated.include(METHOD, lambda: _encode((self._keys.version, _ids(self._keys))))
+        peers.replicated.include(METHOD.name, lambda: _encode((self._keys.version, _ids(self._keys))))
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the keys have changed."""
@@ -176,20 +176,17 @@ class KeyRotation:
     async def _compare(self, node: str) -> ClusterKeys | str:
         """Exchange keys with a node. Return its resulting keys, or the reason for the failure."""
         try:
-            theirs = _decode(await self._peers.call(node, METHOD, _encode(self._keys), CALL_TIMEOUT_S))
+            theirs = await self._peers.call(node, METHOD, self._keys, CALL_TIMEOUT_S)
             await self._apply(theirs)
         except PeerError as error:
             return error.why
         except (Busy, KeysNotInSync) as error:
             return str(error)
-        except msgspec.DecodeError:
-            return "cannot decode its response; it may run a different version"
         return theirs
 
-    async def _on_keys(self, sender: str, payload: bytes) -> bytes:
-        theirs = _decode(payload)
+    async def _on_keys(self, sender: str, theirs: ClusterKeys) -> ClusterKeys:
         await self._apply(theirs)
-        return _encode(self._keys)
+        return self._keys
 
     async def _apply(self, keys: ClusterKeys) -> None:
         """Save and apply `keys` if they are newer. Raises KeysNotInSync if they are invalid or cannot be saved."""

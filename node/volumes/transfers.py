@@ -22,6 +22,7 @@ import trio
 
 from node.base import logs
 from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError
+from node.peers.method import NOTHING, Method, msgpack
 from node.peers.rpc import Peers
 from node.volumes import staging
 from node.volumes.registry import UserVolume
@@ -44,15 +45,13 @@ IDLE_S = 60.0
 """How long a transfer continues after its client's last request, and how long its result is stored."""
 CLEANUP_INTERVAL_S = 600.0
 CALL_TIMEOUT_S = 4 * WAIT_S
-RECEIVE_METHOD, WRITE_METHOD, CANCEL_METHOD, COMMIT_METHOD = (
-    f"volumes.{each}" for each in ("receive", "write", "cancel", "commit")
-)
+RECEIVE_METHOD = Method("volumes.receive", msgpack(UserVolume), msgpack(TransferDocument))
+WRITE_METHOD = Method("volumes.write", msgpack(tuple[str, int, bytes]), msgpack(TransferDocument))
+"""Takes the ID of a transfer, an offset and a chunk."""
+CANCEL_METHOD = Method("volumes.cancel", msgpack(UserVolume), NOTHING)
+COMMIT_METHOD = Method("volumes.commit", msgpack(UserVolume), NOTHING)
 
 log = logs.get("volumes")
-_encode = msgspec.msgpack.encode
-_decode_status = msgspec.msgpack.Decoder(TransferDocument).decode
-_decode_entry = msgspec.msgpack.Decoder(UserVolume).decode
-_decode_chunk = msgspec.msgpack.Decoder(tuple[str, int, bytes]).decode
 
 
 class VolumeTransfers:
@@ -286,20 +285,20 @@ class VolumeTransfers:
         moved = volumes.registry.moved_entry(
             entry, target, time.time(), created=volumes.has_directory(entry.owner, entry.name)
         )
-        remote = _decode_status(await self._peers.call(target, RECEIVE_METHOD, _encode(moved), CALL_TIMEOUT_S))
+        remote = await self._peers.call(target, RECEIVE_METHOD, moved, CALL_TIMEOUT_S)
         try:
             await self._replicate(entry, moved, partial(self._send, transfer, remote))
         except BaseException:
             with trio.CancelScope(shield=True):
                 try:
-                    await self._peers.call(target, CANCEL_METHOD, _encode(moved), CALL_TIMEOUT_S)
+                    await self._peers.call(target, CANCEL_METHOD, moved, CALL_TIMEOUT_S)
                 except (PeerError, Busy) as error:
                     log.info("cannot cancel a move on its target, where it will expire", node=target, why=str(error))
             raise
         with trio.CancelScope(shield=True):
             await volumes.commit_move(entry, moved)
             try:
-                await self._peers.call(target, COMMIT_METHOD, _encode(moved), CALL_TIMEOUT_S)
+                await self._peers.call(target, COMMIT_METHOD, moved, CALL_TIMEOUT_S)
             except (PeerError, Busy) as error:
                 transfer.status.warnings.append(
                     f"the move is not confirmed ({error}), so {self._peers.name} retains a copy as a separate volume"
@@ -323,8 +322,8 @@ class VolumeTransfers:
         """Send a chunk to the target. An empty chunk ends the archive, and waits until the target has stored it."""
         offset = transfer.status.bytes
         while True:
-            payload = _encode((remote.id, offset, chunk))
-            status = _decode_status(await self._peers.call(remote.node, WRITE_METHOD, payload, CALL_TIMEOUT_S))
+            request = (remote.id, offset, chunk)
+            status = await self._peers.call(remote.node, WRITE_METHOD, request, CALL_TIMEOUT_S)
             if status.state is TransferState.FAILED:
                 raise Conflict(f"{remote.node} cannot store it: {status.error}")
             if status.state is TransferState.SUCCEEDED or (chunk and status.bytes > offset):
@@ -333,8 +332,7 @@ class VolumeTransfers:
 
     # --- The target of a move
 
-    async def _on_receive(self, sender: str, payload: bytes) -> bytes:
-        entry = _decode_entry(payload)
+    async def _on_receive(self, sender: str, entry: UserVolume) -> TransferDocument:
 
         async def work(transfer: Transfer) -> None:
             if not entry.created:
@@ -352,32 +350,28 @@ class VolumeTransfers:
             raise Conflict(f"it still has an earlier copy of {entry.name}. Try again in a minute")
         with ExitStack() as locks:
             locks.enter_context(self._volumes.locked(entry.owner, entry.name, f"moved from {sender}"))
-            return _encode(self._start(entry.owner, entry.name, locks, work).status)
+            return self._start(entry.owner, entry.name, locks, work).status
 
-    async def _on_write(self, sender: str, payload: bytes) -> bytes:
-        id_, offset, chunk = _decode_chunk(payload)
+    async def _on_write(self, sender: str, request: tuple[str, int, bytes]) -> TransferDocument:
+        id_, offset, chunk = request
         transfer = self.get(id_)
         await transfer.write(offset, chunk, is_last=not chunk)
         if not chunk:
             await transfer.wait()
-        return _encode(transfer.status)
+        return transfer.status
 
-    async def _on_cancel(self, sender: str, payload: bytes) -> bytes:
-        entry = _decode_entry(payload)
+    async def _on_cancel(self, sender: str, entry: UserVolume) -> None:
         for transfer in list(self._transfers.values()):
             if (transfer.status.owner, transfer.status.volume) == (entry.owner, entry.name):
                 transfer.scope.cancel()
                 await transfer.finished.wait()
         await _discard(staging.received_path(self._root, entry))
-        return b""
 
-    async def _on_commit(self, sender: str, payload: bytes) -> bytes:
-        entry = _decode_entry(payload)
+    async def _on_commit(self, sender: str, entry: UserVolume) -> None:
         await self._volumes.registry.offer([entry])
         if entry.created and not self._volumes.has_directory(entry.owner, entry.name):
             raise Conflict(f"it does not have the files of {entry.name}")
         self._volumes.measure_soon()
-        return b""
 
 
 def _require_container_files(directory: Path) -> None:

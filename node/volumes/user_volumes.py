@@ -39,12 +39,13 @@ from node.base.errors import (
 )
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import NAME, VolumeError
+from node.peers.method import NOTHING, TEXT, Method, flag, msgpack
 from node.peers.rpc import Peers
-from node.store.kinds import encode_list, version_of
+from node.store.kinds import version_of
 from node.volumes import directories, staging, subdirectories
 from node.volumes.destinations import awaited_demand, candidates, is_reachable_host
 from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
-from node.volumes.registry import UserVolume, VolumeRegistry, decode
+from node.volumes.registry import UserVolume, VolumeRegistry
 from scheduler.model.events import VolumesMoved
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
@@ -56,8 +57,11 @@ from scheduler.scheduler import Scheduler
 from scheduler.settings.job_policy import NODE
 from scheduler.volume_claims import VolumeClaim
 
-CLAIM_METHOD, CHECK_QUOTA_METHOD = "volumes.claim", "volumes.room"
-MISSING_METHOD, ABSENT_METHOD = "volumes.missing", "volumes.absent"
+CLAIM_METHOD = Method("volumes.claim", msgpack(list[UserVolume]), msgpack(list[UserVolume]))
+CHECK_QUOTA_METHOD = Method("volumes.room", TEXT, NOTHING)
+MISSING_METHOD = Method("volumes.missing", msgpack(list[UserVolume]), msgpack(list[UserVolume]))
+ABSENT_METHOD = Method("volumes.absent", TEXT, flag(b"1"))
+"""Takes an owner and a path, separated by a NUL."""
 TIMEOUT_S = 2.0
 MEASURE_S = 60.0
 
@@ -218,29 +222,31 @@ class UserVolumes:
         warnings = []
         for mount in subdirectories.mounts(spec):
             node = self.registry.node_of(owner, mount.folder.partition("/")[0])
+            if not node:
+                continue
             try:
-                if node and await self._peers.call(node, ABSENT_METHOD, f"{owner}\0{mount.folder}".encode(), TIMEOUT_S):
+                if await self._peers.call(node, ABSENT_METHOD, f"{owner}\0{mount.folder}", TIMEOUT_S):
                     warnings.append(subdirectories.describe_absent(mount, spec))
             except (PeerError, Busy) as error:
                 log.info("cannot check whether a volume has a directory", node=node, why=str(error))
         return warnings
 
-    async def _on_absent(self, sender: str, payload: bytes) -> bytes:
-        owner, _, path = payload.decode().partition("\0")
-        return b"1" if subdirectories.is_absent(self.directory, owner, path) else b""
+    async def _on_absent(self, sender: str, request: str) -> bool:
+        owner, _, path = request.partition("\0")
+        return subdirectories.is_absent(self.directory, owner, path)
 
     async def describe_missing(self, owner: str, spec: JobSpec) -> str:
         """Describe the first of a job's volumes that is missing on its node, or return "" if none is known to be."""
         for entry in filter(None, (self.registry.get(owner, name) for name in spec.files.personal_volumes)):
             try:
-                if decode(await self._peers.call(entry.node, MISSING_METHOD, encode_list((entry,)), TIMEOUT_S)):
+                if await self._peers.call(entry.node, MISSING_METHOD, [entry], TIMEOUT_S):
                     return _describe_missing(entry)
             except (PeerError, Busy) as error:
                 log.info("cannot check whether a volume is missing", node=entry.node, why=str(error))
         return ""
 
-    async def _on_missing(self, sender: str, payload: bytes) -> bytes:
-        return encode_list(each for each in decode(payload) if self.is_missing(each))
+    async def _on_missing(self, sender: str, entries: list[UserVolume]) -> list[UserVolume]:
+        return [entry for entry in entries if self.is_missing(entry)]
 
     async def mark_created(self, owner: str, spec: JobSpec) -> None:
         """Record on all nodes that the volumes of a task that has just started hold data."""
@@ -290,7 +296,7 @@ class UserVolumes:
         reason = ""
         for node in dict.fromkeys(nodes):
             try:
-                await self._peers.call(node, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)
+                await self._peers.call(node, CHECK_QUOTA_METHOD, owner, TIMEOUT_S)
             except PeerError as error:
                 reason = str(error)
             else:
@@ -308,7 +314,7 @@ class UserVolumes:
         nodes = [requested] if requested else candidates(self._machine, owner, name, stored, providers, now, awaited)
         for node in nodes:
             try:
-                await self._peers.call(node, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)
+                await self._peers.call(node, CHECK_QUOTA_METHOD, owner, TIMEOUT_S)
             except PeerError as error:
                 reason = str(error)
             else:
@@ -335,12 +341,12 @@ class UserVolumes:
         while (arbiter := claim.recipient) not in ("", self._peers.name):
             proposed = self.registry.next_entry(owner, name, node, time.time())
             try:
-                response = await self._peers.call(arbiter, CLAIM_METHOD, encode_list((proposed,)), TIMEOUT_S)
+                response = await self._peers.call(arbiter, CLAIM_METHOD, [proposed], TIMEOUT_S)
             except PeerError as error:
                 log.info("cannot reach the arbiter of a new volume", node=arbiter, why=str(error))
                 claim.on_unreachable()
             else:
-                self.registry.merge(decode(response))
+                self.registry.merge(response)
                 claim.on_response(self.registry.node_of(owner, name))
         if arbiter:
             await self._register(owner, name, node)
@@ -355,13 +361,13 @@ class UserVolumes:
 
     # --- Changes
 
-    async def _on_claim(self, sender: str, payload: bytes) -> bytes:
-        (proposed,) = decode(payload)
+    async def _on_claim(self, sender: str, entries: list[UserVolume]) -> list[UserVolume]:
+        (proposed,) = entries
         try:
             await self._register(proposed.owner, proposed.name, proposed.node)
         except (LedgerUnreachable, DiskFull) as error:
             raise Busy(str(error)) from None
-        return encode_list(each for each in self.registry.table.entries() if each.key == proposed.key)
+        return [entry for entry in self.registry.table.entries() if entry.key == proposed.key]
 
     async def commit_move(self, entry: UserVolume, moved: UserVolume) -> None:
         """Replace a volume's entry. Raises Conflict if it has changed, or an error of `Store.commit`."""
@@ -502,9 +508,8 @@ class UserVolumes:
         """Remove a volume from the registry on all nodes."""
         await self.registry.table.put(UserVolume(owner, name, "", 0), frees_space=True)
 
-    async def _on_check_quota(self, sender: str, payload: bytes) -> bytes:
-        self.check_quota(payload.decode())
-        return b""
+    async def _on_check_quota(self, sender: str, owner: str) -> None:
+        self.check_quota(owner)
 
     def check_quota(self, owner: str) -> None:
         """Raise Conflict if a user, or all users together, have reached their quota on this node."""

@@ -23,6 +23,7 @@ from node.base.errors import AgentUnreachable, ApiProblem, PeerRefused
 from node.base.security.tokens import Tokens
 from node.peers.rpc import Peers, body_cipher
 from tests.node.api.conftest import as_loader
+from tests.node.peers.raw import raw
 
 JOB = {"name": "hello", "argv": ["echo", "hi"], "cpu_milli": 250, "memory_bytes": 64 << 20}
 
@@ -219,17 +220,17 @@ async def test_encrypted_rpc_works_over_real_connection(tmp_path):
         async def echo(sender: str, payload: bytes) -> bytes:
             return sender.encode() + payload
 
-        node.peers.register("echo", echo)
+        node.peers.register(raw("echo"), echo)
         peers = Peers("n2", body_cipher("n2", KeyRing(fakes.KEY, label="test")))
         peers.set_member("n1", 1, f"127.0.0.1:{node.port}")
         for _ in range(3):
-            assert await peers.call("n1", "echo", b"!", 5) == b"n2!"
+            assert await peers.call("n1", raw("echo"), b"!", 5) == b"n2!"
         large = b"x" * (5 << 20)
-        assert await peers.call("n1", "echo", large, 5) == b"n2" + large
+        assert await peers.call("n1", raw("echo"), large, 5) == b"n2" + large
         stranger = Peers("n2", body_cipher("n2", KeyRing(bytes(32), label="test")))
         stranger.set_member("n1", 1, f"127.0.0.1:{node.port}")
         with pytest.raises(PeerRefused, match="401"):
-            await stranger.call("n1", "echo", b"!", 5)
+            await stranger.call("n1", raw("echo"), b"!", 5)
         assert node.peers.refused.total() == 1
         await peers.close()
         await stranger.close()

@@ -24,7 +24,6 @@ from node.base.errors import NotPermitted, UnknownSite
 from node.base.security.tokens import Role
 from node.gateway.proxy.site_builder import build_site
 from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
-from node.gateway.sites import calls
 from scheduler.model.job import JobSpec
 from scheduler.model.site import SiteView
 from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
@@ -101,7 +100,7 @@ async def list_sites(context: RequestContext) -> list[SiteDocument]:
     owner = context.owner_filter(sees_all=_can_access_all_sites(context))
     if owner is None:
         return []
-    call_nodes = RollingCalls(context, bytes, lambda response: bool(calls.read_views(response)))
+    call_nodes = RollingCalls(context, list[SiteView], bool)
     views, missing = await context.services.sites.list_sites(owner, call_nodes)
     context.missing += missing
     return list(map(document, views))

@@ -17,10 +17,10 @@ import trio
 
 from node.base.errors import Conflict
 from node.base.host.durable_file import sync_directory
+from node.peers.method import Method, Response, msgpack
 from node.peers.rpc import Peers
 from node.volumes import staging
 
-METHOD = "backups.file"
 TIMEOUT_S = 30.0
 CHUNK_BYTES = 1 << 20
 FREE_BYTES_MIN = 1 << 30
@@ -43,6 +43,14 @@ class FileCall(msgspec.Struct, frozen=True):
     data: bytes = b""
 
 
+FileResult = int | dict[str, int] | bytes | None
+METHOD: Method[FileCall, FileResult] = Method("backups.file", msgpack(FileCall), msgpack(FileResult))
+# The action decides the type of the result.
+_SIZE: Method[FileCall, int | None] = Method(METHOD.name, METHOD.request, msgpack(int | None))
+_LIST = Method(METHOD.name, METHOD.request, msgpack(dict[str, int]))
+_READ = Method(METHOD.name, METHOD.request, msgpack(bytes))
+
+
 class RepositoryHost:
     """Serves the repositories in `directory`. `writer_of` returns the only node that may change a repository."""
 
@@ -50,19 +58,18 @@ class RepositoryHost:
         self._directory, self._writer_of = directory, writer_of
         peers.register(METHOD, self._on_call)
 
-    async def _on_call(self, sender: str, payload: bytes) -> bytes:
-        call = msgspec.msgpack.decode(payload, type=FileCall)
+    async def _on_call(self, sender: str, call: FileCall) -> FileResult:
         if not (_REPOSITORY.fullmatch(call.repository) and NAME.fullmatch(call.name)):
             raise Conflict("the name is not that of a repository's file")
         # A host that was given up can still be running, and must not add its outdated data as the newest backup.
         if call.action in ("write", "delete") and self._writer_of(call.repository) != sender:
             raise Conflict(f"the volume is no longer on {sender}")
         try:
-            return msgspec.msgpack.encode(await trio.to_thread.run_sync(self._perform, call))
+            return await trio.to_thread.run_sync(self._perform, call)
         except OSError as error:
             raise Conflict(f"cannot {call.action} a file of the repository: {error.strerror or error}") from None
 
-    def _perform(self, call: FileCall) -> object:
+    def _perform(self, call: FileCall) -> FileResult:
         root = self._directory / call.repository
         directory, _, name = call.name.rpartition("/")
         # This is the layout of a local repository, so restic can also read the directory without Fofoca.
@@ -108,38 +115,45 @@ class RemoteRepository:
     def __init__(self, peers: Peers, node: str, name: str) -> None:
         self._peers, self.node, self._name = peers, node, name
 
-    async def _call(self, action: Action, name: str, offset: int = 0, length: int = 0, data: bytes = b"") -> bytes:
-        call = msgspec.msgpack.encode(FileCall(self._name, action, name, offset, length, data))
-        return await self._peers.call(self.node, METHOD, call, TIMEOUT_S)
+    async def _call(
+        self,
+        method: Method[FileCall, Response],
+        action: Action,
+        name: str,
+        offset: int = 0,
+        length: int = 0,
+        data: bytes = b"",
+    ) -> Response:
+        call = FileCall(self._name, action, name, offset, length, data)
+        return await self._peers.call(self.node, method, call, TIMEOUT_S)
 
     async def size(self, name: str) -> int | None:
         """Return a file's size in bytes, or None if it does not exist."""
-        size: int | None = msgspec.msgpack.decode(await self._call("size", name))
-        return size
+        return await self._call(_SIZE, "size", name)
 
     async def sizes(self, directory: str) -> dict[str, int]:
-        return msgspec.msgpack.decode(await self._call("list", directory), type=dict[str, int])
+        return await self._call(_LIST, "list", directory)
 
     async def read(self, name: str, start: int, end: int) -> AsyncIterator[bytes]:
         for offset in range(start, end, CHUNK_BYTES):
-            yield msgspec.msgpack.decode(await self._call("read", name, offset, end - offset), type=bytes)
+            yield await self._call(_READ, "read", name, offset, end - offset)
 
     async def write(self, name: str, chunks: AsyncIterator[bytes]) -> None:
         """Store a file atomically and durably."""
         offset, pending = 0, b""
         async for chunk in chunks:
             if len(pending := pending + chunk) >= CHUNK_BYTES:
-                await self._call("write", name, offset, data=pending)
+                await self._call(METHOD, "write", name, offset, data=pending)
                 offset, pending = offset + len(pending), b""
         if pending:
-            await self._call("write", name, offset, data=pending)
-        await self._call("write", name, offset + len(pending))
+            await self._call(METHOD, "write", name, offset, data=pending)
+        await self._call(METHOD, "write", name, offset + len(pending))
 
     async def delete(self, name: str) -> None:
-        await self._call("delete", name)
+        await self._call(METHOD, "delete", name)
 
     async def destroy(self) -> None:
-        await self._call("destroy", CONFIG)
+        await self._call(METHOD, "destroy", CONFIG)
 
     async def copy_to(self, target: RemoteRepository) -> None:
         """Copy the repository. Its configuration is copied last, because that file marks a repository as complete."""

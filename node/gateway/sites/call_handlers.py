@@ -7,6 +7,7 @@ a node appears. Every handler must be idempotent, because a call can be delivere
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import cast
 
 import msgspec
 import trio
@@ -16,7 +17,7 @@ from node.base.errors import NodeError, UnknownImage
 from node.base.host.cgroups import Demand
 from node.driver.driver import SchedulerDriver
 from node.gateway.sites import calls
-from node.gateway.sites.calls import SiteResponse, encode
+from node.gateway.sites.calls import EnsureRequest, FreezeRequest, FreezeResult, SiteKeyRequest, SiteResponse, UseReport
 from node.gateway.sites.local_sites import LocalSites
 from node.images.errors import ImageError
 from node.peers.rpc import Peers
@@ -32,7 +33,7 @@ from scheduler.model.events import (
     WakeSiteTask,
 )
 from scheduler.model.job import JobSpec
-from scheduler.model.site import Site, SitePhase, SiteUse
+from scheduler.model.site import ControlledSite, Site, SitePhase, SiteUse, SiteView
 from scheduler.model.task import AllocationId
 from scheduler.sites.claims import SiteClaim, SiteClaims
 from scheduler.sites.site_state import UP_PHASES
@@ -71,31 +72,24 @@ class SiteCallHandlers:
         self._set_frozen = set_frozen
         self._claims = SiteClaims(self._node_name)
         self._taking: dict[str, trio.Event] = {}
-        for method, handler in self._handlers().items():
-            peers.register(method, handler)
-
-    def _handlers(self) -> dict[str, Callable[[str, bytes], Awaitable[bytes]]]:
-        return {
-            calls.WANT: self._on_want,
-            calls.WAKE: self._on_wake,
-            calls.SHOW: self._on_show,
-            calls.SLEEP: self._on_sleep,
-            calls.RESTART: self._on_restart,
-            calls.DROP: self._on_drop,
-            calls.FIND: self._on_find,
-            calls.WHO: self._on_who,
-            calls.LIST: self._on_list,
-            calls.USED: self._on_used,
-            calls.UNREADY: self._on_unready,
-            calls.MOVE: self._on_move,
-            calls.COMPARE: self._on_compare,
-            calls.FREEZE: self._on_freeze,
-        }
+        peers.register(calls.WANT, self._on_want)
+        peers.register(calls.WAKE, self._on_wake)
+        peers.register(calls.SHOW, self._on_show)
+        peers.register(calls.SLEEP, self._on_sleep)
+        peers.register(calls.RESTART, self._on_restart)
+        peers.register(calls.DROP, self._on_drop)
+        peers.register(calls.FIND, self._on_find)
+        peers.register(calls.WHO, self._on_who)
+        peers.register(calls.LIST, self._on_list)
+        peers.register(calls.USED, self._on_used)
+        peers.register(calls.UNREADY, self._on_unready)
+        peers.register(calls.MOVE, self._on_move)
+        peers.register(calls.COMPARE, self._on_compare)
+        peers.register(calls.FREEZE, self._on_freeze)
 
     # --- Calls from gateways
 
-    async def _on_want(self, gateway: str, payload: bytes) -> bytes:
-        request = calls.read_wanted(payload)
+    async def _on_want(self, gateway: str, request: EnsureRequest) -> SiteResponse:
         self._local_sites.subscribe(gateway, [request.site.key])
         try:
             if elsewhere := await self._ensure(request.site, wake=request.wake):
@@ -104,7 +98,7 @@ class SiteCallHandlers:
                 response = await self._settled_response(request.site.key, gateway, request.wait_s)
         except (SchedulerError, NodeError) as error:
             response = calls.error_response(error)
-        return encode(response)
+        return response
 
     async def _ensure(self, site: Site, *, wake: bool) -> str:
         """Take control of a site, and return an empty string.
@@ -168,7 +162,7 @@ class SiteCallHandlers:
 
         async def query(node: str) -> None:
             try:
-                claims[node] = calls.read_claim(await self._peers.call(node, calls.WHO, encode(key), CLAIM_TIMEOUT_S))
+                claims[node] = await self._peers.call(node, calls.WHO, key, CLAIM_TIMEOUT_S)
             except NodeError as error:
                 log.debug("a node did not respond to a site claim query", node=node, why=str(error))
 
@@ -184,98 +178,84 @@ class SiteCallHandlers:
         except UnknownSite as error:  # The site was removed during the wait.
             return calls.error_response(error)
 
-    async def _on_wake(self, gateway: str, payload: bytes) -> bytes:
-        request = calls.read_named(payload)
+    async def _on_wake(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         self._local_sites.subscribe(gateway, [request.key])
         try:
             if self._scheduler.site(request.key, 0.0).phase is not SitePhase.AWAKE:
                 site = self._scheduler.site_spec(request.key)
                 await self._driver.request(await self._resolve(site))
         except (SchedulerError, NodeError) as error:
-            return encode(calls.error_response(error))
-        return encode(await self._settled_response(request.key, gateway, request.wait_s))
+            return calls.error_response(error)
+        return await self._settled_response(request.key, gateway, request.wait_s)
 
-    async def _on_show(self, gateway: str, payload: bytes) -> bytes:
-        request = calls.read_named(payload)
-        return encode(await self._settled_response(request.key, gateway, 0.0))
+    async def _on_show(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
+        return await self._settled_response(request.key, gateway, 0.0)
 
-    async def _on_sleep(self, gateway: str, payload: bytes) -> bytes:
-        request = calls.read_named(payload)
+    async def _on_sleep(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         try:
             await self._driver.request(SleepSite(request.key))
         except SchedulerError as error:
-            return encode(calls.error_response(error))
-        return encode(await self._settled_response(request.key, gateway, 0.0))
+            return calls.error_response(error)
+        return await self._settled_response(request.key, gateway, 0.0)
 
-    async def _on_restart(self, gateway: str, payload: bytes) -> bytes:
+    async def _on_restart(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         """Restart a site with its image resolved again, because the name may now refer to a different image."""
-        request = calls.read_named(payload)
         try:
             site = self._scheduler.site_spec(request.key)
             spec = await self._complete(site.owner, msgspec.structs.replace(site.spec, image_digest=""))
             await self._driver.request(RestartSite(request.key, spec))
         except (SchedulerError, NodeError) as error:
-            return encode(calls.error_response(error))
-        return encode(await self._settled_response(request.key, gateway, 0.0))
+            return calls.error_response(error)
+        return await self._settled_response(request.key, gateway, 0.0)
 
-    async def _on_drop(self, gateway: str, payload: bytes) -> bytes:
-        request = calls.read_named(payload)
+    async def _on_drop(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         try:
             view = self._scheduler.site(request.key, trio.current_time())
             await self._driver.request(RemoveSite(request.key))
         except SchedulerError as error:
-            return encode(calls.error_response(error))
-        return encode(SiteResponse(view))
+            return calls.error_response(error)
+        return SiteResponse(view)
 
-    async def _on_find(self, gateway: str, payload: bytes) -> bytes:
-        views = self._scheduler.sites_for_host(calls.read_text(payload), trio.current_time())
+    async def _on_find(self, gateway: str, host: str) -> list[SiteView]:
+        views = self._scheduler.sites_for_host(host, trio.current_time())
         self._local_sites.subscribe(gateway, [view.key for view in views])
-        return encode(views)
+        return views
 
-    async def _on_who(self, node: str, payload: bytes) -> bytes:
-        key = calls.read_text(payload)
-        return encode(SiteClaim.KEPT if self._scheduler.controls_site(key) else self._claims.on_query(key, node))
+    async def _on_who(self, node: str, key: str) -> SiteClaim:
+        return SiteClaim.KEPT if self._scheduler.controls_site(key) else self._claims.on_query(key, node)
 
-    async def _on_list(self, node: str, payload: bytes) -> bytes:
-        owner = calls.read_text(payload)
-        return encode([view for view in self._scheduler.sites(trio.current_time()) if owner in ("", view.owner)])
+    async def _on_list(self, node: str, owner: str) -> list[SiteView]:
+        return [view for view in self._scheduler.sites(trio.current_time()) if owner in ("", view.owner)]
 
-    async def _on_used(self, gateway: str, payload: bytes) -> bytes:
-        uses = calls.read_uses(payload)
+    async def _on_used(self, gateway: str, uses: list[UseReport]) -> None:
         self._local_sites.subscribe(gateway, [use.key for use in uses if self._scheduler.controls_site(use.key)])
         for use in uses:
             source = "" if use.busy_s else gateway
             self._driver.post(SiteUsed(use.key, source, use.open, use.age_s, use.busy_s, use.jobs, use.unseen))
-        return b""
 
-    async def _on_unready(self, gateway: str, payload: bytes) -> bytes:
-        request = calls.read_named(payload)
+    async def _on_unready(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         self._local_sites.subscribe(gateway, [request.key])
         log.info("a gateway cannot connect to a site", site=request.key, door=gateway, why=request.reason)
         self._driver.post(SiteUnready(request.key, request.reason))
-        return encode(await self._settled_response(request.key, gateway, 0.0))
+        return await self._settled_response(request.key, gateway, 0.0)
 
     # --- Calls from other controllers
 
-    async def _on_move(self, controller: str, payload: bytes) -> bytes:
-        site = calls.read_site(payload)
+    async def _on_move(self, controller: str, site: Site) -> None:
         if not self._scheduler.controls_site(site.key):
             await self._translate_errors(self._driver.request(EnsureSite(site, wake=False)))
-        return b""
 
-    async def _on_compare(self, controller: str, payload: bytes) -> bytes:
-        duplicates = await self._driver.request(RemoteSitesReported(controller, calls.read_controlled_sites(payload)))
-        return encode(duplicates)
+    async def _on_compare(self, controller: str, sites: tuple[ControlledSite, ...]) -> tuple[ControlledSite, ...]:
+        duplicates = await self._driver.request(RemoteSitesReported(controller, sites))
+        return cast("tuple[ControlledSite, ...]", duplicates)
 
     async def compare(self, node: str) -> None:
         """Compare sites with a node that has appeared, so that only one of the two nodes controls each site."""
         local_sites = self._scheduler.site_claims()
         for start in range(0, len(local_sites), calls.ENTRIES_MAX):
-            batch = encode(local_sites[start : start + calls.ENTRIES_MAX])
+            batch = tuple(local_sites[start : start + calls.ENTRIES_MAX])
             try:
-                duplicates = calls.read_controlled_sites(
-                    await self._peers.call(node, calls.COMPARE, batch, CALL_TIMEOUT_S)
-                )
+                duplicates = await self._peers.call(node, calls.COMPARE, batch, CALL_TIMEOUT_S)
             except NodeError as error:
                 log.warning("cannot check another node for duplicate sites", node=node, why=str(error))
                 return
@@ -285,13 +265,14 @@ class SiteCallHandlers:
                 )
                 self._driver.post(RemoteSitesReported(node, duplicates))
 
-    async def _on_freeze(self, controller: str, payload: bytes) -> bytes:
-        request = calls.read_freeze(payload)
+    async def _on_freeze(self, controller: str, request: FreezeRequest) -> FreezeResult:
         if not request.frozen and not await self._driver.request(WakeSiteTask(AllocationId.parse(request.container))):
-            return calls.NO_CAPACITY
+            return FreezeResult(lacks_capacity=True)
         await self._set_frozen(request.container, request.frozen)
         demand = self._demand(request.container) if request.frozen else None
-        return encode(SiteUse(demand.memory_bytes, demand.cpu_ns)) if demand is not None else b""
+        if demand is None:
+            return FreezeResult()
+        return FreezeResult(SiteUse(demand.memory_bytes, demand.cpu_ns))
 
     @staticmethod
     async def _translate_errors(operation: Awaitable[object]) -> None:

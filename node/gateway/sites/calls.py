@@ -1,4 +1,4 @@
-"""The payloads and errors of the `site.*` calls between nodes.
+"""The `site.*` calls between nodes.
 
 An error is sent with its kind, so that the caller raises the same exception as a local controller would.
 """
@@ -6,7 +6,6 @@ An error is sent with its kind, so that the caller raises the same exception as 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -14,25 +13,16 @@ from node.base.errors import (
     Busy,
     CallerError,
     Conflict,
-    InvalidValue,
     MissingImage,
     NodeError,
     UnknownImage,
     UnknownSite,
 )
+from node.peers.method import NOTHING, Codec, Method, msgpack, optional
 from scheduler.model.errors import OperationNotAllowed, Overloaded, SchedulerError
 from scheduler.model.errors import UnknownSite as NotKept
 from scheduler.model.site import ControlledSite, Site, SiteUse, SiteView
 from scheduler.sites.claims import SiteClaim
-
-WANT, WAKE, SHOW, SLEEP, DROP = "site.want", "site.wake", "site.show", "site.sleep", "site.drop"
-FIND, WHO, LIST = "site.find", "site.who", "site.list"
-USED, UNREADY, CHANGED = "site.used", "site.unready", "site.changed"
-MOVE, COMPARE, FREEZE, COPY = "site.move", "site.compare", "site.freeze", "site.copy"
-RESTART = "site.restart"
-
-NO_CAPACITY = b"no room"
-"""The response to a thaw request when the node lacks capacity. The container is stopped and restarted elsewhere."""
 
 ENTRIES_MAX = 1_000
 """The maximum number of sites in one call."""
@@ -104,8 +94,6 @@ _KINDS: dict[str, Callable[[str], NodeError]] = {
     "refused": CallerError,
 }
 
-encode = msgspec.msgpack.Encoder().encode
-
 
 def error_response(error: SchedulerError | NodeError) -> SiteResponse:
     match error:
@@ -131,32 +119,45 @@ def error_from_response(response: SiteResponse) -> NodeError:
     return error
 
 
-_T = TypeVar("_T")
+class FreezeResult(msgspec.Struct, frozen=True):
+    """The response to a FreezeRequest."""
+
+    use: SiteUse | None = None
+    """The resource usage of a container that was frozen, if it could be measured."""
+    lacks_capacity: bool = False
+    """Whether the node cannot thaw the container, which is therefore stopped and restarted elsewhere."""
 
 
-def _reader(kind: type[_T]) -> Callable[[bytes], _T]:
-    decode = msgspec.msgpack.Decoder(kind).decode
-
-    def read(payload: bytes) -> _T:
-        try:
-            return decode(payload)
-        except msgspec.MsgspecError as error:
-            raise InvalidValue(
-                "call", "(not shown)", f"The call is not in a format that this release supports ({error})."
-            ) from None
-
-    return read
+_NO_CAPACITY = b"no room"
+_USE = optional(msgpack(SiteUse))
 
 
-read_wanted = _reader(EnsureRequest)
-read_named = _reader(SiteKeyRequest)
-read_uses = _reader(tuple[UseReport, ...])
-read_changes = _reader(tuple[SiteUpdate, ...])
-read_freeze = _reader(FreezeRequest)
-read_use = _reader(SiteUse)
-read_response = _reader(SiteResponse)
-read_views = _reader(tuple[SiteView, ...])
-read_site = _reader(Site)
-read_claim = _reader(SiteClaim)
-read_controlled_sites = _reader(tuple[ControlledSite, ...])
-read_text = _reader(str)
+def _encode_freeze_result(result: FreezeResult) -> bytes:
+    return _NO_CAPACITY if result.lacks_capacity else _USE.encode(result.use)
+
+
+def _decode_freeze_result(data: bytes) -> FreezeResult:
+    if data == _NO_CAPACITY:
+        return FreezeResult(lacks_capacity=True)
+    return FreezeResult(_USE.decode(data))
+
+
+_KEY = msgpack(SiteKeyRequest)
+_RESPONSE = msgpack(SiteResponse)
+
+WANT = Method("site.want", msgpack(EnsureRequest), _RESPONSE)
+WAKE = Method("site.wake", _KEY, _RESPONSE)
+SHOW = Method("site.show", _KEY, _RESPONSE)
+SLEEP = Method("site.sleep", _KEY, _RESPONSE)
+RESTART = Method("site.restart", _KEY, _RESPONSE)
+DROP = Method("site.drop", _KEY, _RESPONSE)
+UNREADY = Method("site.unready", _KEY, _RESPONSE)
+FIND = Method("site.find", msgpack(str), msgpack(list[SiteView]))
+LIST = Method("site.list", msgpack(str), msgpack(list[SiteView]))
+WHO = Method("site.who", msgpack(str), msgpack(SiteClaim))
+USED = Method("site.used", msgpack(list[UseReport]), NOTHING)
+CHANGED = Method("site.changed", msgpack(list[SiteUpdate]), NOTHING)
+MOVE = Method("site.move", msgpack(Site), NOTHING)
+COMPARE = Method("site.compare", msgpack(tuple[ControlledSite, ...]), msgpack(tuple[ControlledSite, ...]))
+FREEZE = Method("site.freeze", msgpack(FreezeRequest), Codec(_encode_freeze_result, _decode_freeze_result))
+COPY = Method("site.copy", msgpack(tuple[str, ...]), NOTHING)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 import trio
@@ -17,8 +18,9 @@ from node.base.errors import Busy, Conflict, NodeError, PeerError, PeerUnreachab
 from node.base.keyed_locks import KeyedLocks
 from node.gateway.sites import calls
 from node.gateway.sites.cache import SiteCache, host_lock
-from node.gateway.sites.calls import EnsureRequest, SiteKeyRequest, SiteResponse, SiteUpdate, UseReport, encode
+from node.gateway.sites.calls import EnsureRequest, SiteKeyRequest, SiteResponse, SiteUpdate, UseReport
 from node.gateway.sites.use_reports import UseReporter
+from node.peers.method import Method, Request, Response
 from node.peers.rpc import CallNodes, Peers, call_all
 from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
 from scheduler.model.spec.networking import Publish
@@ -73,8 +75,8 @@ class SiteDirectory:
         """Create or update a site at its controller without starting it."""
         site = self._reachable(site)
         await self._require_free(site)
-        request = encode(EnsureRequest(site, 0.0, wake=False))
-        return await self._until_settled(site.key, trio.current_time(), lambda _: (calls.WANT, request))
+        request = EnsureRequest(site, 0.0, wake=False)
+        return await self._until_settled(site.key, trio.current_time(), calls.WANT, lambda _: request)
 
     async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
         """Create or update a site, and wake it. The call is idempotent and works from any node.
@@ -90,9 +92,7 @@ class SiteDirectory:
         async with self._locks.acquire(site.key, deadline_s):
             if (known := self._cache.as_requested(site)) is not None:
                 return known
-            view = await self._until_settled(
-                site.key, deadline_s, lambda s: (calls.WANT, encode(EnsureRequest(site, s)))
-            )
+            view = await self._until_settled(site.key, deadline_s, calls.WANT, partial(EnsureRequest, site))
             self._cache.store(view, site)
             return view
 
@@ -101,7 +101,7 @@ class SiteDirectory:
         async with self._locks.acquire(key, deadline_s):
             if (known := self._cache.awake(key)) is not None:
                 return known
-            return await self._until_settled(key, deadline_s, lambda s: (calls.WAKE, encode(SiteKeyRequest(key, s))))
+            return await self._until_settled(key, deadline_s, calls.WAKE, partial(SiteKeyRequest, key))
 
     async def find(self, host: str) -> tuple[SiteView, ...]:
         """Return the sites that serve a host name. They all belong to one owner.
@@ -125,18 +125,20 @@ class SiteDirectory:
         """Report to the controller that a site accepts no connections, and return the site's current state."""
         self._cache.forget(key)
         return self._unwrap(
-            await self._request(controller, calls.UNREADY, encode(SiteKeyRequest(key, 0.0, reason)), CALL_TIMEOUT_S)
+            await self._call(controller, calls.UNREADY, SiteKeyRequest(key, 0.0, reason), CALL_TIMEOUT_S)
         )
 
     # --- Methods for the API
 
-    async def list_sites(self, owner: str, call_nodes: CallNodes[bytes] = call_all) -> tuple[list[SiteView], list[str]]:
+    async def list_sites(
+        self, owner: str, call_nodes: CallNodes[list[SiteView]] = call_all
+    ) -> tuple[list[SiteView], list[str]]:
         """Return a user's sites sorted by key, and the nodes that did not respond.
 
         An empty `owner` selects all users.
         """
-        responses, unresponsive = await self._call_all(calls.LIST, encode(owner), call_nodes=call_nodes)
-        views = {view.key: view for response in responses.values() for view in calls.read_views(response)}
+        responses, unresponsive = await self._call_all(calls.LIST, owner, call_nodes=call_nodes)
+        views = {view.key: view for response in responses.values() for view in response}
         return [views[key] for key in sorted(views)], unresponsive
 
     async def show(self, key: str) -> SiteView:
@@ -160,7 +162,7 @@ class SiteDirectory:
     async def busy(self, key: str, for_s: float) -> SiteView:
         """Mark a site as active for `for_s` seconds. Raises UnknownSite."""
         view = await self.show(key)
-        await self._call(view.keeper, calls.USED, encode([UseReport(key, 0, 0.0, for_s)]), CALL_TIMEOUT_S)
+        await self._call(view.keeper, calls.USED, [UseReport(key, 0, 0.0, for_s)], CALL_TIMEOUT_S)
         return view
 
     # --- Membership changes
@@ -186,18 +188,22 @@ class SiteDirectory:
     # --- Calls to controllers
 
     async def _until_settled(
-        self, key: str, deadline_s: float, request: Callable[[float], tuple[str, bytes]]
+        self,
+        key: str,
+        deadline_s: float,
+        method: Method[Request, SiteResponse],
+        request_for: Callable[[float], Request],
     ) -> SiteView:
         """Call the site's controller, following redirects, until the site has settled or the deadline has passed."""
         target, hops, located = self._cache.controller_of(key), 0, False
         while True:
             wait_s = min(max(0.0, deadline_s - trio.current_time()), POLL_S_MAX)
-            method, payload = request(wait_s)
+            request = request_for(wait_s)
             try:
                 if target is None:
                     target, located = await self._choose_controller(key, method), True
                 async with self._slot_at(target):
-                    response = await self._request(target, method, payload, wait_s + CALL_TIMEOUT_S)
+                    response = await self._call(target, method, request, wait_s + CALL_TIMEOUT_S)
             except (PeerError, Busy):
                 if deadline_s - trio.current_time() <= RETRY_S:
                     raise
@@ -216,18 +222,18 @@ class SiteDirectory:
                 return view
             target = view.keeper
 
-    async def _choose_controller(self, key: str, method: str) -> str:
-        return controller_of(key, self._candidates()) if method == calls.WANT else await self._locate(key)
+    async def _choose_controller(self, key: str, method: Method[Request, SiteResponse]) -> str:
+        return controller_of(key, self._candidates()) if method.name == calls.WANT.name else await self._locate(key)
 
-    async def _call_controller(self, key: str, method: str) -> SiteView:
+    async def _call_controller(self, key: str, method: Method[SiteKeyRequest, SiteResponse]) -> SiteView:
         """Call a site's controller. If the cached controller is missing or outdated, locate it first."""
-        target, request = self._cache.controller_of(key), encode(SiteKeyRequest(key))
+        target, request = self._cache.controller_of(key), SiteKeyRequest(key)
         if target is not None:
             try:
-                return self._unwrap(await self._request(target, method, request, CALL_TIMEOUT_S))
+                return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
             except (UnknownSite, PeerError):
                 self._cache.forget(key)
-        return self._unwrap(await self._request(await self._locate(key), method, request, CALL_TIMEOUT_S))
+        return self._unwrap(await self._call(await self._locate(key), method, request, CALL_TIMEOUT_S))
 
     async def _locate(self, key: str) -> str:
         """Return the node that controls a site.
@@ -237,10 +243,10 @@ class SiteDirectory:
         likely = controller_of(key, self._candidates())
         missing: list[str] = []
         for nodes in ([likely], [node for node in self._controllers() if node != likely]):
-            responses, unresponsive = await self._call_all(calls.SHOW, encode(SiteKeyRequest(key)), nodes)
+            responses, unresponsive = await self._call_all(calls.SHOW, SiteKeyRequest(key), nodes)
             missing += unresponsive
             for node, response in sorted(responses.items()):
-                if calls.read_response(response).view is not None:
+                if response.view is not None:
                     return node
         if missing:
             raise PeerUnreachable(missing[0], f"it did not respond, and might control site {key}")
@@ -274,32 +280,34 @@ class SiteDirectory:
     async def _owner_of(self, host: str) -> str:
         for name in (host, WILDCARD + host.partition(".")[2]):
             async with self._finding:
-                responses, unresponsive = await self._call_all(calls.FIND, encode(name))
-            if sites := sites_of_host_owner(
-                name, [view for each in responses.values() for view in calls.read_views(each)]
-            ):
+                responses, unresponsive = await self._call_all(calls.FIND, name)
+            if sites := sites_of_host_owner(name, [view for each in responses.values() for view in each]):
                 return sites[0].owner
             if unresponsive:
                 raise PeerUnreachable(unresponsive[0], f"it did not respond, and might control a site for {host}")
         return ""
 
     async def _find(self, host: str) -> tuple[SiteView, ...]:
-        responses, unresponsive = await self._call_all(calls.FIND, encode(host))
-        views = [view for response in responses.values() for view in calls.read_views(response)]
+        responses, unresponsive = await self._call_all(calls.FIND, host)
+        views = [view for response in responses.values() for view in response]
         return self._cache.store_host(host, views, complete=not unresponsive)
 
     async def _call_all(
-        self, method: str, payload: bytes, nodes: list[str] | None = None, call_nodes: CallNodes[bytes] = call_all
-    ) -> tuple[dict[str, bytes], list[str]]:
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        nodes: list[str] | None = None,
+        call_nodes: CallNodes[Response] = call_all,
+    ) -> tuple[dict[str, Response], list[str]]:
         """Call several controllers concurrently (all by default).
 
         Returns the responses by node, and the nodes that did not respond.
         """
         nodes = self._controllers() if nodes is None else nodes
 
-        async def call_one(node: str) -> bytes | None:
+        async def call_one(node: str) -> Response | None:
             try:
-                return await self._call(node, method, payload, FIND_TIMEOUT_S)
+                return await self._call(node, method, request, FIND_TIMEOUT_S)
             except NodeError as error:
                 log.debug("a site controller did not respond", keeper=node, why=str(error))
                 return None
@@ -307,17 +315,14 @@ class SiteDirectory:
         responses = {node: each for node, each in (await call_nodes(nodes, call_one)).items() if each is not None}
         return responses, sorted(set(nodes) - set(responses))
 
-    async def _request(self, controller: str, method: str, payload: bytes, timeout_s: float) -> SiteResponse:
-        return calls.read_response(await self._call(controller, method, payload, timeout_s))
-
-    async def _call(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
+    async def _call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
         """Call a node. Raises PeerUnreachable on timeout, or as soon as gossip reports the node as unreachable."""
         scope = trio.CancelScope()
         scopes = self._open_calls[node]
         scopes.add(scope)
         try:
             with scope:
-                return await self._peers.call(node, method, payload, timeout_s)
+                return await self._peers.call(node, method, request, timeout_s)
         finally:
             scopes.discard(scope)
         raise PeerUnreachable(node, "it became unreachable during the call")
@@ -333,10 +338,9 @@ class SiteDirectory:
 
     # --- Updates from controllers
 
-    async def _on_changed(self, controller: str, payload: bytes) -> bytes:
-        for update in calls.read_changes(payload):
+    async def _on_changed(self, controller: str, updates: list[SiteUpdate]) -> None:
+        for update in updates:
             self._apply(controller, update)
-        return b""
 
     def _apply(self, controller: str, update: SiteUpdate) -> None:
         """Cache a site's new state.

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 
-import msgspec
 import trio
 
 from node.base import logs
@@ -25,7 +24,6 @@ CALL_TIMEOUT_S = 5.0
 SEEN_MAX = 1_000
 
 log = logs.get("sites")
-_decode = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 
 
 class ImageCopies:
@@ -71,15 +69,13 @@ class ImageCopies:
             if node == self._node:
                 self._nursery.start_soon(self._fetch_all, tuple(split_stack(image)))
             else:
-                await self._peers.call(node, calls.COPY, calls.encode(split_stack(image)), CALL_TIMEOUT_S)
+                await self._peers.call(node, calls.COPY, split_stack(image), CALL_TIMEOUT_S)
         except NodeError as error:
             self._seen.pop((image, node), None)
             log.debug("cannot request an image copy from a node", node=node, why=str(error))
 
-    async def _on_copy(self, controller: str, payload: bytes) -> bytes:
-        digests = _decode(payload)
+    async def _on_copy(self, controller: str, digests: tuple[str, ...]) -> None:
         self._nursery.start_soon(self._fetch_all, digests)
-        return b""
 
     async def _fetch_all(self, digests: tuple[str, ...]) -> None:
         async with self._one_by_one:

@@ -16,7 +16,7 @@ from node.base import logs
 from node.base.errors import NodeError, PeerRefused
 from node.driver.driver import SchedulerDriver
 from node.gateway.sites import calls
-from node.gateway.sites.calls import SiteUpdate, encode
+from node.gateway.sites.calls import SiteUpdate
 from node.gateway.sites.probe import wait_until_ready
 from node.peers.rpc import Peers
 from scheduler.model.actions import Action, FreezeSiteTask, MoveSite, ProbeSite, SiteChanged, ThawSiteTask
@@ -91,7 +91,7 @@ class LocalSites:
         worked, use = True, None
         try:
             response = await self._set_frozen(action.node, str(action.id), frozen=True)
-            use = calls.read_use(response) if response else None
+            use = response.use
         except PeerRefused as error:
             log.warning("cannot freeze a site's container", site=action.key, why=error.why)
             worked = False
@@ -103,7 +103,8 @@ class LocalSites:
         """Thaw a container, with a limited number of retries if its node does not respond."""
         for _ in range(THAW_TRIES_MAX):
             try:
-                if await self._set_frozen(action.node, str(action.id), frozen=False) == calls.NO_CAPACITY:
+                response = await self._set_frozen(action.node, str(action.id), frozen=False)
+                if response.lacks_capacity:
                     return  # The node stops the container and reports that to its home node.
                 break
             except PeerRefused:
@@ -112,13 +113,13 @@ class LocalSites:
                 await trio.sleep(RETRY_S)
         self._driver.post(SiteTaskThawed(action.key, action.id.job))
 
-    async def _set_frozen(self, node: str, container: str, *, frozen: bool) -> bytes:
-        request = encode(calls.FreezeRequest(container, frozen))
+    async def _set_frozen(self, node: str, container: str, *, frozen: bool) -> calls.FreezeResult:
+        request = calls.FreezeRequest(container, frozen)
         return await self._peers.call(node, calls.FREEZE, request, CALL_TIMEOUT_S)
 
     async def _move(self, action: MoveSite) -> None:
         try:
-            await self._peers.call(action.controller, calls.MOVE, encode(action.site), CALL_TIMEOUT_S)
+            await self._peers.call(action.controller, calls.MOVE, action.site, CALL_TIMEOUT_S)
         except NodeError as error:
             log.debug(
                 "cannot hand over a site to another controller",
@@ -174,7 +175,7 @@ class LocalSites:
             self._unsent[gateway].difference_update(keys)
             updates = [SiteUpdate(key, self._view(key)) for key in keys]
             try:
-                await self._peers.call(gateway, calls.CHANGED, encode(updates), CALL_TIMEOUT_S)
+                await self._peers.call(gateway, calls.CHANGED, updates, CALL_TIMEOUT_S)
             except NodeError as error:
                 tries += 1
                 if tries < SEND_TRIES_MAX:

@@ -16,7 +16,8 @@ import trio
 from node.base import logs
 from node.base.errors import NodeError
 from node.gateway.sites import calls
-from node.gateway.sites.calls import UseReport, encode
+from node.gateway.sites.calls import UseReport
+from node.peers.method import Method
 from scheduler.model.config import SITE_USE_REPEAT_S
 from scheduler.model.site import SiteView
 
@@ -40,11 +41,13 @@ class _Use(msgspec.Struct):
 class UseReporter:
     """Collects and reports site activity.
 
-    `call` takes a node, a method, a payload and a timeout, and raises NodeError if there is no response.
+    `call` takes a node, a method, a request and a timeout, and raises NodeError if there is no response.
     """
 
     def __init__(
-        self, controllers: Callable[[], list[str]], call: Callable[[str, str, bytes, float], Awaitable[bytes]]
+        self,
+        controllers: Callable[[], list[str]],
+        call: Callable[[str, Method[list[UseReport], None], list[UseReport], float], Awaitable[None]],
     ) -> None:
         self._controllers = controllers
         self._call = call
@@ -110,7 +113,7 @@ class UseReporter:
             age_s = 0.0 if use.open else now - use.used_s
             reports.append(UseReport(key, use.open.total(), age_s, 0.0, tuple(use.open), use.unseen))
         try:
-            await self._call(controller, calls.USED, encode(reports), CALL_TIMEOUT_S)
+            await self._call(controller, calls.USED, reports, CALL_TIMEOUT_S)
         except NodeError as error:
             log.debug("cannot report site activity to a controller", keeper=controller, why=str(error))
             if controller in self._controllers():

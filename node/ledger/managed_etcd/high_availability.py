@@ -13,7 +13,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-import msgspec
 import trio
 
 from cluster import StateChanged
@@ -32,10 +31,13 @@ from node.ledger.managed_etcd.membership_manager import MembershipManager
 from node.ledger.managed_etcd.space import SPACE_WARNING
 from node.peers.events.log import EventSink
 from node.peers.gossip import GossipService
+from node.peers.method import NOTHING, TEXT, Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.model.notice import Notice, NoticeKind
 
-START_METHOD, REMOVE_METHOD, RECOVER_METHOD = "etcd.begin", "etcd.end", "etcd.recover"
+START_METHOD = Method("etcd.begin", msgpack(EtcdMembership), NOTHING)
+REMOVE_METHOD = Method("etcd.end", TEXT, NOTHING)
+RECOVER_METHOD = Method("etcd.recover", NOTHING, NOTHING)
 CALL_TIMEOUT_S = 20.0
 RECONCILE_INTERVAL_S = 5.0
 IDLE_INTERVAL_S = 30.0
@@ -47,7 +49,6 @@ FAILURE_DETECTION_S = 25.0
 """How long a recovery waits for gossip to notice that the hosts of unresponsive members have failed."""
 
 log = logs.get("protection")
-_decode = msgspec.msgpack.Decoder(EtcdMembership).decode
 
 
 class HighAvailability:
@@ -199,11 +200,10 @@ class HighAvailability:
     # --- Commands between hosts
 
     async def _start_member_on(self, host: str, membership: EtcdMembership) -> None:
-        await self._peers.call(host, START_METHOD, msgspec.msgpack.encode(membership), CALL_TIMEOUT_S)
+        await self._peers.call(host, START_METHOD, membership, CALL_TIMEOUT_S)
 
-    async def _on_start_member(self, sender: str, payload: bytes) -> bytes:
+    async def _on_start_member(self, sender: str, membership: EtcdMembership) -> None:
         """Handle a request to start an etcd member on this host."""
-        membership = _decode(payload)
         if reason := await trio.to_thread.run_sync(self._local.ineligible_reason):
             raise Conflict(f"Node {self._me} {reason}.")
         present = self._process.membership()
@@ -222,22 +222,19 @@ class HighAvailability:
         except (OSError, NodeError) as error:
             raise Conflict(f"Cannot start etcd on {self._me}: {error}") from None
         self._round_due.set()
-        return b""
 
-    async def _on_remove_member(self, sender: str, payload: bytes) -> bytes:
+    async def _on_remove_member(self, sender: str, etcd: str) -> None:
         """Remove the local member of an etcd whose creation failed."""
         membership = self._process.membership()
-        if membership is not None and membership.etcd == payload.decode() != self.place.now.etcd:
+        if membership is not None and membership.etcd == etcd != self.place.now.etcd:
             await trio.to_thread.run_sync(self._process.remove)
-        return b""
 
-    async def _on_recover(self, sender: str, payload: bytes) -> bytes:
+    async def _on_recover(self, sender: str, _request: None) -> None:
         """Recover etcd from the local member after the quorum is permanently lost."""
         try:
             await self._local.force_new_cluster()
         except (OSError, NodeError) as error:
             raise Conflict(f"Cannot recover etcd on {self._me}: {error}") from None
-        return b""
 
     # --- Operator commands
 
@@ -276,7 +273,7 @@ class HighAvailability:
             best, _ = await self.plan_recovery()
             current, urls = self.place.now, self._member_urls()
             try:
-                await self._peers.call(best, RECOVER_METHOD, b"", START_TIMEOUT_S)
+                await self._peers.call(best, RECOVER_METHOD, None, START_TIMEOUT_S)
             except PeerError as error:
                 raise Conflict(str(error)) from None
             await self.place.adopt(
@@ -357,4 +354,4 @@ class HighAvailability:
 
     async def _remove_member_on(self, host: str, etcd: str) -> None:
         with suppress(PeerError):
-            await self._peers.call(host, REMOVE_METHOD, etcd.encode(), CALL_TIMEOUT_S)
+            await self._peers.call(host, REMOVE_METHOD, etcd, CALL_TIMEOUT_S)

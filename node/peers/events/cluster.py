@@ -16,9 +16,10 @@ from node.peers.events.cursor import Cursor
 from node.peers.events.event import PAGE_MAX, Event, EventFilter, EventPage, EventQuery
 from node.peers.events.feed import EventFeed
 from node.peers.events.log import EventLog, EventsUnreadable
+from node.peers.method import Method, msgpack
 from node.peers.rpc import CallNodes, Peers, call_all
 
-METHOD = "events"
+METHOD = Method("events", msgpack(EventQuery), msgpack(EventPage))
 CALL_TIMEOUT_S = 2.0
 WAIT_S_MAX = 30.0
 CATCH_UP_PAGE = 1_000
@@ -28,10 +29,6 @@ HEARTBEAT_S = 15.0
 RETRY_S = 1.0
 
 EventBatch = list[tuple[Event, str]]
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode_query = msgspec.msgpack.Decoder(EventQuery).decode
-_decode_page = msgspec.msgpack.Decoder(EventPage).decode
 
 
 class _Gathered(msgspec.Struct, frozen=True):
@@ -151,17 +148,15 @@ class ClusterEvents:
                 return None
         else:
             try:
-                response = await self._peers.call(node, METHOD, _encode(query), query.wait_s + CALL_TIMEOUT_S)
-                page = _decode_page(response)
-            except (PeerError, Busy, msgspec.DecodeError):
+                page = await self._peers.call(node, METHOD, query, query.wait_s + CALL_TIMEOUT_S)
+            except (PeerError, Busy):
                 return None
         return EventPage([msgspec.structs.replace(event, source=node) for event in page.events], page.until)
 
-    async def _on_call(self, _sender: str, payload: bytes) -> bytes:
-        query = _decode_query(payload)
+    async def _on_call(self, _sender: str, query: EventQuery) -> EventPage:
         limit, wait_s = min(query.limit, PAGE_MAX), min(query.wait_s, WAIT_S_MAX)
         try:
-            return _encode(await self.local.read(msgspec.structs.replace(query, limit=limit, wait_s=wait_s)))
+            return await self.local.read(msgspec.structs.replace(query, limit=limit, wait_s=wait_s))
         except EventsUnreadable as error:
             raise PeerRefused(self._peers.name, str(error)) from None
 

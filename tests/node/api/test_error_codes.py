@@ -17,6 +17,7 @@ from node.peers import rpc
 from node.slurm.commands import program
 from node.slurm.submission_messages import rejection_for
 from scheduler.model.errors import JobBusy, OwnerOverloaded
+from tests.node.peers.raw import raw
 
 
 def as_seen_by_client(error):
@@ -58,15 +59,15 @@ async def test_code_survives_a_call_between_nodes():
 
     callee, caller = rpc.Peers("n2", rpc.PlainBodies("n2")), rpc.Peers("n1", rpc.PlainBodies("n1"), Wire())
     caller.set_address("n2", "n2:1")
-    callee.register("fail", fail)
+    callee.register(raw("fail"), fail)
     with pytest.raises(PeerRefused) as refused:
-        await caller.call("n2", "fail", b"conflict", 1)
+        await caller.call("n2", raw("fail"), b"conflict", 1)
     assert refused.value.error_code == "volume-in-use"
     with pytest.raises(PeerRefused) as refused:
-        await caller.call("n2", "other", b"", 1)
+        await caller.call("n2", raw("other"), b"", 1)
     assert refused.value.error_code == rpc.UNKNOWN_METHOD
     with pytest.raises(PeerUnreachable) as unknown:
-        await caller.call("n2", "fail", b"unknown", 1)
+        await caller.call("n2", raw("fail"), b"unknown", 1)
     assert as_seen_by_client(unknown.value).code == "outcome-unknown"
 
 

@@ -176,10 +176,10 @@ async def test_retirement_removes_the_host_unless_it_has_restarted(state: Status
         node.connect()
     for node in others:
         node.set_member_status("n3", state)
-    await retiring.peers.call("n1", RETIRED_METHOD, msgspec.msgpack.encode(("n3", 0)), 5.0)
+    await retiring.peers.call("n1", RETIRED_METHOD, ("n3", 0), 5.0)
     assert not removals, "the notification is about an earlier start"
-    await retiring.peers.call("n1", RETIRED_METHOD, msgspec.msgpack.encode(("n3", 1)), 5.0)
-    assert removals == ["n3", "n3"]
+    await retiring.peers.call("n1", RETIRED_METHOD, ("n3", 1), 5.0)
+    assert removals == ["n3"]
 
 
 def test_new_boot_epoch_is_reported_without_intervening_failure(n1: GossipNode) -> None:

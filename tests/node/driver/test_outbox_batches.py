@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-import msgspec
 import pytest
 import trio
 import trio.testing
@@ -22,6 +21,7 @@ from node.driver.outbox import (
     WAITING_MAX,
     Outbox,
 )
+from tests.node.peers.raw import raw
 from tests.node.shell import Wire
 
 ReceivedMessages = list[tuple[str, bytes]]
@@ -111,9 +111,9 @@ async def test_batch_size_is_bounded(nursery: trio.Nursery, autojump_clock: trio
 async def test_malformed_batch_is_rejected_without_affecting_later_ones(nursery: trio.Nursery) -> None:
     wire = Wire()
     _, delivered = pair(wire, nursery)
-    with pytest.raises(PeerRefused, match="must be a list of messages"):
-        await wire.nodes["n1"].call("n2", METHOD, b"\xc1", 1.0)
-    await wire.nodes["n1"].call("n2", METHOD, msgspec.msgpack.encode([b"sound"]), 1.0)
+    with pytest.raises(PeerRefused, match="cannot decode deliver"):
+        await wire.nodes["n1"].call("n2", raw(METHOD.name), b"\xc1", 1.0)
+    await wire.nodes["n1"].call("n2", METHOD, [b"sound"], 1.0)
     assert delivered == [("n1", b"sound")]
 
 
@@ -189,7 +189,7 @@ async def test_malformed_response_is_dropped(nursery: trio.Nursery, autojump_clo
         await trio.lowlevel.checkpoint()
         return b"\xff nonsense"
 
-    second.register(METHOD, nonsense)
+    second.register(raw(METHOD.name), nonsense)
     delivered: list[bytes] = []
     outbox = Outbox(first, lambda _, *messages: delivered.extend(messages), no_backlog, nursery)
     outbox.send("n2", b"a")

@@ -117,8 +117,8 @@ async def test_dns_and_rules_track_remote_tasks_until_node_is_forgotten(
 ) -> None:
     remote_tasks = [TaskAddresses("ana", job, index, (f"10.2.0.{job + index}",)) for job in (7, 8) for index in (0, 20)]
 
-    async def list_tasks(_sender: str, _owners: bytes) -> bytes:
-        return msgspec.msgpack.encode(remote_tasks)
+    async def list_tasks(_sender: str, _owners: frozenset[str]) -> list[TaskAddresses]:
+        return remote_tasks
 
     async with running(routed=True) as node:
         node.wire.join("n2").register(METHOD, list_tasks)
@@ -141,10 +141,10 @@ async def test_update_from_one_node_refreshes_only_that_node(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     def serve(number: int) -> None:
-        async def list_tasks(_sender: str, _owners: bytes) -> bytes:
+        async def list_tasks(_sender: str, _owners: frozenset[str]) -> list[TaskAddresses]:
             queried.append(number)
             tasks = (TaskAddresses("ana", 7, 10 * number + at, (f"10.2.{number}.{at + 2}",)) for at in range(10))
-            return msgspec.msgpack.encode([each for each in tasks if each.index not in ended])
+            return [each for each in tasks if each.index not in ended]
 
         node.wire.join(f"m{number}").register(METHOD, list_tasks)
 

@@ -19,6 +19,7 @@ from node.peers.rpc import (
     PlainBodies,
     body_cipher,
 )
+from tests.node.peers.raw import raw
 
 KEY = bytes(range(32))
 
@@ -68,40 +69,40 @@ async def echo(sender: str, payload: bytes) -> bytes:
 @pytest.mark.parametrize("key", [KEY, None])
 async def test_call_returns_response_and_identifies_sender(key):
     first, second, _ = pair(key, key)
-    second.register("echo", echo)
-    assert await first.call("n2", "echo", b"hi", 5) == b"n1:hi"
+    second.register(raw("echo"), echo)
+    assert await first.call("n2", raw("echo"), b"hi", 5) == b"n1:hi"
 
 
 async def test_lazy_methods_are_loaded_on_first_use():
     first, second, _ = pair()
-    second.register("echo", echo)
+    second.register(raw("echo"), echo)
     loads = []
 
     async def load():
         loads.append(1)
         if len(loads) == 1:
-            second.register("later", echo)
+            second.register(raw("later"), echo)
 
     second.register_later(load)
-    assert await first.call("n2", "echo", b"hi", 5) == b"n1:hi"
+    assert await first.call("n2", raw("echo"), b"hi", 5) == b"n1:hi"
     assert not loads
-    assert [await first.call("n2", "later", b"hi", 5) for _ in range(2)] == [b"n1:hi"] * 2
+    assert [await first.call("n2", raw("later"), b"hi", 5) for _ in range(2)] == [b"n1:hi"] * 2
     assert len(loads) == 1
     with pytest.raises(PeerRefused, match="no method 'never'"):
-        await first.call("n2", "never", b"", 5)
+        await first.call("n2", raw("never"), b"", 5)
 
 
 async def test_local_call_bypasses_network():
     first, _, wire = pair()
-    first.register("echo", echo)
-    assert await first.call("n1", "echo", b"hi", 5) == b"n1:hi"
+    first.register(raw("echo"), echo)
+    assert await first.call("n1", raw("echo"), b"hi", 5) == b"n1:hi"
     assert wire.sent == []
 
 
 async def test_no_plaintext_is_sent_on_the_wire():
     first, second, wire = pair()
-    second.register("echo", echo)
-    await first.call("n2", "echo", b"a secret payload", 5)
+    second.register(raw("echo"), echo)
+    await first.call("n2", raw("echo"), b"a secret payload", 5)
     for body in (*wire.sent, *wire.responses):
         assert b"secret" not in body
         assert b"echo" not in body
@@ -109,18 +110,18 @@ async def test_no_plaintext_is_sent_on_the_wire():
 
 async def test_replayed_request_is_rejected():
     first, second, wire = pair()
-    second.register("echo", echo)
-    await first.call("n2", "echo", b"hi", 5)
+    second.register(raw("echo"), echo)
+    await first.call("n2", raw("echo"), b"hi", 5)
     assert await second.handle(wire.sent[0]) == (401, b"")
     assert second.refused == {"replayed": 1}
 
 
 async def test_tampered_request_is_rejected():
     first, second, wire = pair()
-    second.register("echo", echo)
+    second.register(raw("echo"), echo)
     wire.nodes["b:2"] = first  # Capture the body before n2 sees it.
     with pytest.raises(PeerRefused):
-        await first.call("n2", "echo", b"hi", 5)
+        await first.call("n2", raw("echo"), b"hi", 5)
     body = wire.sent[0]
     for position in range(len(body)):
         changed = body[:position] + bytes([body[position] ^ 1]) + body[position + 1 :]
@@ -131,41 +132,41 @@ async def test_tampered_request_is_rejected():
 
 async def test_call_with_another_cluster_key_is_rejected():
     first, second, _ = pair(KEY, bytes(32))
-    second.register("echo", echo)
+    second.register(raw("echo"), echo)
     with pytest.raises(PeerRefused, match="401"):
-        await first.call("n2", "echo", b"hi", 5)
+        await first.call("n2", raw("echo"), b"hi", 5)
 
 
 async def test_response_to_another_call_is_rejected():
     first, second, wire = pair()
-    second.register("echo", echo)
-    await first.call("n2", "echo", b"one", 5)
+    second.register(raw("echo"), echo)
+    await first.call("n2", raw("echo"), b"one", 5)
     earlier = wire.responses[0]
     wire.tamper = lambda response: earlier
     with pytest.raises(PeerRefused, match="cannot decrypt its response"):
-        await first.call("n2", "echo", b"two", 5)
+        await first.call("n2", raw("echo"), b"two", 5)
 
 
 async def test_node_at_wrong_address_cannot_respond_for_another():
     first, second, wire = pair()
-    second.register("echo", echo)
+    second.register(raw("echo"), echo)
     third = Peers("n3", body_cipher("n3", KeyRing(KEY, label="c")), wire)
-    third.register("echo", echo)
+    third.register(raw("echo"), echo)
     wire.nodes["b:2"] = third
     with pytest.raises(PeerRefused):
-        await first.call("n2", "echo", b"hi", 5)
+        await first.call("n2", raw("echo"), b"hi", 5)
     assert third.refused == {"misdirected": 1}
 
 
 async def test_errors_name_unknown_method_unknown_node_and_refused_connection():
     first, _, wire = pair()
     with pytest.raises(PeerRefused, match="node n2: there is no method 'dance'"):
-        await first.call("n2", "dance", b"", 5)
+        await first.call("n2", raw("dance"), b"", 5)
     with pytest.raises(PeerUnreachable, match="node n9: its address is unknown"):
-        await first.call("n9", "echo", b"", 5)
+        await first.call("n9", raw("echo"), b"", 5)
     del wire.nodes["b:2"]
     with pytest.raises(PeerUnreachable, match=r"node n2: .*connection refused"):
-        await first.call("n2", "echo", b"", 5)
+        await first.call("n2", raw("echo"), b"", 5)
 
 
 async def test_handler_errors_propagate_but_bug_details_are_only_logged(caplog):
@@ -177,12 +178,12 @@ async def test_handler_errors_propagate_but_bug_details_are_only_logged(caplog):
     async def fail(sender: str, payload: bytes) -> bytes:
         raise RuntimeError("secret")
 
-    second.register("refuse", refuse)
-    second.register("fail", fail)
+    second.register(raw("refuse"), refuse)
+    second.register(raw("fail"), fail)
     with pytest.raises(PeerRefused, match="node n2: no such thing here"):
-        await first.call("n2", "refuse", b"", 5)
+        await first.call("n2", raw("refuse"), b"", 5)
     with pytest.raises(PeerRefused, match="node n2: internal error in fail") as refused:
-        await first.call("n2", "fail", b"", 5)
+        await first.call("n2", raw("fail"), b"", 5)
     assert "secret" not in str(refused.value)
     assert "secret" in caplog.text
 
@@ -194,11 +195,11 @@ async def test_call_times_out(autojump_clock):
         await trio.sleep_forever()
         raise AssertionError
 
-    second.register("hang", hang)
+    second.register(raw("hang"), hang)
     start = trio.current_time()
     # The timeout can expire first on either node.
     with pytest.raises((PeerUnreachable, PeerRefused), match="timed out"):
-        await first.call("n2", "hang", b"", 3)
+        await first.call("n2", raw("hang"), b"", 3)
     assert trio.current_time() - start == pytest.approx(3)
 
 
@@ -210,17 +211,17 @@ async def test_concurrency_limit_of_one_method_does_not_block_others(autojump_cl
         await release.wait()
         return b""
 
-    second.register("slow", slow)
-    second.register("echo", echo)
+    second.register(raw("slow"), slow)
+    second.register(raw("echo"), echo)
     for _ in range(CALLS_PER_METHOD_MAX):
-        nursery.start_soon(first.call, "n2", "slow", b"", 60)
+        nursery.start_soon(first.call, "n2", raw("slow"), b"", 60)
     await trio.testing.wait_all_tasks_blocked()
     with pytest.raises(Busy):
-        await first.call("n2", "slow", b"", 5)
-    assert await first.call("n2", "echo", b"", 5) == b"n1:"
+        await first.call("n2", raw("slow"), b"", 5)
+    assert await first.call("n2", raw("echo"), b"", 5) == b"n1:"
     release.set()
     await trio.testing.wait_all_tasks_blocked()
-    assert await first.call("n2", "slow", b"", 5) == b""
+    assert await first.call("n2", raw("slow"), b"", 5) == b""
 
 
 @pytest.mark.parametrize(
@@ -240,13 +241,13 @@ async def test_malformed_unencrypted_call_is_rejected():
 
 async def test_only_members_can_send_large_bodies():
     first, second, wire = pair()
-    second.register("echo", echo)
+    second.register(raw("echo"), echo)
     large = b"x" * (UNTRUSTED_BODY_BYTES_MAX + 1)
-    assert await first.call("n2", "echo", large, 5) == b"n1:" + large
+    assert await first.call("n2", raw("echo"), large, 5) == b"n1:" + large
     stranger = Peers("n1", body_cipher("n1", KeyRing(bytes(32), label="c")), wire)
     stranger.set_member("n2", 2, "b:2")
     with pytest.raises(PeerRefused, match="413"):
-        await stranger.call("n2", "echo", large, 5)
+        await stranger.call("n2", raw("echo"), large, 5)
 
 
 def test_authorization_for_large_body_is_single_use_and_invalid_ones_are_ignored():
