@@ -74,7 +74,7 @@ async def _dependency_warning(context: RequestContext, dependency: Dependency) -
     if home in (None, context.services.node) or await job_may_exist(context, home, dependency.job):
         return ""
     never = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
-    # The sbatch of release c555c3f recognizes this warning by "no such job" and "not waited for".
+    # The sbatch of release 0.2 recognizes this warning by "no such job" and "not waited for".
     consequence = "the dependency can never be satisfied" if never else "the dependency is ignored"
     text = f"{format_dependency(dependency)}: there is no such job, or it is no longer stored, so {consequence}"
     return JobWarning(text, WarningCode.NEVER_MET if never else WarningCode.NOT_WAITED_FOR)
