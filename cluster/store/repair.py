@@ -36,9 +36,6 @@ class Sync(msgspec.Struct, frozen=True, array_like=True):
     buckets: tuple[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)], ...] = ()
 
 
-decode_sync = msgspec.msgpack.Decoder(Sync).decode
-
-
 def start_exchange(replica: Replica) -> Sync:
     return Sync(hashes=replica.bucket_hashes)
 

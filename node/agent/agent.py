@@ -436,14 +436,15 @@ class Agent:
             nursery.start_soon(base.hosts.keep_recorded, base.gossip, parts.driver.machine, base.events.local.emit)
 
     def _replicate_images(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> None:
-        replicas = self._assembly.image_replicas(base, parts)
+        replicas = self._assembly.image_replicas(base, parts, nursery)
 
         async def on_submitted(specs: Sequence[JobSpec]) -> None:
             if self._managed_etcd is not None and self._managed_etcd.place.now.etcd:
                 await replicas.copy_for_deferred(specs)
 
         parts.home.on_submitted = on_submitted
-        nursery.start_soon(replicas.run)
+        parts.sites.local_sites.on_awake = replicas.copy_now
+        start_supervised(nursery, replicas.run)
 
     @staticmethod
     def _apply_new_keys(base: BaseParts, nursery: trio.Nursery) -> None:

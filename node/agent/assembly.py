@@ -49,6 +49,7 @@ from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.runtime import Runtime
 from node.driver.cluster_objects import ClusterObjects
+from node.driver.copy_goal import copy_goal
 from node.driver.disk_space import DiskSpace, NewWorkCheck
 from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
@@ -105,7 +106,6 @@ from node.volumes.user_volumes import UserVolumes
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.model.events import Drain
 from scheduler.needed_images import needed_images
-from scheduler.placement import requirements
 
 LEFT_GRACE_S = 600.0
 
@@ -338,7 +338,7 @@ class Assembly:
         machine = Scheduler(self._scheduler_config(), self._name, number, boot_epoch, seed, self.version.number)
         machine.parts.on_unexplained = lambda job, _bug: log.exception("cannot explain a job", job=job)
         driver = SchedulerDriver(machine, ledger, ledger_error)
-        files = await self._files(build_base, nursery)
+        files = await self._files(build_base, machine, nursery)
         services = await trio.to_thread.run_sync(self.containers.runner_services, build_base, files)
         hooks = NodeHooks(self._config.hooks, self._name, self._config.cluster.name, partial(_drain_for_hook, driver))
         services = replace(services, address=self.containers.published_host(build_base), hooks=hooks)
@@ -350,7 +350,7 @@ class Assembly:
         published = build_base.network is not None and bool(services.address)
         sites = NodeSites(
             self._config, driver, home, build_base.peers, sessions, nursery,
-            fetch=build_base.images.ensure_content, demand=build_base.runtime.meter.demand_of, published=published,
+            demand=build_base.runtime.meter.demand_of, published=published,
         )  # fmt: skip
         prefetcher = ImagePrefetcher(machine.parts.services.upcoming_images, build_base.images.ensure_content, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, build_base))
@@ -403,33 +403,33 @@ class Assembly:
     def _exec_sessions(self, base: BaseParts, runner: AllocationRunner) -> ExecSessions:
         return ExecSessions(base.runtime, self._directory.run / "sessions", runner.freezer, base.tokens.is_revoked)
 
-    async def _files(self, base: BaseParts, nursery: trio.Nursery) -> FileExchange:
+    async def _files(self, base: BaseParts, machine: Scheduler, nursery: trio.Nursery) -> FileExchange:
         settings = self._config.files
         store = await trio.to_thread.run_sync(
             FileStore, self._directory.files, settings.quota_bytes, settings.keep_s, base.new_work.require_disk
         )
-        files = FileExchange(store, base.peers, base.members.alive, nursery)
+        goal = partial(copy_goal, machine, base.members)
+        files = FileExchange(store, base.peers, base.members.alive, nursery, goal)
         nursery.start_soon(files.run)
         return files
 
-    def image_replicas(self, base: BaseParts, parts: SchedulerParts) -> ImageReplicas:
+    def image_replicas(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> ImageReplicas:
         """Return the component that maintains second copies of the images that this node's work needs."""
         components = parts.driver.machine.parts
-
-        def hosts() -> list[str]:
-            return [
-                node.name
-                for node in components.view.nodes()
-                if node.alive and not requirements.failover_host(node.report)
-            ]
 
         def needed() -> set[str]:
             # A drained host may be removed next, so its unused images need a second copy too.
             leaving = base.images.imported_here() if components.executor.reporter.draining else ()
             return needed_images(components).union(leaving)
 
-        holders = partial(base.images.holders, local_node=self._name)
-        return ImageReplicas(needed, hosts, holders, parts.sites.copies.request_copy)
+        return ImageReplicas(
+            base.peers,
+            nursery,
+            goal=partial(copy_goal, parts.driver.machine, base.members),
+            needed=needed,
+            holders=partial(base.images.holders, local_node=self._name),
+            fetch=base.images.ensure_content,
+        )
 
     def _scheduler_config(self) -> SchedulerConfig:
         settings, resources = self._config.scheduler, self._config.resources

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import trio
 
@@ -19,7 +19,6 @@ from node.gateway.proxy.catalogue import Catalogue, read_catalogue, reload_on_ch
 from node.gateway.proxy.metrics import GatewayMetrics
 from node.gateway.sites.call_handlers import SiteCallHandlers
 from node.gateway.sites.directory import SiteDirectory
-from node.gateway.sites.image_copies import ImageCopies
 from node.gateway.sites.local_sites import LocalSites
 from node.network.container_network import ContainerNetwork
 from node.peers.rpc import Peers
@@ -39,21 +38,18 @@ class NodeSites:
         sessions: ExecSessions,
         nursery: trio.Nursery,
         *,
-        fetch: Callable[[str], Awaitable[object]],
         demand: Callable[[str], Demand | None],
         published: bool,
     ) -> None:
         """Create the site components. Raises InvalidConfig if the application catalogue is invalid.
 
-        `fetch` downloads an image by digest.
         `demand` returns a container's current resource demand.
         `published` means that other nodes reach containers only through published ports, not by their addresses.
         """
         self.config = config.door
         self.metrics = GatewayMetrics()
         self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
-        self.copies = ImageCopies(peers, driver.machine.controller_nodes, fetch, nursery, config.node_name)
-        self.local_sites = LocalSites(driver, peers, nursery, copy=self.copies.ensure_copy)
+        self.local_sites = LocalSites(driver, peers, nursery)
         self.call_handlers = SiteCallHandlers(
             driver, peers, self.local_sites, home.resolve_site_spec, sessions.set_frozen, demand, home.check_site_limits
         )

@@ -1,96 +1,145 @@
-"""Maintain a second copy of every imported image that an unfinished job, a service or a schedule needs.
+"""Maintain the copies of every imported image that a job, a service, a schedule or a site needs.
 
-Each node checks the images of its own jobs and of the definitions that it controls. `scheduler/needed_images.py` makes
-the decisions. Short jobs cause no copies, because an image must be needed in two consecutive rounds. In an HA
-cluster, the images of a deferred job are copied before its submission is acknowledged.
+Each node checks the images of the workloads that it controls, and `cluster/copies.py` makes the decisions. Short jobs
+cause no copies, because an image must be needed in two consecutive checks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
 
 import trio
 
-from node.base.aligned_sleep import aligned_sleep
+from cluster.copies import CopyPlanner, Goal
+from node.base import logs
+from node.base.errors import Busy, NodeError
+from node.images.errors import ImageError
+from node.peers.method import TEXT, Method, msgpack
+from node.peers.replicator import INTERVAL_S, Replicator
+from node.peers.rpc import Peers
 from scheduler.model.job import JobSpec
-from scheduler.needed_images import copy_target, images_of
+from scheduler.needed_images import images_of
 
-INTERVAL_S = 5.0
+COPY = Method("site.copy", msgpack(list[str]), TEXT)
+"""Makes a node fetch images. The response is `STORED` or `FETCHING`, or "" from release 0.5, which does not wait."""
+STORED = "stored"
+FETCHING = "fetching"
+COPY_WAIT_S = 2.0
+CALL_TIMEOUT_S = 5.0
+UNREPORTED_COPY_S = 120.0
+"""How long a copy may take on a node that does not report its result."""
+POLL_S = 0.5
 RECHECK_S = 60.0
-"""How often the copies of an image are counted while the hosts stay the same. A copy can be pruned or evicted."""
 SUBMISSION_WAIT_S = 2.0
 """How long a submission waits for a copy. The copy of a larger image finishes in the background."""
-POLL_S = 0.05
-ATTEMPTS_PER_HOST = 5
-"""A large image can take several rechecks to arrive, so the same host is chosen this many times."""
+
+log = logs.get("images")
 
 
 @dataclass(slots=True)
-class _Progress:
-    check_s: float = 0.0
-    requests: int = 0
+class _Fetch:
+    finished: trio.Event = field(default_factory=trio.Event)
+    failure: str = ""
 
 
 class ImageReplicas:
-    """Counts the copies of needed images, and requests a second copy where there is only one.
+    """The images as the content of a `Replicator`. Keep `run` running.
 
     `needed` returns the digests that this node is responsible for.
-    `hosts` returns the reachable nodes that have a disk of their own.
     `holders` returns the reachable nodes that store a digest.
-    `request_copy` makes a node fetch a digest in the background.
+    `fetch` downloads a digest unless it is already stored.
     """
 
     def __init__(
         self,
+        peers: Peers,
+        nursery: trio.Nursery,
+        *,
+        goal: Callable[[], Goal],
         needed: Callable[[], Collection[str]],
-        hosts: Callable[[], Collection[str]],
         holders: Callable[[str], Awaitable[Collection[str]]],
-        request_copy: Callable[[str, str], Awaitable[None]],
+        fetch: Callable[[str], Awaitable[object]],
     ) -> None:
-        self._needed = needed
-        self._hosts = hosts
+        self.needed = needed
+        self._peers = peers
+        self._nursery = nursery
         self._holders = holders
-        self._request_copy = request_copy
-        self._images: dict[str, _Progress] = {}
-        self._last_hosts: set[str] = set()
-        self._awaited: set[str] = set()
-        """The images that a submission has waited for since the last round."""
-
-    async def copy_for_deferred(self, specs: Iterable[JobSpec]) -> None:
-        """Request second copies for the jobs that will not start at once, and wait briefly for them."""
-        deferred = (each for each in specs if each.queueing.hold or each.queueing.begin_unix_s or each.queueing.after)
-        digests = {digest for spec in deferred for digest in images_of(spec)} - self._awaited
-        digests = {each for each in digests if each not in self._images or not self._images[each].check_s}
-        if not digests:
-            return
-        self._awaited |= digests
-        hosts = set(self._hosts())
-        with trio.move_on_after(SUBMISSION_WAIT_S):
-            for digest in sorted(digests):
-                if target := copy_target(digest, hosts.intersection(await self._holders(digest)), hosts, 0):
-                    await self._request_copy(digest, target)
-                    while target not in await self._holders(digest):  # noqa: ASYNC110
-                        await trio.sleep(POLL_S)
+        self._fetch = fetch
+        self._planner = CopyPlanner(INTERVAL_S / 2, RECHECK_S)
+        self._replicator = Replicator(self, self._planner, goal)
+        self._urgent: set[str] = set()
+        self._fetches: dict[str, _Fetch] = {}
+        self._one_fetch = trio.CapacityLimiter(1)
+        peers.register(COPY, self._on_copy)
 
     async def run(self) -> None:
-        """Check the needed images periodically, until cancelled."""
-        while True:
-            await aligned_sleep(INTERVAL_S)
-            await self._check_all()
+        await self._replicator.run()
 
-    async def _check_all(self) -> None:
-        previous, self._awaited = self._images, set()
-        self._images = {digest: previous.get(digest, _Progress()) for digest in self._needed()}
-        if not self._images:
+    def copy_now(self, spec: JobSpec) -> list[trio.Event]:
+        """Start to copy a workload's images that have not been counted yet. Return events that are set afterwards."""
+        events = []
+        for digest in images_of(spec):
+            if digest not in self._urgent and not self._planner.holders(digest):
+                self._urgent.add(digest)
+                finished = trio.Event()
+                self._nursery.start_soon(self._ensure, digest, finished)
+                events.append(finished)
+        return events
+
+    async def copy_for_deferred(self, specs: Iterable[JobSpec]) -> None:
+        """Copy the images of the jobs that will not start at once, and wait briefly for the copies."""
+        events = []
+        for spec in specs:
+            if spec.queueing.hold or spec.queueing.begin_unix_s or spec.queueing.after:
+                events += self.copy_now(spec)
+        with trio.move_on_after(SUBMISSION_WAIT_S):
+            for finished in events:
+                await finished.wait()
+
+    async def _ensure(self, digest: str, finished: trio.Event) -> None:
+        await self._replicator.ensure(digest)
+        self._urgent.remove(digest)
+        finished.set()
+
+    # --- The content
+
+    async def holders(self, items: Sequence[str]) -> dict[str, Collection[str]]:
+        return {digest: await self._holders(digest) for digest in items}
+
+    async def copy(self, item: str, host: str) -> None:
+        state = FETCHING
+        while state == FETCHING:
+            state = await self._peers.call(host, COPY, [item], CALL_TIMEOUT_S)
+        if state == STORED:
             return
-        hosts = set(self._hosts())
-        hosts_changed, self._last_hosts = hosts != self._last_hosts, hosts
-        for digest, progress in self._images.items():
-            if digest in previous and (hosts_changed or trio.current_time() >= progress.check_s):
-                progress.check_s = trio.current_time() + RECHECK_S
-                holders = hosts.intersection(await self._holders(digest))
-                target = copy_target(digest, holders, hosts, progress.requests // ATTEMPTS_PER_HOST)
-                progress.requests = progress.requests + 1 if target else 0
-                if target:
-                    await self._request_copy(digest, target)
+        deadline_s = trio.current_time() + UNREPORTED_COPY_S
+        pause_s = POLL_S
+        while host not in await self._holders(item):
+            if trio.current_time() >= deadline_s:
+                raise Busy(f"the image did not arrive within {UNREPORTED_COPY_S:.0f} s")
+            await trio.sleep(pause_s)
+            pause_s *= 2
+
+    async def _on_copy(self, _sender: str, digests: list[str]) -> str:
+        for digest in digests:
+            if digest not in self._fetches:
+                self._fetches[digest] = _Fetch()
+                self._nursery.start_soon(self._run_fetch, digest)
+        fetches = [self._fetches[digest] for digest in digests]
+        with trio.move_on_after(COPY_WAIT_S):
+            for fetch in fetches:
+                await fetch.finished.wait()
+                if fetch.failure:
+                    raise Busy(fetch.failure)
+            return STORED
+        return FETCHING
+
+    async def _run_fetch(self, digest: str) -> None:
+        try:
+            async with self._one_fetch:
+                await self._fetch(digest)
+        except (ImageError, NodeError, OSError) as error:
+            log.warning("cannot fetch a second copy of an image", image=digest, why=str(error))
+            self._fetches[digest].failure = f"cannot fetch the image: {error}"
+        self._fetches.pop(digest).finished.set()

@@ -2,13 +2,12 @@
 
 An archive is stored on the node that received or produced it, and on one other node before it is acknowledged. Nodes
 that run a task with the archive store further copies. There is no index: a node finds an archive by querying the
-others. When a node fails, each remaining node replicates the archives of which it now has the only copy. Such a
+others. Every node maintains the copies of the archives that it stores, as `cluster/copies.py` decides. Such a
 copy expires with its source, or two nodes would keep reviving an unused archive.
 """
 
 from __future__ import annotations
 
-import hashlib
 import os
 import random
 import time
@@ -19,9 +18,13 @@ from pathlib import Path
 import msgspec
 import trio
 
+from cluster.copies import CopyPlanner, Goal, preferred_hosts
 from node.base import logs
 from node.base.errors import Busy, CallerError, NodeError, NotFound, PeerError
+from node.base.supervision import start_supervised
 from node.files.store import FileStore
+from node.peers.method import BYTES, NOTHING, Method, flag, msgpack
+from node.peers.replicator import Replicator
 from node.peers.rpc import Peers, call_all
 
 QUERY_TIMEOUT_S = 5.0
@@ -30,8 +33,6 @@ COPY_WAIT_S = 10.0
 """How long one `files.copy` call waits for the transfer. The caller repeats the call until the transfer finishes."""
 READ_BYTES = 2 << 20
 DIGESTS_PER_QUERY = 2_000
-COPY_CANDIDATES_MAX = 5
-MEMBERS_INTERVAL_S = 10.0
 MAINTENANCE_INTERVAL_S = 3600.0
 
 log = logs.get("files")
@@ -67,26 +68,37 @@ class _Fetch:
 Copies = dict[str, dict[str, StoredCopy]]
 """The copies of archives, by digest and then by node."""
 
-_encode = msgspec.msgpack.encode
-_decode_position = msgspec.msgpack.Decoder(_Position).decode
+QUERY = Method("files.query", msgpack(_Query), msgpack(dict[str, StoredCopy]))
+OWNERS = Method("files.owners", NOTHING, msgpack(list[str]))
+READ = Method("files.read", msgpack(_Position), BYTES)
+COPY = Method("files.copy", msgpack(_Position), flag(b"stored"))
 
 
 class FileExchange:
-    """One node's access to the cluster's archives. `alive` returns the other reachable nodes."""
+    """One node's access to the cluster's archives.
+
+    `alive` returns the other reachable nodes. Without a `goal`, each of them can hold a copy.
+    """
 
     def __init__(
-        self, store: FileStore, peers: Peers, alive: Callable[[], Sequence[str]], nursery: trio.Nursery
+        self,
+        store: FileStore,
+        peers: Peers,
+        alive: Callable[[], Sequence[str]],
+        nursery: trio.Nursery,
+        goal: Callable[[], Goal] | None = None,
     ) -> None:
         self.store = store
         self._peers = peers
         self._alive = alive
         self._nursery = nursery
         self._fetches: dict[tuple[str, str], _Fetch] = {}
-        self._needs_repair = True
-        peers.register("files.query", self._on_query)
-        peers.register("files.owners", self._on_owners)
-        peers.register("files.read", self._on_read)
-        peers.register("files.copy", self._on_copy)
+        planner = CopyPlanner(self._maintenance_interval_s, self._maintenance_interval_s)
+        self._replicator = Replicator(self, planner, goal or self._default_goal)
+        peers.register(QUERY, self._on_query)
+        peers.register(OWNERS, self._on_owners)
+        peers.register(READ, self._on_read)
+        peers.register(COPY, self._on_copy)
 
     async def locate(self, owner: str, digests: Sequence[str] | None, action: str = "") -> Copies:
         """Return the copies of archives on all reachable nodes, and apply `action` (see `_Query`) to them."""
@@ -99,11 +111,10 @@ class FileExchange:
 
     async def _query(self, node: str, query: _Query) -> dict[str, StoredCopy]:
         try:
-            response = await self._peers.call(node, "files.query", _encode(query), QUERY_TIMEOUT_S)
+            return await self._peers.call(node, QUERY, query, QUERY_TIMEOUT_S)
         except (PeerError, Busy) as error:
             log.debug("cannot query a node for files", node=node, why=str(error))
             return {}
-        return msgspec.msgpack.decode(response, type=dict[str, StoredCopy])
 
     async def single_copies(self, owner: str = "") -> list[tuple[str, str]]:
         """Return each (owner, node) for which the node has the only reachable copy of an archive. "" selects all."""
@@ -118,11 +129,10 @@ class FileExchange:
 
     async def _owners(self, node: str) -> list[str]:
         try:
-            response = await self._peers.call(node, "files.owners", b"", QUERY_TIMEOUT_S)
+            return await self._peers.call(node, OWNERS, None, QUERY_TIMEOUT_S)
         except (PeerError, Busy) as error:
             log.debug("cannot query a node for the owners of files", node=node, why=str(error))
             return []
-        return msgspec.msgpack.decode(response, type=list[str])
 
     async def missing(self, owner: str, digests: Iterable[str]) -> list[str]:
         """Return the digests that no reachable node has, and postpone the expiry of the others."""
@@ -134,30 +144,13 @@ class FileExchange:
     async def add(self, owner: str, chunks: AsyncIterator[bytes], expected: str = "") -> tuple[str, list[str]]:
         """Store an archive here and on a second node. Return its digest and the nodes. See `FileStore.add`."""
         digest = await self.store.add(owner, chunks, expected)
-        return digest, [self._peers.name, *await self._replicate(owner, digest)]
-
-    async def _replicate(self, owner: str, digest: str) -> list[str]:
-        """Copy a local archive to another node. Return that node, or no node if none accepts the archive now."""
-        request = _encode(_Position(owner, digest))
-        for node in self._preferred_nodes(digest)[:COPY_CANDIDATES_MAX]:
-            try:
-                while not await self._peers.call(node, "files.copy", request, COPY_WAIT_S + QUERY_TIMEOUT_S):
-                    log.debug("waiting for the second copy of a file", node=node, digest=digest)
-            except (PeerError, Busy) as error:
-                log.info("a node did not store the second copy of a file", node=node, why=str(error))
-            else:
-                return [node]
-        self._needs_repair = True
-        return []
-
-    def _preferred_nodes(self, digest: str) -> list[str]:
-        """Return the other nodes in rendezvous order, which spreads the copies evenly and lets readers guess them."""
-        return sorted(self._alive(), key=lambda node: hashlib.sha256(f"{digest}{node}".encode()).digest())
+        holders = await self._replicator.ensure(f"{owner}/{digest}", [self._peers.name])
+        return digest, [self._peers.name, *sorted(holders - {self._peers.name})]
 
     async def open(self, owner: str, digest: str, offset: int = 0) -> tuple[int, AsyncIterator[bytes]]:
         """Return an archive's size, and its content from `offset`. Raises NotFound if no reachable node has it."""
         size_bytes, nodes = self.store.size(owner, digest), [self._peers.name]
-        if size_bytes is None and (nodes := self._preferred_nodes(digest)[:1]):
+        if size_bytes is None and (nodes := preferred_hosts(f"{owner}/{digest}", self._alive())[:1]):
             copy = (await self._query(nodes[0], _Query(owner, [digest]))).get(digest)
             size_bytes = copy.size_bytes if copy is not None else None
         if size_bytes is None:
@@ -183,9 +176,7 @@ class FileExchange:
         failed = []
         while offset < size_bytes:
             try:
-                chunk = await self._peers.call(
-                    node, "files.read", _encode(_Position(owner, digest, offset)), READ_TIMEOUT_S
-                )
+                chunk = await self._peers.call(node, READ, _Position(owner, digest, offset), READ_TIMEOUT_S)
             except (PeerError, Busy) as error:
                 log.info("cannot read a file from a node", node=node, why=str(error))
                 chunk = b""
@@ -249,33 +240,47 @@ class FileExchange:
     async def run(self) -> None:
         """Delete expired archives and restore lost second copies, until cancelled."""
         await self.store.in_use.wait()
-        members, due_s = set[str](), trio.current_time() + self._maintenance_interval_s
-        while True:
-            await trio.sleep(MEMBERS_INTERVAL_S)
-            previous, members = members, set(self._alive())
-            is_due = trio.current_time() >= due_s
-            try:
-                if is_due:
-                    due_s = trio.current_time() + self._maintenance_interval_s
+        async with trio.open_nursery() as nursery:
+            start_supervised(nursery, self._replicator.run)
+            while True:
+                await trio.sleep(self._maintenance_interval_s)
+                try:
                     await self.store.remove_expired()
-                if is_due or previous - members or (self._needs_repair and members - previous):
-                    await self.repair()
-            except OSError as error:
-                log.warning("cannot maintain the stored files", why=str(error))
+                except OSError as error:
+                    log.warning("cannot delete the expired files", why=str(error))
 
-    async def repair(self) -> None:
-        """Replicate the archives of which this node has the only reachable copy."""
-        self._needs_repair = False
-        for owner in self.store.owners():
-            for batch in _batches(list(self.store.sizes(owner))):
-                for digest, copies in (await self.locate(owner, batch)).items():
-                    if list(copies) == [self._peers.name] and not await self._replicate(owner, digest):
-                        break
+    # --- The content of the replicator, whose items are OWNER/DIGEST
+
+    def _default_goal(self) -> Goal:
+        return Goal(frozenset([self._peers.name, *self._alive()]))
+
+    def needed(self) -> list[str]:
+        return [f"{owner}/{digest}" for owner in self.store.owners() for digest in self.store.sizes(owner)]
+
+    async def holders(self, items: Sequence[str]) -> dict[str, list[str]]:
+        """Return the nodes that store each archive. One whose local copy has expired is left to the other nodes."""
+        digests_by_owner: dict[str, list[str]] = {}
+        for item in items:
+            owner, _, digest = item.rpartition("/")
+            if self.store.expires_unix_s(owner, digest) > time.time():
+                digests_by_owner.setdefault(owner, []).append(digest)
+        holders = {}
+        for owner, digests in digests_by_owner.items():
+            located = await self.locate(owner, digests)
+            for digest, copies in located.items():
+                holders[f"{owner}/{digest}"] = list(copies)
+        return holders
+
+    async def copy(self, item: str, host: str) -> None:
+        owner, _, digest = item.rpartition("/")
+        while not await self._peers.call(host, COPY, _Position(owner, digest), COPY_WAIT_S + QUERY_TIMEOUT_S):
+            log.debug("waiting for the second copy of a file", node=host, digest=digest)
 
     # --- Calls from other nodes
 
-    async def _on_query(self, _sender: str, payload: bytes) -> bytes:
-        query, store, located = msgspec.msgpack.decode(payload, type=_Query), self.store, {}
+    async def _on_query(self, _sender: str, query: _Query) -> dict[str, StoredCopy]:
+        store = self.store
+        located = {}
         for digest in store.sizes(query.owner) if query.digests is None else query.digests:
             if (size_bytes := store.size(query.owner, digest)) is None:
                 continue
@@ -285,25 +290,23 @@ class FileExchange:
             if query.action == "remove":
                 store.remove(query.owner, digest)
             await trio.lowlevel.checkpoint()
-        return _encode(located)
+        return located
 
-    async def _on_owners(self, _sender: str, _payload: bytes) -> bytes:
-        return _encode(self.store.owners())
+    async def _on_owners(self, _sender: str, _request: None) -> list[str]:
+        return self.store.owners()
 
-    async def _on_read(self, _sender: str, payload: bytes) -> bytes:
-        position = _decode_position(payload)
+    async def _on_read(self, _sender: str, position: _Position) -> bytes:
         return await trio.to_thread.run_sync(_read, self.store.path(position.owner, position.digest), position.offset)
 
-    async def _on_copy(self, sender: str, payload: bytes) -> bytes:
-        """Fetch an archive from the sender. The response is empty while the transfer is still in progress."""
-        position = _decode_position(payload)
+    async def _on_copy(self, sender: str, position: _Position) -> bool:
+        """Fetch an archive from the sender. Return False while the transfer is still in progress."""
         with trio.move_on_after(COPY_WAIT_S):
             try:
                 await self._ensure_local(position.owner, position.digest, sender)
             except NodeError as error:
                 raise CallerError(str(error)) from error
-            return b"stored"
-        return b""
+            return True
+        return False
 
 
 def _read(path: Path, offset: int) -> bytes:

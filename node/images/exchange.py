@@ -43,6 +43,7 @@ from node.images.store import Image, ImageStore
 from node.images.transfer import ImageTransfers
 from node.images.user_names import REGISTRY, namespace, owned_name
 from node.peers.dependents import Dependents
+from node.peers.method import DECIMAL, TEXT, Method, optional
 from node.peers.rpc import Peers, call_all
 from node.store.kinds import version_of
 from scheduler.dependencies import CONTAINER
@@ -50,8 +51,10 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.placement.image_locality import encode as holdings
 
 CALL_TIMEOUT_S = 2.0
+HAS = Method("image.has", TEXT, optional(DECIMAL))
+"""Returns the size of an image, or None if the node does not store it."""
 LASTING = "lasting "
-"""The prefix of a query for a copy that the node is not about to remove. The previous release responds with no."""
+"""The prefix of a query for a copy that the node is not about to remove."""
 
 log = logs.get("images")
 
@@ -90,7 +93,7 @@ class ImageExchange:
         self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
         self._name_changes: deque[tuple[NamedImage | None, NamedImage]] = deque()
         names.watch(lambda previous, entry: self._name_changes.append((previous, entry)))
-        peers.register("image.has", self._on_has)
+        peers.register(HAS, self._on_has)
 
     async def follow_names(self) -> None:
         """Apply changes of names to the local images, until cancelled."""
@@ -430,8 +433,8 @@ class ImageExchange:
         """Return the other reachable nodes that store the image, each with the size that it reports."""
 
         async def query_size(node: str) -> int:
-            with suppress(PeerError, Busy, ValueError):
-                return int(await self._call(node, "image.has", (LASTING * lasting + digest).encode()) or 0)
+            with suppress(PeerError, Busy):
+                return await self._peers.call(node, HAS, LASTING * lasting + digest, CALL_TIMEOUT_S) or 0
             return 0
 
         return {node: size for node, size in (await call_all(self._alive(), query_size)).items() if size}
@@ -507,15 +510,11 @@ class ImageExchange:
         except ImageError as error:
             log.info("retaining a removed image that is still in use", image=name, why=str(error))
 
-    async def _on_has(self, sender: str, payload: bytes) -> bytes:
-        query = payload.decode(errors="replace")
+    async def _on_has(self, sender: str, query: str) -> int | None:
         image = self.store.resolve(query.removeprefix(LASTING))
         if image is None or (query.startswith(LASTING) and not self.garbage_collector.will_keep(image.digest)):
-            return b""
-        return b"%d" % image.size_bytes
-
-    async def _call(self, node: str, method: str, payload: bytes) -> bytes:
-        return await self._peers.call(node, method, payload, CALL_TIMEOUT_S)
+            return None
+        return image.size_bytes
 
 
 def _with_name(image: Image, name: str) -> Image:

@@ -18,6 +18,7 @@ from math import inf
 
 import trio
 
+from cluster.copies import COPIES
 from node.base import logs
 from node.images.errors import ImageError
 from node.images.eviction import UnusedImage
@@ -95,7 +96,7 @@ class ImageGarbageCollector:
             return True
         if self._store.resolve(digest) is None or not self._store.metadata(digest).fetched:
             return False
-        other_copies = 2 if keep_second_copy and await self.is_needed(digest) else 1
+        other_copies = COPIES if keep_second_copy and await self.is_needed(digest) else 1
         if dry_run:
             return len(await self._holders(digest)) >= other_copies
         # The intent is recorded first. Otherwise the last two nodes could each rely on the other's copy.

@@ -25,9 +25,9 @@ from node.images.archive.entries import RootfsEntry
 from node.images.errors import FetchInterrupted
 from node.images.shared_files import files_of
 from node.images.store import ImageStore
+from node.peers.method import BYTES, Method, msgpack
 from node.peers.rpc import Peers
 
-READ_METHOD, FILES_METHOD, DELTA_METHOD = "image.read", "image.files", "image.delta"
 READ_TIMEOUT_S = 60.0
 READ_BYTES_MAX = 4 << 20
 FILES_PER_PAGE = 2_000
@@ -57,12 +57,9 @@ class _LocalFile(NamedTuple):
     path: bytes
 
 
-_encode = msgspec.msgpack.encode
-_decode_read = msgspec.msgpack.Decoder(_ReadRequest).decode
-_decode_page_request = msgspec.msgpack.Decoder(tuple[str, int]).decode
-_decode_page = msgspec.msgpack.Decoder(list[tuple[RootfsEntry, int]]).decode
-_decode_delta_request = msgspec.msgpack.Decoder(tuple[_ReadRequest, list[_Part]]).decode
-_decode_delta = msgspec.msgpack.Decoder(list[bytes | int]).decode
+READ_METHOD = Method("image.read", msgpack(_ReadRequest), BYTES)
+FILES_METHOD = Method("image.files", msgpack(tuple[str, int]), msgpack(list[tuple[RootfsEntry, int]]))
+DELTA_METHOD = Method("image.delta", msgpack(tuple[_ReadRequest, list[_Part]]), msgpack(list[bytes | int]))
 """A window consists of literal bytes and the indexes of the parts that match."""
 
 
@@ -90,7 +87,7 @@ class ImageTransfers:
             return []
         listed: list[tuple[RootfsEntry, int]] = []
         try:
-            while page := _decode_page(await self._call(holder, FILES_METHOD, (digest, len(listed)))):
+            while page := await self._peers.call(holder, FILES_METHOD, (digest, len(listed)), READ_TIMEOUT_S):
                 listed += page
         except PeerRefused as error:  # Sharing files is only an optimization.
             log.info("fetching all files of an image", node=holder, why=str(error))
@@ -100,26 +97,20 @@ class ImageTransfers:
     async def _fetch_window(self, holder: str, read: _ReadRequest, local_files: Sequence[_LocalFile]) -> bytes:
         parts, contents = await trio.to_thread.run_sync(_read_parts, read, local_files) if local_files else ([], [])
         if not parts:
-            return await self._call(holder, READ_METHOD, read)
-        delta = _decode_delta(await self._call(holder, DELTA_METHOD, (read, parts)))
+            return await self._peers.call(holder, READ_METHOD, read, READ_TIMEOUT_S)
+        delta = await self._peers.call(holder, DELTA_METHOD, (read, parts), READ_TIMEOUT_S)
         return b"".join(contents[each] if isinstance(each, int) else each for each in delta)
 
-    async def _call(self, holder: str, method: str, request: object) -> bytes:
-        return await self._peers.call(holder, method, _encode(request), READ_TIMEOUT_S)
-
-    async def _on_files(self, sender: str, payload: bytes) -> bytes:
-        digest, first = _decode_page_request(payload)
+    async def _on_files(self, sender: str, request: tuple[str, int]) -> list[tuple[RootfsEntry, int]]:
+        digest, first = request
         tar = await self._store.canonical_tar(digest)
-        return _encode(await trio.to_thread.run_sync(tar.file_offsets, max(first, 0), FILES_PER_PAGE))
+        return await trio.to_thread.run_sync(tar.file_offsets, max(first, 0), FILES_PER_PAGE)
 
-    async def _on_read(self, sender: str, payload: bytes) -> bytes:
-        return await self._read_window(_decode_read(payload))
+    async def _on_delta(self, sender: str, request: tuple[_ReadRequest, list[_Part]]) -> list[bytes | int]:
+        read, parts = request
+        return await trio.to_thread.run_sync(_omit_parts, await self._on_read(sender, read), parts)
 
-    async def _on_delta(self, sender: str, payload: bytes) -> bytes:
-        read, parts = _decode_delta_request(payload)
-        return _encode(await trio.to_thread.run_sync(_omit_parts, await self._read_window(read), parts))
-
-    async def _read_window(self, read: _ReadRequest) -> bytes:
+    async def _on_read(self, sender: str, read: _ReadRequest) -> bytes:
         data, bytes_max = bytearray(), min(max(read.bytes_max, 0), READ_BYTES_MAX)
         async with aclosing(self._store.export(read.digest, read.offset)) as pieces:
             async for piece in pieces:

@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterable
 import trio
 
 from cluster import MemberChanged, StateChanged
-from cluster.store.repair import REPAIR_INTERVAL_S, PeerDigests, Sync, decode_sync, reply_to, start_exchange
-from cluster.store.replica import encode
+from cluster.store.repair import REPAIR_INTERVAL_S, PeerDigests, Sync, reply_to, start_exchange
 from node.base import logs
 from node.base.errors import Busy, PeerError
+from node.peers.method import Method, msgpack, optional
 from node.peers.rpc import Peers
 from node.store.cache import Cache
 
 GOSSIP_KEY = "objects"
-METHOD = "objects.sync"
+METHOD = Method("objects.sync", msgpack(Sync), optional(msgpack(Sync)))
 SEND_TIMEOUT_S = 2.0
 EXCHANGE_TIMEOUT_S = 10.0
 ROUNDS_MAX = 64
@@ -85,21 +85,20 @@ class Exchange:
         message: Sync | None = first
         try:
             while message is not None:
-                response = await self._peers.call(node, METHOD, encode(message), timeout_s)
-                message = self._receive(response) if response else None
-        except (PeerError, Busy, ValueError) as error:
+                response = await self._peers.call(node, METHOD, message, timeout_s)
+                message = self._receive(response) if response is not None else None
+        except (PeerError, Busy) as error:
             log.info("cannot exchange cluster objects with a node", node=node, why=str(error))
             return False
         return True
 
-    def _receive(self, payload: bytes) -> Sync | None:
-        message = decode_sync(payload)
+    def _receive(self, message: Sync) -> Sync | None:
         self._cache.merge(message.records)
         return reply_to(self._cache.replica, message)
 
-    async def _on_call(self, _sender: str, payload: bytes) -> bytes:
-        if (reply := self._receive(payload)) is not None:
-            return encode(reply)
+    async def _on_call(self, _sender: str, message: Sync) -> Sync | None:
+        if (reply := self._receive(message)) is not None:
+            return reply
         if reason := await self._cache.save():
             raise Busy(f"it cannot write cluster objects to its disk ({reason})")
-        return b""
+        return None

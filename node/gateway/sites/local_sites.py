@@ -21,6 +21,7 @@ from node.gateway.sites.probe import wait_until_ready
 from node.peers.rpc import Peers
 from scheduler.model.actions import Action, FreezeSiteTask, MoveSite, ProbeSite, SiteChanged, ThawSiteTask
 from scheduler.model.events import RemoveSite, SiteReady, SiteTaskFrozen, SiteTaskThawed, SiteUnready
+from scheduler.model.job import JobSpec
 from scheduler.model.site import SitePhase, SiteView
 
 GATEWAY_SUBSCRIPTION_S = 90.0
@@ -39,7 +40,7 @@ log = logs.get("sites")
 
 
 class LocalSites:
-    """The sites that this node controls. `copy` ensures that a second node has a site's image."""
+    """The sites that this node controls. `on_awake` receives the spec of each site that has woken."""
 
     def __init__(
         self,
@@ -47,9 +48,8 @@ class LocalSites:
         peers: Peers,
         nursery: trio.Nursery,
         probe: Callable[[str, int, str, float], Awaitable[str]] = wait_until_ready,
-        copy: Callable[[str, str], None] = lambda image, node: None,
     ) -> None:
-        self._copy = copy
+        self.on_awake: Callable[[JobSpec], object] = lambda spec: None
         self._probe_at = probe
         self._driver = driver
         self._scheduler = driver.machine
@@ -138,7 +138,7 @@ class LocalSites:
             waiter.set()
         now, view = trio.current_time(), self._view(change.key)
         if view is not None and view.phase is SitePhase.AWAKE:
-            self._copy(self._scheduler.site_spec(change.key).spec.image_digest, view.node)
+            self.on_awake(self._scheduler.site_spec(change.key).spec)
         responded_to = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
         recipients: list[str] = []
         for gateway in self._scheduler.controller_nodes() if change.everywhere else list(self._subscriptions):

@@ -24,10 +24,10 @@ from node.images.registry.client import RegistryClient
 from node.images.registry.download import ImageDownload
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
 from node.images.store import Image, ImageStore
+from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.sites.rendezvous import rendezvous_choice
 
-METHOD = "image.pull"
 POLL_S, CALL_TIMEOUT_S = 1.0, 20.0
 PULLERS_MAX = 3
 PULLS_AT_ONCE_MAX = 3
@@ -63,8 +63,7 @@ class PullState(msgspec.Struct, frozen=True, array_like=True):
     refused: bool = False
 
 
-_decode_request = msgspec.msgpack.Decoder(_PullRequest).decode
-_decode_state = msgspec.msgpack.Decoder(PullState).decode
+METHOD = Method("image.pull", msgpack(_PullRequest), msgpack(PullState))
 
 
 class _Pull:
@@ -174,19 +173,17 @@ class ClusterPulls:
             if node == self._peers.name:
                 state = await self._poll(reference)
             else:
-                response = await self._peers.call(node, METHOD, msgspec.msgpack.encode(request), CALL_TIMEOUT_S)
-                state = _decode_state(response)
+                state = await self._peers.call(node, METHOD, request, CALL_TIMEOUT_S)
             if state.failure:
                 raise (ImageError if state.refused else FetchInterrupted)(state.failure)
             if state.digest:
                 return state
             self._progress[reference] = f"{state.progress} (on {node})" if node != self._peers.name else state.progress
 
-    async def _on_pull(self, sender: str, payload: bytes) -> bytes:
-        request = _decode_request(payload)
+    async def _on_pull(self, sender: str, request: _PullRequest) -> PullState:
         if request.platform != str(platforms.host_platform()):
-            return msgspec.msgpack.encode(PullState(failure=f"Node {self._peers.name} runs a different platform."))
-        return msgspec.msgpack.encode(await self._poll(request.reference))
+            return PullState(failure=f"Node {self._peers.name} runs a different platform.")
+        return await self._poll(request.reference)
 
     async def _poll(self, reference: str) -> PullState:
         """Start a local pull if necessary, wait up to `POLL_S`, and return its state."""

@@ -5,51 +5,89 @@ from __future__ import annotations
 import trio
 from msgspec.structs import replace
 
-from node.driver.image_replicas import INTERVAL_S, RECHECK_S, SUBMISSION_WAIT_S, ImageReplicas
+from cluster.copies import Goal
+from node.driver.image_replicas import COPY, RECHECK_S, SUBMISSION_WAIT_S, ImageReplicas
+from node.images.errors import ImageError
+from node.peers.replicator import INTERVAL_S
 from scheduler.model.spec.queueing import Queueing
-from tests.node.shell import SPEC
+from tests.node.shell import SPEC, Wire
+
+LARGE_FETCH_S = 500.0
 
 
-async def test_needed_image_gets_a_second_copy_again_after_a_host_fails(autojump_clock):
-    hosts, holders, full = {"n1", "n2", "n3"}, {"n1"}, set()
+class Cluster:
+    """Three hosts, of which n1 has a small and a large image."""
 
-    async def find(digest):
-        return holders
+    def __init__(self, nursery):
+        self.wire = Wire()
+        self.hosts = {"n1", "n2", "n3"}
+        self.holders = {"small": {"n1"}, "large": {"n1"}}
+        self.full = set()
+        self.nodes = {name: self._node(name, nursery) for name in self.hosts}
 
-    async def copy(digest, node):
-        holders.update({node} - full)
+    def _node(self, name, nursery):
+        async def holders(digest):
+            return set(self.holders[digest])
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(ImageReplicas(lambda: {"sha256:00"}, lambda: hosts, find, copy).run)
-        await trio.sleep(3 * INTERVAL_S)
-        (second,) = holders - {"n1"}
-        await trio.sleep(2 * RECHECK_S)
-        assert holders == {"n1", second}
+        async def fetch(digest):
+            if name in self.full:
+                raise ImageError("the disk is full")
+            await trio.sleep(LARGE_FETCH_S if digest == "large" else 0)
+            self.holders[digest].add(name)
 
-        holders.remove(second)  # The copy was evicted, and the host has no space for another.
-        full.add(second)
-        await trio.sleep(8 * RECHECK_S)
-        assert holders == hosts - {second}
+        def goal():
+            return Goal(frozenset(self.hosts))
 
-        full.clear()
-        hosts.remove("n1")
-        await trio.sleep(2 * INTERVAL_S)
-        assert holders >= hosts
-        nursery.cancel_scope.cancel()
+        return ImageReplicas(
+            self.wire.join(name), nursery, goal=goal, needed=self.holders.keys, holders=holders, fetch=fetch
+        )
 
 
-async def test_deferred_job_waits_briefly_for_the_copy_of_its_image(autojump_clock):
-    holders = {"small": {"n1"}, "large": {"n1"}}
+async def test_needed_image_gets_a_second_copy_again_after_a_host_fails(autojump_clock, nursery):
+    cluster = Cluster(nursery)
+    del cluster.holders["large"]
+    holders = cluster.holders["small"]
+    nursery.start_soon(cluster.nodes["n2"].run)
+    await trio.sleep(2 * INTERVAL_S)
+    (second,) = holders - {"n1"}
+    await trio.sleep(2 * RECHECK_S)
+    assert holders == {"n1", second}
 
-    async def find(digest):
-        return holders[digest]
+    holders.remove(second)  # The copy was evicted, and the host has no space for another.
+    cluster.full.add(second)
+    await trio.sleep(RECHECK_S + 2 * INTERVAL_S)
+    assert holders == cluster.hosts - {second}
 
-    async def copy(digest, node):
-        holders[digest] |= {node} if digest == "small" else set()
+    cluster.full.clear()
+    cluster.hosts.remove("n1")
+    await trio.sleep(2 * INTERVAL_S)
+    assert holders >= cluster.hosts
 
-    replicas = ImageReplicas(set, lambda: {"n1", "n2"}, find, copy)
+
+async def test_deferred_job_waits_briefly_and_a_slow_copy_continues(autojump_clock, nursery):
+    cluster = Cluster(nursery)
+    replicas = cluster.nodes["n1"]
     await replicas.copy_for_deferred([replace(SPEC, image_digest="small")])
-    assert holders["small"] == {"n1"}
+    assert cluster.holders["small"] == {"n1"}
     for digest in ("small", "large", "large"):
         await replicas.copy_for_deferred([replace(SPEC, image_digest=digest, queueing=Queueing(hold=True))])
-    assert (holders["small"], trio.current_time()) == ({"n1", "n2"}, SUBMISSION_WAIT_S)
+    assert len(cluster.holders["small"]) == 2
+    assert SUBMISSION_WAIT_S <= trio.current_time() < 2 * SUBMISSION_WAIT_S
+    nursery.start_soon(replicas.run)
+    await trio.sleep(3 * LARGE_FETCH_S)
+    assert len(cluster.holders["large"]) == 2
+
+
+async def test_node_of_the_previous_release_counts_only_once_it_has_the_image(autojump_clock, nursery):
+    async def accept(sender, digests):
+        return ""
+
+    cluster = Cluster(nursery)
+    cluster.wire.join("previous").register(COPY, accept)
+    cluster.hosts = {"n1", "previous"}
+    (finished,) = cluster.nodes["n1"].copy_now(replace(SPEC, image_digest="small"))
+    await trio.sleep(5)
+    assert not finished.is_set()
+    cluster.holders["small"].add("previous")
+    await trio.sleep(5)
+    assert finished.is_set()

@@ -14,8 +14,14 @@ from node.base.errors import InvalidValue, NotFound, TooLarge
 from node.files.exchange import READ_BYTES, FileExchange
 from node.files.store import FileStore
 from tests.node.shell import Wire
+from tests.node.store.nodes import eventually
 
 NAMES = ("n1", "n2", "n3")
+
+
+@pytest.fixture(autouse=True)
+def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.peers.replicator.INTERVAL_S", 0.02)
 
 
 async def chunks_of(content: bytes) -> AsyncIterator[bytes]:
@@ -43,7 +49,8 @@ async def test_download_continues_and_second_copy_returns_after_a_node_fails(
     _, stream = await nodes[third].open("ana", digest)
     wire.cut.add(second)
     assert b"".join([chunk async for chunk in stream]) == content
-    await nodes["n1"].repair()
+    nursery.start_soon(nodes["n1"].run)
+    await eventually(lambda: nodes[third].store.size("ana", digest))
     wire.cut.add("n1")
     assert (await nodes[third].fetch("ana", digest)).read_bytes() == content
 
@@ -95,7 +102,15 @@ async def test_repaired_copy_expires_with_its_source(tmp_path: Path, nursery: tr
     digest, (_, second) = await nodes["n1"].add("ana", chunks_of(b"data"))
     nodes[second].store.remove("ana", digest)
     nodes["n1"].store.shorten("ana", digest, expires_unix_s := time.time() + 100)
-    await nodes["n1"].repair()
+    await nodes["n1"].copy(f"ana/{digest}", second)
     assert nodes[second].store.expires_unix_s("ana", digest) == pytest.approx(expires_unix_s, abs=1)
     await nodes[second].fetch("ana", digest)
     assert nodes[second].store.expires_unix_s("ana", digest) > expires_unix_s + 3000
+
+
+async def test_expired_archive_is_not_a_source_for_copies(tmp_path: Path, nursery: trio.Nursery) -> None:
+    node = cluster(tmp_path, Wire(), nursery)["n1"]
+    digest = await node.store.add("ana", chunks_of(b"data"))
+    assert await node.holders(node.needed()) == {f"ana/{digest}": ["n1"]}
+    node.store.shorten("ana", digest, time.time() - 1)
+    assert await node.holders(node.needed()) == {}

@@ -18,7 +18,6 @@ from node.driver.driver import SchedulerDriver
 from node.driver.outbox import Outbox
 from node.gateway.sites.call_handlers import SiteCallHandlers
 from node.gateway.sites.directory import SiteDirectory
-from node.gateway.sites.image_copies import ImageCopies
 from node.gateway.sites.local_sites import LocalSites
 from node.peers.rpc import Peers, PlainBodies
 from scheduler import Scheduler, SchedulerConfig
@@ -97,8 +96,8 @@ class Node:
                 self.driver = SchedulerDriver(self.machine, self.ledger)
                 self.peers = Peers(self.name, PlainBodies(self.name), cluster.wire)
                 self.outbox = Outbox(self.peers, self.driver.received, self.driver.wait_for_backlog, nursery)
-                copies = ImageCopies(self.peers, self.machine.controller_nodes, self.fetch, nursery)
-                self.local_sites = LocalSites(self.driver, self.peers, nursery, probe_always_ready, copies.ensure_copy)
+                self.local_sites = LocalSites(self.driver, self.peers, nursery, probe_always_ready)
+                self.local_sites.on_awake = lambda spec: self.images.append(spec.image_digest)
                 self.call_handlers = SiteCallHandlers(
                     self.driver,
                     self.peers,
@@ -120,9 +119,6 @@ class Node:
     async def complete(self, owner: str, spec: JobSpec) -> JobSpec:
         await trio.sleep(0)
         return spec
-
-    async def fetch(self, digest: str) -> None:
-        self.images.append(digest)
 
     async def set_frozen(self, container: str, frozen: bool) -> None:
         (self.frozen.add if frozen else self.frozen.discard)(container)

@@ -306,20 +306,13 @@ async def test_site_keeps_old_version_if_next_image_is_missing(autojump_clock: M
         assert "which no node has" in (await gateway.show(KEY)).reason
 
 
-async def test_site_images_are_copied_to_second_node(autojump_clock: MockClock) -> None:
+async def test_controller_requests_copies_of_an_awake_sites_images(autojump_clock: MockClock) -> None:
     async with cluster_of(5, 8) as cluster:
         images = [f"sha256:{letter * 64}" for letter in "ab"]
         spec = msgspec.structs.replace(site().spec, image="app;base", image_digest=";".join(images))
-        gateway, ran = cluster.nodes["n2"].sites, set()
-        for number in range(1, 8):
-            view = await gateway.ensure_awake(msgspec.structs.replace(site(f"b:u:shimoo:{number}"), spec=spec), 30.0)
-            ran.add(view.node)
-            await gateway.sleep(view.key)
+        await cluster.nodes["n2"].sites.ensure_awake(msgspec.structs.replace(site(), spec=spec), 30.0)
         await trio.sleep(1.0)
-        fetched = {name: set(node.images) for name, node in cluster.nodes.items() if node.images}
-        assert set(map(frozenset, fetched.values())) == {frozenset(images)}
-        assert len(fetched) <= 2, "the one that hashing prefers, and for containers on that one the next"
-        assert len(ran | set(fetched)) >= 2
+        assert [set(node.images) for node in cluster.nodes.values() if node.images] == [{spec.image_digest}]
 
 
 async def test_unschedulable_site_is_reported_immediately_and_fixed_by_next_spec(autojump_clock: MockClock) -> None:

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
 import pytest
 import trio
 
@@ -21,6 +20,8 @@ from node.images.errors import ImageError
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.store import ImageStore
+from node.images.transfer import READ_METHOD
+from node.peers.method import BYTES, Method
 from node.store.store import Store
 from tests.node.base.host.folders import import_folder
 from tests.node.images.packing import docker_archive, entry, tar
@@ -168,7 +169,7 @@ async def test_fetch_progress_reports_source_and_percentage(cluster: Cluster, mo
         if next(reads) == 3:
             stalled.set()
             await resume.wait()
-        return await source._transfers._on_read(sender, payload)
+        return await source._transfers._on_read(sender, READ_METHOD.request.decode(payload))
 
     monkeypatch.setitem(cluster.wire.nodes["n1"]._methods, "image.read", slow)
     async with trio.open_nursery() as nursery:
@@ -240,7 +241,7 @@ async def test_content_with_another_name_or_in_use_is_not_deleted(cluster: Clust
 @pytest.mark.parametrize("method", ["objects.sync", "image.read"])
 async def test_malformed_peer_request_is_rejected(method: str, cluster: Cluster) -> None:
     with pytest.raises(PeerRefused, match=r"is not valid|cannot decode"):
-        await cluster.wire.nodes["n1"].call("n2", method, b"\xc1", 1.0)
+        await cluster.wire.nodes["n1"].call("n2", Method(method, BYTES, BYTES), b"\xc1", 1.0)
 
 
 async def test_image_chunk_requested_by_peer_is_capped_in_size(
@@ -248,8 +249,8 @@ async def test_image_chunk_requested_by_peer_is_capped_in_size(
 ) -> None:
     digest = await cluster.put("n1", text="x" * 100_000)
     monkeypatch.setattr("node.images.transfer.READ_BYTES_MAX", 1000)
-    request = msgspec.msgpack.encode((digest, 0, 1 << 40))
-    assert len(await cluster.wire.nodes["n2"].call("n1", "image.read", request, 5.0)) == 1000
+    request = (digest, 0, 1 << 40)
+    assert len(await cluster.wire.nodes["n2"].call("n1", READ_METHOD, request, 5.0)) == 1000
 
 
 async def test_malformed_peer_response_is_ignored(cluster: Cluster) -> None:

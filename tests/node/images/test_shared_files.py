@@ -98,7 +98,7 @@ async def test_fetch_omits_the_files_that_the_receiver_has(
         for name, peers, others in (("n1", wire.join("n1"), ["n2"]), ("n2", wire.join("n2"), ["n1"]))
     ]
     for method in (transfer.FILES_METHOD, transfer.DELTA_METHOD) if holder_is_released else ():
-        del wire.nodes["n1"]._methods[method]
+        del wire.nodes["n1"]._methods[method.name]
     await receiver.store.import_tar("app:1", variant(b"1"))
     patched = LIBRARY[:100_000] + b"patch" + LIBRARY[100_005:]
     digest = (await holder.store.import_tar("app:2", variant(b"2", patched))).digest
