@@ -139,8 +139,8 @@ def deploy_project(
                 each.copy_folders(checked.volumes, validate=False)
         if not plan:
             operate(request(), plan_deployment(first.project, first.owner, body))
-    if not plan and not first.as_json:
-        lab_urls.print_urls_of({deployment.name for deployment in deployments}, first.owner)
+    if not (plan or first.as_json or given["detach"]):
+        lab_urls.print_project_urls(first.project, {deployment.name for deployment in deployments}, first.owner)
 
 
 @contextmanager

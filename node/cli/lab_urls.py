@@ -37,13 +37,16 @@ def print_urls(service: dict[str, Any]) -> None:
             print(f"{name} is behind the ingress. Try: curl -k --connect-to ::{addresses[HTTPS]} {url}")
 
 
-def print_urls_of(names: set[str], owner: str | None) -> None:
-    """Print the URLs of several services in a lab. Names of services that ran once as jobs are skipped."""
+def print_project_urls(project: str, names: set[str], owner: str | None) -> None:
+    """Print the URLs of a project's services in a lab. If `project` is empty, `names` selects the services."""
     if not _has_relay():
         return
-    for service in connect.agents().get("/v1/services", owner=owner).json():
-        if service["name"] in names:
-            print_urls(service)
+    agents = connect.agents()
+    owner = owner or agents.get_identity().json()["user"]
+    for service in agents.get("/v1/services", owner=owner).json():
+        is_selected = service.get("project") == project if project else service["name"] in names
+        if is_selected:  # The list can lag behind the service's controller.
+            print_urls(agents.get_service(service["name"], owner=owner).json())
 
 
 def _node_port(published: str) -> str:
