@@ -149,8 +149,7 @@ class Gossip:
         if nonce is None:
             return self._take_effects()
         try:
-            _, content = self._decrypt(core.stream_decryptor, data, FRAME_BYTES_MAX, nonce)
-            frame = wire.decode_frame(content)
+            frame = self._decode_reply(data, nonce)
             owner = self._prober if self._prober.owns_stream(stream_id) else self._anti_entropy
             owner.on_stream_reply(stream_id, frame)
         except BadPacket:
@@ -329,13 +328,27 @@ class Gossip:
         core.starved_until_s = core.now_s + STARVED_S
         core.health.change(1 + int(lag_s / core.config.probe_interval_s))
 
-    def _decrypt(self, decryptor: Decryptor, data: bytes, bytes_max: int, context: bytes = b"") -> tuple[bytes, bytes]:
+    def _decrypt(self, decryptor: Decryptor, data: bytes, bytes_max: int) -> tuple[bytes, bytes]:
         if len(data) > bytes_max:
             raise BadPacket("too-long", f"{len(data)} bytes")
-        version, session, content = decryptor.decrypt(data, context)
+        version, session, content = decryptor.decrypt(data, b"")
+        self._check_version(version)
+        return session, content
+
+    def _decode_reply(self, data: bytes, nonce: bytes) -> wire.Frame:
+        if len(data) > FRAME_BYTES_MAX:
+            raise BadPacket("too-long", f"{len(data)} bytes")
+        version, _, content = self._core.stream_decryptor.decrypt(data, nonce)
+        frame = wire.decode_frame(content)
+        if isinstance(frame, wire.Differences) and not self._membership.accepts(frame.me):
+            # Releases up to 0.4 reply to a former member in their own version. Only their identity is of use.
+            return wire.Differences(frame.me, frame.count, (), ())
+        self._check_version(version)
+        return frame
+
+    def _check_version(self, version: int) -> None:
         if version != GREETING_PROTOCOL and not self._core.supports(version, version):
             raise BadPacket("version", f"this node does not support version {version}")
-        return session, content
 
     def _take_effects(self) -> list[Effect]:
         effects = self._core.effects
