@@ -39,6 +39,10 @@ class Change(NamedTuple):
     decide: Callable[[], Record | None]
     reads_kind: bool = False
 
+    def only_if(self, condition: Callable[[], bool]) -> Change:
+        """Return a change that is skipped unless a condition holds within the transaction."""
+        return self._replace(decide=lambda: self.decide() if condition() else None)
+
 
 class Scan(NamedTuple):
     """Read the records of one kind from a quorum. The result may omit those that an earlier scan has returned."""

@@ -30,21 +30,34 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
     return sorted(settings, key=rank)
 
 
+def checked(kind: str, name: str, fields: dict[str, Any]) -> object:
+    """Parse a setting, and run the checks that need no cluster. Raises InvalidValue with the setting's name."""
+    from node.api.schema.setting_fields import KINDS, setting
+    from node.volumes.quotas import VolumeQuota
+    from scheduler.model.errors import InvalidSpec
+    from scheduler.model.settings import check_setting
+
+    if kind not in KINDS:
+        raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
+    try:
+        value = setting(kind, fields)
+        if not isinstance(value, VolumeQuota):
+            check_setting(f"{kind}/{name}", value)
+    except (InvalidSpec, InvalidValue) as error:
+        raise InvalidValue(f"{kind}/{name}: {error.field}", error.value, error.expected) from None
+    return value
+
+
 def changes(settings: Named, existing: Named) -> Iterator[tuple[tuple[str, str], dict[str, Any]]]:
     """Yield the settings that differ from the existing ones, in the order for writing. Raises InvalidValue."""
     from node.api.schema.setting_fields import setting
-    from scheduler.model.errors import InvalidSpec
-    from scheduler.model.settings import check_setting
     from scheduler.settings.store import ENTRIES_MAX
 
     if len({*settings, *existing}) > ENTRIES_MAX:
         raise InvalidValue("settings", len({*settings, *existing}), f"A cluster can have at most {ENTRIES_MAX:,}.")
     for kind, name in in_order(settings):
         fields = dict(settings[kind, name])
-        try:
-            check_setting(f"{kind}/{name}", value := setting(kind, fields))  # type: ignore[arg-type]
-        except (InvalidSpec, InvalidValue) as error:
-            raise InvalidValue(f"{kind}/{name}: {error.field}", error.value, error.expected) from None
+        value = checked(kind, name, fields)
         if (kind, name) not in existing or setting(kind, dict(existing[kind, name])) != value:
             yield (kind, name), fields
 

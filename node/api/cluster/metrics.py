@@ -90,6 +90,9 @@ class NodeCollector:
         states = Counter(node_documents.host_states(self._services).values())
         help_text = "Number of nodes by state, as seen by this node."
         yield _labelled_gauge("state", "members", help_text, {state: states[state] for state in node_documents.STATES})
+        if self._services.store is not None:
+            help_text = "Cluster objects that this node cannot decode or apply. Its log names them."
+            yield _gauge("unusable_objects", help_text, len(self._services.store.cache.unusable))
 
     def _high_availability(self) -> Iterator[Metric]:
         if self._services.protection is None:

@@ -91,6 +91,8 @@ async def patch(context: RequestContext) -> Any:
         return {field: each for field, each in (old | body).items() if each is not None}
 
     merge = partial(_set, context, merged)
+    if context.services.store is not None and context.services.store.has_quorum_writes:
+        return await merge()
     # Without high availability, a transaction is atomic only on one node.
     with suppress(PeerUnreachable):
         return await at_leader(context, merge)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -24,7 +25,7 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
     unknown = next((field for field in body if field not in known), None)
     if unknown is not None:
         raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {', '.join(known)}.")
-    if "constraints" in body:
+    if isinstance(body.get("constraints"), Iterable):  # The conversion below refuses other types.
         parsed = (parse_constraints(str(each), NODE_LIST_LENGTH_MAX) for each in body["constraints"])
         body = body | {"constraints": [one for each in parsed for one in each]}
     try:

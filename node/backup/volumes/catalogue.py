@@ -107,30 +107,42 @@ class BackupCatalogue:
 
     async def set_policy(self, key: str, volume_id: str, changes: dict[str, object]) -> None:
         """Create a volume's policy with a new repository, or change some of its fields."""
-        owner, name = key.partition("/")[0], secrets.token_hex(16)
-        if (current := self.policies.get(key)) is None:
-            if sum(each.startswith(f"{owner}/") for each, _ in self.policies.items()) >= VOLUMES_PER_OWNER_MAX:
-                raise Conflict(f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Delete some first.")
-            await self._credentials.put(PASSWORDS, name, secrets.token_hex(32).encode())
-        default = current or BackupPolicy(
-            repository=name, volume_id="", every_s=3600, keep="24h,7d,4w", since_unix_s=0,
-            s3_url=self.storage.get("default") or "",
-        )  # fmt: skip
+        repository = secrets.token_hex(16)
         changes = {**changes, "volume_id": volume_id, "since_unix_s": time.time()}
-        await self.policies.update(key, lambda old: msgspec.structs.replace(old or default, **changes))
+        password = self._credentials.change(PASSWORDS, repository, secrets.token_hex(32).encode())
+
+        def changed(old: BackupPolicy | None) -> BackupPolicy:
+            return msgspec.structs.replace(old or self._new_policy(key, repository), **changes)
+
+        await self._registry.store.commit(
+            self.policies.change(key, changed, reads_kind=True),
+            password.only_if(lambda: self.policies.get(key) is None),
+        )
+
+    def _new_policy(self, key: str, repository: str) -> BackupPolicy:
+        owner = key.partition("/")[0]
+        if sum(other.startswith(f"{owner}/") for other, _ in self.policies.items()) >= VOLUMES_PER_OWNER_MAX:
+            raise Conflict(f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Delete some first.")
+        s3_url = self.storage.get("default") or ""
+        return BackupPolicy(
+            repository=repository, volume_id="", every_s=3600, keep="24h,7d,4w", since_unix_s=0, s3_url=s3_url
+        )
 
     async def set_storage(self, url: str, key_id: str, secret: str) -> None:
         """Choose the bucket for new repositories. The keys of earlier buckets remain for their repositories."""
+        changes = [self.storage.change("default", lambda _: url or None)]
         if url:
-            await self._credentials.put(S3_KEYS, url, msgspec.json.encode((key_id, secret)))
-        await self.storage.update("default", lambda _: url or None)
+            changes.append(self._credentials.change(S3_KEYS, url, msgspec.json.encode((key_id, secret))))
+        await self._registry.store.commit(*changes)
 
     async def remove(self, key: str) -> None:
         """Delete a policy, its password, and its repository on every reachable host."""
         policy = self.require(key)
-        await self.policies.update(key, lambda _: None)
-        self.statuses.offer_soon(policy.repository, None)
-        await self._credentials.remove(PASSWORDS, policy.repository)
+        await self._registry.store.commit(
+            self.policies.change(key, lambda _: None),
+            self.statuses.change(policy.repository, lambda _: None),
+            self._credentials.change(PASSWORDS, policy.repository, None),
+        )
 
         async def destroy(node: str) -> None:
             try:

@@ -147,6 +147,8 @@ def load_settings(file: Any) -> None:
         raise CommandError(f"{expected} The file {str(error).removesuffix('.')}.") from None
     except (ValueError, KeyError, TypeError):
         raise CommandError(expected) from None
+    for (kind, name), fields in named.items():  # An invalid entry must not leave the file half applied.
+        settings_writer.checked(kind, name, fields)
     agents = connect.agents()
     for kind, name in settings_writer.in_order(named):
         agents.put(f"/v1/settings/{_path(f'{kind}/{name}')}", named[kind, name])

@@ -113,7 +113,7 @@ def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
     if verb == "delete" and kind in ("account", "user"):
         _require_no_jobs(agent, command)
     for each in changes:
-        if _send(agent, each) and not quiet:
+        if _send(agent, each, command.tree) and not quiet:
             # A deletion also modifies the settings that refer to the deleted entry.
             action = "modify" if verb == "delete" and each.fields is not None else verb
             print(f" {action.capitalize()} {each.kind} {each.name}")
@@ -146,11 +146,19 @@ def _warn_about_unknown_gres(agent: AgentClient, command: Command) -> None:
             )
 
 
-def _send(agent: AgentClient, each: Change) -> bool:
+def _changed_fields(old: Fields, new: Fields) -> Fields:
+    """Return the fields that differ, with None for a removed one. The others would undo a concurrent command."""
+    return {field: new.get(field) for field in old | new if old.get(field) != new.get(field)}
+
+
+def _send(agent: AgentClient, each: Change, tree: AccountTree) -> bool:
     """Make a change, and return whether it was made."""
     path = f"/v1/settings/{each.kind}/{quote(each.name, safe=':*')}"
     try:
-        agent.request("DELETE" if each.fields is None else "PUT", path, each.fields)
+        if each.fields is None:
+            agent.request("DELETE", path)
+        else:
+            agent.request("PATCH", path, _changed_fields(tree.fields(each.kind, each.name), each.fields))
     except ApiProblem as problem:
         if not each.is_optional or problem.code not in ("not-permitted", "version-too-low", "invalid-value"):
             raise

@@ -278,14 +278,14 @@ def _update_partition(name: str, given: dict[str, str]) -> int:
     if current is None:
         print("Invalid partition name specified", file=sys.stderr)
         return 1
-    body = {field: value for field, value in current.items() if field not in ("kind", "name")}
+    body: dict[str, object] = {}
     if "state" in given:
         body["open"] = given["state"].upper() == "UP"
     if "maxtime" in given:
         body["time_limit_max_s"] = parse_time(given["maxtime"])
     if "default" in given:
         body["default"] = given["default"].upper() == "YES"
-    agent.request("PUT", f"/v1/settings/partition/{name}", body)
+    agent.request("PATCH", f"/v1/settings/partition/{name}", body)
     return 0
 
 

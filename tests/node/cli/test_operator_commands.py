@@ -178,6 +178,14 @@ def test_submit_sends_account_partition_licences_and_extras(fofoca: Callable[...
     assert fofoca("submit", "--licence", "a:b", "--", "x").code == 2
 
 
+@pytest.mark.parametrize("invalid", ['"kind": "nonsense"', '"kind": "partition", "constraints": 5'])
+def test_settings_load_changes_nothing_if_an_entry_is_invalid(invalid, agent, fofoca, tmp_path):
+    path = tmp_path / "settings.json"
+    path.write_text(f'[{{"kind": "user", "name": "ana"}}, {{"name": "gpu", {invalid}}}]')
+    assert fofoca("settings", "load", str(path)).code == 2
+    assert agent.requests == []
+
+
 def test_settings_load_sets_each_entry(agent, fofoca, tmp_path):
     path = tmp_path / "settings.json"
     path.write_text('[{"kind": "partition", "name": "gpu", "constraints": ["gpu"]}, {"kind": "user", "name": "ana"}]')

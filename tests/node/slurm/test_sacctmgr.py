@@ -31,6 +31,11 @@ def store(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
             entries = [document(each.name, each.value) for each in settings.entries() if each.value is not None]
             return entries if path.startswith("/v1/settings") else []
         name = path.removeprefix("/v1/settings/")
+        if method == "PATCH":
+            stored = settings.entry(name)
+            old = document(name, stored.value) if stored and stored.value else {}
+            merged = old | body | {"kind": None, "name": None}
+            body = {field: content for field, content in merged.items() if content is not None}
         value: AnySetting | None = None if body is None else setting(name.partition("/")[0], body)
         entry = settings.new_entry(name, value, 1, 1.0)
         check_references(settings, name, value)
@@ -177,3 +182,14 @@ def test_limit_on_a_gres_that_no_node_has_prints_a_warning(
         f"The nodes have gres/gpu, gres/gpu:a100. To remove the limit, set {each}=-1."
         for each in unknown
     ]
+
+
+def test_concurrent_commands_keep_each_others_fields(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = AgentClient().get("/v1/settings")
+    with monkeypatch.context() as patch:
+        patch.setattr(AgentClient, "get", lambda self, path: before)
+        assert run("modify account lab set GrpJobs=3") == 0
+        assert run("modify account lab set Fairshare=7") == 0
+    assert show(capsys, "account lab format=GrpJobs,Fairshare") == ["3|7"]

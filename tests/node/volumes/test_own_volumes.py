@@ -168,7 +168,7 @@ async def test_only_accepted_requests_create_volumes(tmp_path: Path) -> None:
         nameless = replace(SPEC, files=Files(volumes=(Volume(name=PERSONAL_VOLUMES_ROOT, target="/data"),)))
         with pytest.raises(InvalidValue, match=r"\[1\]"):
             await home.submit_all("ana", [using("listed"), nameless])
-        assert book.entries() == []
+        assert book.table.entries() == []
         await home.submit("ana", using("job"))
         await home.submit_all("ana", [using("listed"), using("listed", "job")])
         await home.deploy(service())
@@ -188,7 +188,7 @@ async def test_dry_runs_apply_the_same_limits_as_real_requests(tmp_path: Path) -
                 await request("bo", using("one"))
         with pytest.raises(Busy, match="the limit is 200"):
             await home.submit_all("ana", [using("one"), using("two")])
-        assert len(book.entries()) == VOLUMES_PER_OWNER_MAX - 1
+        assert len(book.table.entries()) == VOLUMES_PER_OWNER_MAX - 1
 
 
 async def test_forecast_accepts_secrets_and_configs(tmp_path: Path) -> None:
@@ -201,7 +201,7 @@ async def test_multi_node_job_with_a_user_volume_is_refused_and_creates_no_volum
     async with home_with_volumes(tmp_path) as (home, book):
         with pytest.raises(InvalidSpec, match="stored on one node"):
             await home.submit("ana", replace(using("shared"), gang=Gang(nodes=2)))
-        assert book.entries() == []
+        assert book.table.entries() == []
 
 
 async def test_forecast_reports_a_missing_volume_and_an_exceeded_quota(tmp_path: Path) -> None:
