@@ -55,6 +55,20 @@ def shrink(broken: WorldResult, runs_max: int = RUNS_MAX) -> Shrunk:
     return Shrunk(result, search.guarantee, _steps(broken.plan), search.runs)
 
 
+def remove_chunks(items: Callable[[], Sequence[T]], try_keeping: Callable[[list[T]], bool]) -> None:
+    """Remove chunks of items, halving the chunk size after each pass.
+
+    `items` returns the current items. `try_keeping` returns whether it has replaced them with the given ones.
+    """
+    chunk_size = max(len(items()), 1)
+    while chunk_size:
+        at = 0
+        while at < len(current := items()):
+            if not try_keeping([*current[:at], *current[at + chunk_size :]]):
+                at += chunk_size
+        chunk_size //= 2
+
+
 class _Search:
     """Holds the smallest failing plan so far. A candidate replaces it if it violates the same guarantee."""
 
@@ -88,14 +102,7 @@ class _Search:
         return False
 
     def _remove_chunks(self, parts: Callable[[Plan], Sequence[T]], keep: Callable[[Plan, list[T]], Plan]) -> None:
-        """Remove chunks of items, halving the chunk size after each pass."""
-        chunk_size = max(len(parts(self.plan)), 1)
-        while chunk_size:
-            at = 0
-            while at < len(current := parts(self.plan)):
-                if not self._try_plan(keep(self.plan, [*current[:at], *current[at + chunk_size :]])):
-                    at += chunk_size
-            chunk_size //= 2
+        remove_chunks(lambda: parts(self.plan), lambda remaining: self._try_plan(keep(self.plan, remaining)))
 
     def _simplify(self, candidates: Callable[[Plan], Iterator[Plan]]) -> None:
         """Repeatedly adopt the first simpler plan that still violates the guarantee."""

@@ -40,8 +40,12 @@ def store(name: str, plan: Plan) -> None:
     fields = _as_json(plan)
     for field, default in (("features", _as_json(FaultKinds())), ("config", _as_json(SchedulerConfig()))):
         fields[field] = {key: value for key, value in fields[field].items() if value != default[key]}
+    write_fields(DIRECTORY / f"{name}.json", fields)
+
+
+def write_fields(path: Path, fields: dict[str, Any]) -> None:
     lines = [f"  {json.dumps(field)}: {_format(value)}" for field, value in fields.items()]
-    (DIRECTORY / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 def _format(value: Any) -> str:
