@@ -1,0 +1,218 @@
+"""Checks of where and when containers ran. They share no logic with the scheduler."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from itertools import pairwise
+
+from scheduler.model.job import Operator
+from tests.simulation.checks.registry import Evidence, check, end_of
+from tests.simulation.workload.faults import BROKEN_NODE
+
+START_S_MAX = 15.0
+"""The longest time between the placement of a task and the start of its container."""
+UPDATE = "PATCH /v1/jobs/{id}"
+
+
+def _matches(constraint, labels: dict[str, str]) -> bool:
+    if constraint.label not in ("node", "rack", "ssd"):
+        return True
+    value = labels.get(constraint.label)
+    results = {
+        Operator.IN: value in constraint.values,
+        Operator.NOT_IN: value not in constraint.values,
+        Operator.EXISTS: value is not None,
+        Operator.ABSENT: value is None,
+    }
+    return results.get(constraint.operator, True)
+
+
+def _selectors(run) -> set[str]:
+    spec = run.allocation.spec
+    return {f"name:{spec.name}", *(f"label:{label}" for label in spec.placement.labels)}
+
+
+def _neighbours(evidence: Evidence, run) -> list:
+    return [other for other in evidence.running(run.started_unix_s) if other.host == run.host and other is not run]
+
+
+def _idle_hosts(evidence: Evidence, run, since_unix_s: float) -> list[str]:
+    """Return the other hosts that certainly could have run a container, because they were idle and its equal."""
+    spec = run.allocation.spec
+    is_free_to_move = all(constraint.soft for constraint in spec.constraints) and not spec.request.extra
+    has_own_rules = spec.placement != type(spec.placement)() or spec.files.volumes or spec.deploy.volumes or spec.gang
+    if not is_free_to_move or has_own_rules or not evidence.has_uniform_nodes(run.started_unix_s):
+        return []
+    busy = {
+        other.host
+        for other in evidence.all_runs
+        if other.started_unix_s < run.started_unix_s + 3 and end_of(other) > since_unix_s - 3
+    }
+    cpus = evidence.machines[run.host].cpus
+    return [name for name, machine in evidence.machines.items() if name not in busy and machine.cpus >= cpus]
+
+
+@check
+def tasks_obey_placement_rules(evidence: Evidence):
+    for run in evidence.runs:
+        spec = run.allocation.spec
+        neighbours = _neighbours(evidence, run)
+        broken = []
+        for constraint in spec.constraints:
+            is_met = any(_matches(choice, evidence.labels(run.host)) for choice in constraint.alternatives)
+            if not is_met and not constraint.soft:
+                broken.append(str(constraint))
+        if 0 < spec.placement.per_node <= sum(other.job == run.job for other in neighbours):
+            broken.append("--per-node")
+        earlier = [other for other in neighbours if other.started_unix_s < run.started_unix_s - START_S_MAX]
+        is_calm = evidence.is_calm(run.started_unix_s, run.started_unix_s)
+        if is_calm and any(_selectors(other).intersection(spec.placement.apart) for other in earlier):
+            broken.append("--apart")
+        if spec.gang is not None:
+            nodes = set(run.allocation.gang_nodes)
+            if not nodes.issuperset(spec.gang.including):
+                broken.append("--include-node")
+            domains = {evidence.labels(node).get(spec.gang.within) for node in nodes}
+            if len(domains) > max(1, spec.gang.domains_max) and not spec.gang.within_wait_s:
+                broken.append("--within")
+        for rule in broken:
+            yield run.started_unix_s, f"{run.name} on {run.host} violates {rule}"
+
+
+@check
+def nodes_stay_within_capacity(evidence: Evidence):
+    resized = evidence.history.jobs_affected_by(UPDATE)
+    may_freeze = any("'freeze'" in str(exchange.request.body) for exchange in evidence.history.exchanges)
+    has_fixed_cpu = "resources.overcommit" not in evidence.plan.config and not may_freeze
+    for run in evidence.runs:
+        # Other containers can be sleeping sites, which hold no resources.
+        counted = [
+            other
+            for other in (run, *_neighbours(evidence, run))
+            if other.job not in resized and (other.job in evidence.submissions or other.allocation.spec.service)
+        ]
+        machine = evidence.machines[run.host]
+        capacity = {"gpu": machine.gpus}
+        if has_fixed_cpu:
+            capacity |= {"cpu": 1000 * machine.cpus, "memory": machine.memory_bytes}
+            is_shared = len({other.job for other in counted}) > 1
+            if is_shared and any(other.allocation.spec.queueing.exclusive for other in counted):
+                yield run.started_unix_s, f"{run.name} shares {run.host} despite --exclusive"
+        for dimension, available in capacity.items():
+            needed = sum(other.allocation.spec.request.get(dimension) for other in counted)
+            if needed > available:
+                yield run.started_unix_s, f"with {run.name}, {run.host} runs {needed} of {available} {dimension}"
+
+
+@check
+def closed_nodes_start_nothing(evidence: Evidence):
+    openings = evidence.history.unrefused("POST .*(uncordon|accepting|drains)")
+    for closing in evidence.history.successes("POST /v1/nodes/{name}/(cordon|drain)"):
+        later = [opening.sent_unix_s for opening in openings if opening.received_unix_s >= closing.sent_unix_s]
+        for run in evidence.all_runs:
+            is_closed = closing.received_unix_s + START_S_MAX < run.started_unix_s < min(later, default=0)
+            was_delayed = not evidence.is_calm(closing.sent_unix_s, closing.received_unix_s + START_S_MAX)
+            if run.host == closing.request.arguments[0] and is_closed and not was_delayed:
+                yield run.started_unix_s, f"{run.name} starts after {closing}"
+
+
+@check
+def tasks_do_not_run_twice_at_once(evidence: Evidence):
+    for run in evidence.runs:
+        if not run.allocation.single:
+            continue
+        for other in evidence.running(run.started_unix_s):
+            if other is not run and (other.job, other.index) == (run.job, run.index):
+                yield run.started_unix_s, f"{run.name} starts while {other.name} runs on {other.host}"
+
+
+@check
+def jobs_wait_for_their_conditions(evidence: Evidence):
+    changed = evidence.history.jobs_affected_by(f"{UPDATE}|POST .*/release")
+    for job, submission in evidence.submissions.items():
+        body = submission.request.body
+        runs = evidence.runs_of[job]
+        if job in changed or not runs or not isinstance(body, dict) or "key" in submission.request.query:
+            continue
+        queueing = body.get("queueing", {})
+        start_unix_s = min(run.started_unix_s for run in runs)
+        if queueing.get("hold") or start_unix_s < queueing.get("begin_unix_s", 0) - 0.01:
+            yield start_unix_s, f"job {job} starts despite {queueing}"
+        for dependency in queueing.get("after", ()):
+            ended = [run for run in evidence.runs_of[dependency["job"]] if end_of(run) <= start_unix_s]
+            has_succeeded = any(run.exit and run.exit.exit_code == 0 for run in ended)
+            if dependency["kind"] == "afterok" and not has_succeeded and not queueing.get("after_any"):
+                yield start_unix_s, f"job {job} starts before {dependency}"
+        throttle = re.search(r"%(\d+)", body.get("array", ""))
+        was_stopped = job in evidence.history.jobs_affected_by("(DELETE|POST) /v1/jobs/{id}.*")
+        if throttle and evidence.is_calm() and not was_stopped and body.get("kind") != "service":
+            for run in runs:
+                if sum(other.job == job for other in evidence.running(run.started_unix_s)) > int(throttle[1]):
+                    yield run.started_unix_s, f"{run.name} exceeds the limit of the array {body['array']}"
+
+
+def _undisturbed_replicas(evidence: Evidence):
+    """Yield the containers of each healthy service none of whose instances of this version has stopped."""
+    for exchange, runs in evidence.healthy_services():
+        unix_s = exchange.received_unix_s
+        if len(runs) < 2 or not evidence.is_calm(0, unix_s) or not evidence.has_uniform_nodes(unix_s):
+            continue
+        member = runs[0].allocation.spec.service
+        started = [
+            run for run in evidence.runs if run.allocation.spec.service == member and run.started_unix_s < unix_s
+        ]
+        if len(started) == len(runs):
+            yield runs
+
+
+@check
+def replicas_obey_mandatory_spread(evidence: Evidence):
+    is_constrained = any("'constraints'" in str(exchange.request.body) for exchange in evidence.history.exchanges)
+    for runs in _undisturbed_replicas(evidence):
+        spec = runs[0].allocation.spec
+        fits_everywhere = spec.request.cpu_milli <= 1000 and not (spec.request.extra or spec.files.volumes)
+        if spec.placement.spread and fits_everywhere and not is_constrained and not spec.deploy.is_global:
+            counts = Counter({evidence.labels(host)[spec.placement.spread]: 0 for host in evidence.plan.machines})
+            counts.update(evidence.labels(run.host)[spec.placement.spread] for run in runs)
+            if max(counts.values()) - min(counts.values()) > 1:
+                yield runs[-1].started_unix_s, f"{spec.name} has --spread {spec.placement.spread}, but {dict(counts)}"
+
+
+@check
+def replicas_prefer_different_nodes(evidence: Evidence):
+    for runs in _undisturbed_replicas(evidence):
+        last = max(runs, key=lambda run: run.started_unix_s)
+        idle = [host for host in _idle_hosts(evidence, last, last.started_unix_s) if host in evidence.plan.machines]
+        if len(idle) > 1 and len({run.host for run in runs}) == 1:
+            yield last.started_unix_s, f"all of {last.allocation.spec.name} runs on {last.host}, while {idle} are idle"
+
+
+@check
+def retries_prefer_another_node(evidence: Evidence):
+    for job in evidence.submissions:
+        runs = sorted(evidence.runs_of[job], key=lambda run: (run.index, run.attempt))
+        for first, second in pairwise(runs):
+            is_retry = second.allocation and second.allocation.spec.retries and first.index == second.index
+            if not is_retry or first.attempt != 1 or not first.exit or first.exit.exit_code != 3:
+                continue
+            idle = _idle_hosts(evidence, second, end_of(first))
+            if first.host == second.host and idle and evidence.is_calm():
+                yield second.started_unix_s, f"{second.name} is retried on {second.host}, while {idle} are idle"
+
+
+@check
+def broken_node_fails_no_task(evidence: Evidence):
+    broken = {outage.fault.nodes[0] for outage in evidence.history.outages if outage.fault.kind == BROKEN_NODE}
+    if len(broken) != 1 or evidence.history.faults_between() != {BROKEN_NODE}:
+        return
+    plain_fields = {"image", "argv", "name", "cpu_milli", "array", "on_lost", "attempts_max", "retries"}
+    for exchange in evidence.history.successes("GET /v1/jobs/{id}"):
+        submission = evidence.submissions.get(exchange.document["id"])
+        body = submission.request.body if submission else None
+        is_plain = isinstance(body, dict) and body.keys() <= plain_fields and 0 < body.get("cpu_milli", 0) <= 1000
+        if not is_plain or body["argv"][0] != "sleep" or not evidence.has_uniform_nodes(exchange.sent_unix_s):
+            continue
+        for task in exchange.document["tasks"]:
+            if task["state"] == "failed" and "mount failed" in str(task["result"]):
+                yield exchange.sent_unix_s, f"{exchange.document['id']}.{task['index']} failed: {task['reason']}"

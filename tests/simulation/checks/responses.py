@@ -1,0 +1,144 @@
+"""Checks of the agents' health, and of responses against permissions and the real state of the hosts."""
+
+from __future__ import annotations
+
+from tests.simulation.checks.registry import Evidence, check, end_of
+from tests.simulation.workload.faults import KEY_ROTATION, POWER_CUT
+from tests.simulation.workload.history import NO_RESPONSE
+from tests.simulation.workload.plan import USERS
+
+STALE_S_MAX = 20.0
+DETECTION_S_MAX = 40.0
+
+
+@check
+def agents_do_not_crash(evidence: Evidence):
+    for crash in evidence.cluster.crashes:
+        yield crash.unix_s, f"{crash.host}: {crash.error}\n{crash.traceback}"
+
+
+@check
+def no_internal_error(evidence: Evidence):
+    for line in evidence.cluster.errors():
+        yield line.unix_s, f"{line.host}: {line.traceback.strip().splitlines()[-1]}\n{line.message}\n{line.traceback}"
+    for exchange in evidence.history.exchanges:
+        if exchange.status == 500:
+            yield exchange.received_unix_s, str(exchange)
+
+
+@check
+def healthy_cluster_responds(evidence: Evidence):
+    for exchange in evidence.history.exchanges:
+        is_unanswered = exchange.status == NO_RESPONSE and exchange.document is not None
+        is_stream = exchange.request.query.get("follow") == "1"
+        if is_unanswered and not is_stream and evidence.is_calm(0, exchange.received_unix_s):
+            yield exchange.sent_unix_s, str(exchange)
+
+
+@check
+def users_access_only_their_own(evidence: Evidence):
+    for exchange in evidence.history.successes(".*"):
+        request = exchange.request
+        if request.user not in USERS:
+            continue
+        documents = exchange.document if isinstance(exchange.document, list) else [exchange.document]
+        owners = {document.get("owner") for document in documents if isinstance(document, dict)}
+        if "/v1/jobs/{id}" in request.route:
+            submission = evidence.submissions.get(int(request.arguments[0]))
+            if submission is not None and not submission.request.route.endswith("rerun"):
+                owners.add(submission.request.user)
+        if owners - {request.user, None, ""}:
+            yield exchange.sent_unix_s, str(exchange)
+
+
+@check
+def job_ids_are_not_reused(evidence: Evidence):
+    for exchange in evidence.history.exchanges:
+        has_key = "key" in exchange.request.query or "key" in (exchange.request.body or ())
+        if not has_key and any(evidence.submissions[job] is not exchange for job in exchange.job_ids):
+            yield exchange.sent_unix_s, str(exchange)
+
+
+@check
+def pending_jobs_have_reasons(evidence: Evidence):
+    for exchange in evidence.history.successes("GET /v1/jobs/{id}/explain"):
+        if exchange.document["state"] == "pending" and not exchange.document["summary"]:
+            yield exchange.sent_unix_s, str(exchange)
+
+
+@check
+def nodes_show_their_own_address(evidence: Evidence):
+    for exchange in evidence.history.successes("GET /v1/nodes"):
+        for node in exchange.document:
+            address = evidence.cluster.hosts[node["name"]].address
+            if node["address"] and node["address"].rpartition(":")[0] != address:
+                yield exchange.sent_unix_s, f"{node['name']} has the address {address}, but shows {node['address']}"
+
+
+@check
+def dead_hosts_are_not_alive(evidence: Evidence):
+    for outage in evidence.history.outages:
+        end_unix_s = outage.start_unix_s + outage.fault.lasts_s + 0.5
+        others = [other for other in evidence.history.outages if other is not outage]
+        is_alone = all(other.end_unix_s < outage.start_unix_s or other.start_unix_s > end_unix_s for other in others)
+        if outage.fault.kind not in (POWER_CUT, "host replacement") or not is_alone:
+            continue
+        for exchange in evidence.history.successes("GET /v1/(nodes|members)"):
+            if outage.start_unix_s + DETECTION_S_MAX < exchange.received_unix_s <= min(end_unix_s, outage.end_unix_s):
+                for node in exchange.document:
+                    if node["name"] in outage.fault.nodes and node["state"] == "alive":
+                        yield exchange.sent_unix_s, f"{exchange.request.path} shows {node['name']} as alive"
+
+
+def _reported_tasks(evidence: Evidence):
+    """Yield each reported task with its response and the containers that it had by then."""
+    for exchange in evidence.history.successes("GET /v1/jobs/{id}"):
+        runs = [
+            run for run in evidence.runs_of[exchange.document["id"]] if run.started_unix_s <= exchange.received_unix_s
+        ]
+        for task in exchange.document["tasks"]:
+            yield exchange, task, [run for run in runs if run.index == task["index"]]
+
+
+@check
+def task_states_are_true(evidence: Evidence):
+    for exchange, task, runs in _reported_tasks(evidence):
+        attempts = [run for run in runs if (run.attempt, run.host) == (task["attempt"], task["node"])]
+        exit_codes = [run.exit.exit_code for run in attempts if run.exit is not None]
+        name = f"{exchange.document['id']}.{task['index']}.{task['attempt']} on {task['node']}"
+        unix_s = exchange.sent_unix_s
+        if task["state"] == "succeeded" and 0 not in exit_codes and not exchange.document["asked"].get("nodes"):
+            yield unix_s, f"{name} is reported as succeeded, but its exit codes are {exit_codes}"
+        if task["state"] == "failed" and exit_codes and task["exit_code"] not in (None, *exit_codes):
+            yield unix_s, f"{name} is reported with the exit code {task['exit_code']} instead of {exit_codes}"
+        has_ended = attempts and all(end_of(run) < unix_s - STALE_S_MAX for run in attempts)
+        if task["state"] == "running" and has_ended and evidence.is_calm(unix_s - STALE_S_MAX, unix_s):
+            yield unix_s, f"{name} is reported as running, but its container has exited"
+
+
+@check
+def usage_is_true(evidence: Evidence):
+    """Compare the final usage of each job with the run time of its containers."""
+    reports = evidence.history.successes("GET /v1/usage")
+    if not reports or reports[-1].request.query != {"by": "job"} or not evidence.is_calm():
+        return
+    suspended = evidence.history.jobs_affected_by("POST /v1/jobs/{id}/suspend")
+    may_freeze = any("'freeze'" in str(exchange.request.body) for exchange in evidence.history.exchanges)
+    rows = reports[-1].document
+    for job in {row["job"] for row in rows} & evidence.submissions.keys() - suspended:
+        runs = evidence.runs_of[job]
+        real_s = sum(end_of(run) - run.started_unix_s for run in runs)
+        reported_s = sum(row["run_ms"] for row in rows if row["job"] == job) / 1000
+        margin_s = 1 + 0.2 * len(runs)
+        if reported_s > real_s + margin_s or (reported_s < real_s - margin_s and not may_freeze):
+            yield reports[-1].sent_unix_s, f"job {job} ran for {real_s:.1f} s, but its usage is {reported_s:.1f} s"
+
+
+@check
+def key_rotation_breaks_no_operation(evidence: Evidence):
+    if KEY_ROTATION not in evidence.history.faults_between():
+        return
+    for exchange in evidence.history.successes("GET /v1/operations"):
+        for operation in exchange.document:
+            if "cluster key" in str(operation["error"]):
+                yield exchange.sent_unix_s, f"the {operation['kind']} failed: {operation['error']}"

@@ -1,0 +1,121 @@
+"""Run plans on simulated clusters, each in a process of its own."""
+
+from __future__ import annotations
+
+import multiprocessing
+import signal
+import time
+import traceback
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from multiprocessing.connection import Connection, wait
+
+import trio
+from tests.simulation.cluster import Cluster, simulate
+
+from sim.faults.checkers import Violation
+from tests.simulation import statements
+from tests.simulation.checks import ending, objects, placement, responses  # noqa: F401 (they register their checks)
+from tests.simulation.checks.registry import CHECKS, Evidence
+from tests.simulation.workload import faults, thresholds
+from tests.simulation.workload.plan import Fault, Plan, Request
+from tests.simulation.workload.session import WAIT_S_MAX, Session, host_spec
+
+CPU_S_MAX = 120
+SLOW_RESPONSE_S = 1.0
+"""After this time, the next step begins although a request has no response yet."""
+COMPLETES = "simulation_completes"
+
+
+@dataclass
+class Outcome:
+    plan: Plan
+    violations: list[Violation]
+    digest: str = ""
+    cpu_s: float = 0.0
+    trace: list[str] = field(default_factory=list)
+
+
+def run_plans(plans: Iterable[Plan], processes: int = 1, *, traced: bool = False) -> Iterator[Outcome]:
+    """Yield the outcomes as they arrive. A new process keeps caches and thresholds from affecting the next plan."""
+    context = multiprocessing.get_context("fork")
+    running = {}
+
+    def next_outcome() -> Outcome:
+        reader = wait(list(running))[0]
+        process, plan = running.pop(reader)
+        with reader:
+            try:
+                return reader.recv()
+            except EOFError:
+                return Outcome(plan, [Violation(0.0, COMPLETES, f"it was killed, or used {CPU_S_MAX} s of CPU time")])
+            finally:
+                process.join()
+
+    for plan in plans:
+        reader, writer = context.Pipe(duplex=False)
+        process = context.Process(target=_run_child, args=(plan, writer, traced), daemon=True)
+        process.start()
+        writer.close()
+        running[reader] = (process, plan)
+        if len(running) == processes:
+            yield next_outcome()
+    while running:
+        yield next_outcome()
+
+
+def _run_child(plan: Plan, writer: Connection, traced: bool) -> None:
+    signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
+    try:
+        thresholds.apply(plan.thresholds)
+        outcome = simulate(plan.seed, partial(_scenario, plan, traced))
+    except Exception:  # noqa: BLE001 (the parent prints it)
+        outcome = Outcome(plan, [Violation(0.0, COMPLETES, traceback.format_exc())])
+    outcome.cpu_s = time.process_time()
+    statements.save()
+    writer.send(outcome)
+
+
+async def _scenario(plan: Plan, traced: bool, cluster: Cluster) -> Outcome:
+    await cluster.start([host_spec(plan, machine) for machine in plan.machines.values()], ha=plan.ha)
+    session = Session(cluster, plan)
+    await _perform_steps(session)
+    await ending.finish(session)
+    evidence = Evidence(session)
+    for name, check in CHECKS.items():
+        if first := min(check(evidence), default=None):
+            session.history.report(name, first[1], first[0])
+    violations = sorted(session.history.violations, key=lambda violation: violation.at_s)
+    return Outcome(plan, violations, cluster.trace_digest(), trace=_trace(session) if traced else [])
+
+
+async def _perform_steps(session: Session) -> None:
+    async def perform(request: Request, done: trio.Event) -> None:
+        await session.perform(request)
+        done.set()
+
+    async with trio.open_nursery() as nursery:
+        for step in session.plan.steps:
+            await trio.sleep(step.pause_s)
+            if isinstance(step, Fault):
+                nursery.start_soon(faults.inject, session, step)
+                await trio.sleep(0.001)
+                continue
+            done = trio.Event()
+            nursery.start_soon(perform, step, done)
+            with trio.move_on_after(2 * WAIT_S_MAX if step.waits else SLOW_RESPONSE_S):
+                await done.wait()
+
+
+def _trace(session: Session) -> list[str]:
+    history = session.history
+    lines = [(line.unix_s, f"{line.host} {line.message}") for line in session.cluster.logs]
+    lines += [(exchange.sent_unix_s, str(exchange)) for exchange in history.exchanges]
+    for outage in history.outages:
+        lines += [(outage.start_unix_s, f"{outage.fault} begins"), (outage.end_unix_s, f"{outage.fault} ends")]
+    for run in session.cluster.runs():
+        lines.append((run.started_unix_s, f"container {run.name} starts on {run.host}"))
+        if run.ended_unix_s is not None:
+            lines.append((run.ended_unix_s, f"container {run.name} exits with {run.exit and run.exit.exit_code}"))
+    return [f"{unix_s - history.start_unix_s:9.3f}  {text}" for unix_s, text in sorted(lines, key=lambda line: line[0])]

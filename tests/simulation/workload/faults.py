@@ -1,0 +1,124 @@
+"""Inject the faults of a plan. Each function causes one kind of fault, and returns when it has ended."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import trio
+
+from tests.simulation.workload.history import Outage
+from tests.simulation.workload.plan import Fault
+from tests.simulation.workload.session import Session, host_spec, poll
+
+TIME_JUMP = "time jump"
+BROKEN_NODE = "broken node"
+POWER_CUT = "power cut"
+KEY_ROTATION = "key rotation"
+DRAIN = "drain"
+
+
+async def inject(session: Session, fault: Fault) -> None:
+    if session.history.destroyed.intersection(fault.nodes):
+        return
+    outage = Outage(fault, time.time())
+    session.history.outages.append(outage)
+    if fault.kind == TIME_JUMP:
+        session.cluster.jump_wall_clock(fault.lasts_s)
+    else:
+        await FAULTS[fault.kind](session, fault)
+    outage.end_unix_s = time.time()
+
+
+async def _endure(session: Session, fault: Fault) -> None:
+    """Wait for a fault's duration, and then read the cluster's status as an operator would."""
+    await trio.sleep(fault.lasts_s)
+    with trio.move_on_after(3):
+        for collection in ("nodes", "members", "jobs"):
+            await session.items(collection)
+
+
+async def _interrupt(session: Session, fault: Fault, nodes: Sequence[str], method: str) -> None:
+    for name in nodes:
+        getattr(session.cluster.hosts[name], method)()
+    await _endure(session, fault)
+    for name in nodes:
+        session.cluster.hosts[name].start()
+
+
+async def _impair(session: Session, fault: Fault, part: object, **attributes: Any) -> None:
+    originals = {name: getattr(part, name) for name in attributes}
+    if originals == attributes:
+        return
+    for name, value in attributes.items():
+        setattr(part, name, value)
+    await _endure(session, fault)
+    for name, value in originals.items():
+        setattr(part, name, value)
+
+
+async def _partition(session: Session, fault: Fault) -> None:
+    others = [name for name in session.nodes if name not in fault.nodes]
+    session.cluster.network.partition(list(fault.nodes), others)
+    await _endure(session, fault)
+    session.cluster.network.heal()
+
+
+async def _drain(session: Session, fault: Fault) -> None:
+    await session.call("POST /v1/nodes/{name}/drain", fault.nodes[0], deadline_s="3")
+    await _endure(session, fault)
+    await session.call("POST /v1/nodes/{name}/uncordon", fault.nodes[0])
+
+
+async def _rotate_key(session: Session, fault: Fault) -> None:
+    added = await session.call("POST /v1/keys", body={"add": "new"})
+    if not added.succeeded:
+        return
+    used = await session.call("POST /v1/keys", body={"use": added.document["id"]})
+    await trio.sleep(fault.lasts_s / 10)
+    # A host that misses a whole rotation must join again, so a careful operator waits for all hosts.
+    updated = (
+        [node for node in used.document["nodes"] if node["seals"] == added.document["id"]] if used.succeeded else []
+    )
+    if len(updated) == len(session.nodes):
+        await session.call("POST /v1/keys", body={"remove": added.document["nodes"][0]["seals"]})
+
+
+async def _replace_host(session: Session, fault: Fault) -> None:
+    if session.history.destroyed:
+        return  # The cluster may not have restored its redundancy yet.
+    name = fault.nodes[0]
+    session.history.destroyed.add(name)
+    session.cluster.hosts[name].destroy()
+    await _endure(session, fault)
+
+    async def is_removed() -> bool:
+        removal = await session.call("DELETE /v1/nodes/{name}", name)
+        return removal.succeeded or removal.status == 404
+
+    await poll(is_removed, 300)
+    host = session.cluster.add_host(host_spec(session.plan, session.machines[name]))
+    session.machines[host.name] = session.machines[name]
+
+
+def _victim(session: Session, fault: Fault) -> Any:
+    return session.cluster.hosts[fault.nodes[0]]
+
+
+FAULTS = {
+    "agent crash": lambda session, fault: _interrupt(session, fault, fault.nodes, "crash"),
+    "agent stop": lambda session, fault: _interrupt(session, fault, fault.nodes, "stop"),
+    POWER_CUT: lambda session, fault: _interrupt(session, fault, fault.nodes, "power_cut"),
+    "blackout": lambda session, fault: _interrupt(session, fault, session.nodes, "power_cut"),
+    "partition": _partition,
+    "packet loss": lambda session, fault: _impair(session, fault, session.cluster.network, loss=0.2, delay_s=0.05),
+    "connection resets": lambda session, fault: _impair(session, fault, session.cluster.network, reset_rate=0.05),
+    "unknown commits": lambda session, fault: _impair(session, fault, session.cluster.etcd, unknown_outcome_rate=0.2),
+    "slow disk": lambda session, fault: _impair(session, fault, _victim(session, fault).disk, delay_s=1.0),
+    "full disk": lambda session, fault: _impair(session, fault, _victim(session, fault).disk, is_full=True),
+    BROKEN_NODE: lambda session, fault: _impair(session, fault, _victim(session, fault), start_error="mount failed"),
+    DRAIN: _drain,
+    KEY_ROTATION: _rotate_key,
+    "host replacement": _replace_host,
+}

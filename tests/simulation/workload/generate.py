@@ -1,0 +1,103 @@
+"""Generate the plan of a seed."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from tests.simulation.workload import thresholds, vocabulary
+from tests.simulation.workload.bodies import OPTION_FIELDS, Bodies
+from tests.simulation.workload.faults import FAULTS, TIME_JUMP
+from tests.simulation.workload.features import FEATURES, Feature
+from tests.simulation.workload.plan import USERS, Fault, Machine, Plan, Step
+from tests.simulation.workload.requests import CREATORS, SET_SETTING, SETTING_TYPES, USED_ROUTES, Requests
+from tests.simulation.workload.values import Values
+
+DAY_S = 86_400.0
+READS = [route for route in USED_ROUTES if route.startswith("GET")]
+WRITES = [route for route in USED_ROUTES if not route.startswith("GET")]
+
+
+def generate(seed: int) -> Plan:
+    rng = random.Random(seed)
+    count = rng.choices((3, 4, 5, 7), (30, 6, 3, 1))[0]
+    machines = {f"n{number}": _machine(rng) for number in range(1, count + 1)}
+    values = Values(rng, list(machines), USERS[: rng.randint(1, len(USERS))])
+    features = rng.sample(list(FEATURES.values()), rng.choice((1, 2, 2, 3, 4)))
+    return Plan(
+        seed=seed,
+        machines=machines,
+        ha=values.chance(0.4),
+        config=_some_values(values, thresholds.CONFIG, 0.2),
+        thresholds=_some_values(values, thresholds.THRESHOLDS, rng.choice((0, 0.3, 0.8))),
+        steps=tuple(_steps(values, features)),
+    )
+
+
+def _machine(rng: random.Random) -> Machine:
+    labels = {"rack": rng.choice("ab")}
+    if rng.random() < 0.5:
+        labels["ssd"] = "yes"
+    return Machine(cpus=rng.choice((2, 4, 4)), gpus=rng.choice((0, 0, 2)), labels=labels)
+
+
+def _some_values(values: Values, table: Mapping[str, Sequence[Any]], share: float) -> dict[str, Any]:
+    return {name: values.choose(choices) for name, choices in table.items() if values.chance(share)}
+
+
+def _option_fields(values: Values, features: Sequence[Feature]) -> list[str]:
+    chosen = values.rng.sample(OPTION_FIELDS, values.choose((1, 1, 3)))
+    for feature in features:
+        if feature.options:
+            matching = [field for field in OPTION_FIELDS if re.match(feature.options, field)]
+            chosen += values.rng.sample(matching, min(len(matching), values.choose((2, 3, 6))))
+    return [field for field in OPTION_FIELDS if field in chosen]
+
+
+def _route_weights(values: Values, features: Sequence[Feature], routes: Sequence[str], others: float) -> list[float]:
+    """Give each feature a weight of 1, divided unevenly among its routes. All routes share the weight `others`."""
+    weights = dict.fromkeys(routes, others / len(routes))
+    for feature in features:
+        shares = {route: values.choose((0.1, 1, 2)) for route in routes if re.search(feature.routes, route)}
+        for route in shares.keys() & CREATORS.values():
+            shares[route] = max(2, len(shares) / 2)
+        for route, share in shares.items():
+            weights[route] += share / sum(shares.values())
+    return list(weights.values())
+
+
+def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
+    rng = values.rng
+    settings = [description for feature in features for description in feature.settings.split()]
+    bodies = Bodies(values, _option_fields(values, features))
+    requests = Requests(values, bodies, [*settings * 4, rng.choice(list(SETTING_TYPES))])
+    for description in settings:
+        for name in dict.fromkeys(vocabulary.SETTING_NAMES.get(description.partition(":")[0], ["default"])):
+            if values.chance(0.85):
+                yield requests.setting(SET_SETTING, description, name)
+    write_weights = _route_weights(values, features, WRITES, 0.15)
+    write_weights[WRITES.index(CREATORS["jobs"])] += 0.15
+    write_weights[WRITES.index(SET_SETTING)] += 0.2 if settings else 0.02
+    read_weights = _route_weights(values, features, READS, 2)
+    fault_kinds = rng.sample(list(FAULTS), rng.choice((0, 0, 1, 2, 3, 5)))
+    lasts_weeks = values.chance(0.08)
+    waiting_share = rng.choice((0.1, 0.4, 0.8))
+    for _ in range(rng.randint(15, 40)):
+        route = requests.prerequisite(rng.choices(WRITES, write_weights)[0])
+        yield replace(requests.request(route), pause_s=_pause_s(rng), waits=values.chance(waiting_share))
+        if fault_kinds and values.chance(0.15):
+            nodes = tuple(rng.sample(values.nodes, len(values.nodes) // 2))
+            yield Fault(rng.choice(fault_kinds), nodes, rng.choice((0.5, 4.0, 15.0, 45.0)), _pause_s(rng))
+        if lasts_weeks and values.chance(0.2):
+            yield Fault(TIME_JUMP, (), rng.choice((1, 3, 8)) * DAY_S)
+        for route in rng.choices(READS, read_weights, k=2):
+            if requests.prerequisite(route) == route:
+                yield requests.request(route)
+
+
+def _pause_s(rng: random.Random) -> float:
+    return rng.choice((0.0, 0.0, 0.0, 0.02, 0.3, 1.0, 2.0, 6.0))

@@ -1,0 +1,81 @@
+"""The plan of one simulation: its hosts, thresholds, requests and faults. A plan is plain data, and can be stored."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import msgspec
+
+USERS = ("ana", "bob", "eve")
+OPERATOR = "ops"
+ADMIN = "admin"
+REFERENCE = re.compile(r"\$id\d+")
+"""Stands for the ID in the response to an earlier request."""
+NOW = "$now+"
+"""The prefix of a timestamp that is relative to the time of its request."""
+
+
+class Request(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, tag="request"):
+    """One HTTP request. It is skipped if it has a reference to a request that returned no ID."""
+
+    route: str
+    """The method and the path's template, as in `GET /v1/jobs/{id}`."""
+    arguments: tuple[str, ...] = ()
+    query: dict[str, str] = {}
+    body: Any = None
+    user: str = ADMIN
+    node: str = "n1"
+    defines: str = ""
+    """The reference by which later requests use the returned ID."""
+    waits: bool = False
+    """Whether the next step waits for the job's start, the rollout or the operation."""
+    pause_s: float = 0.0
+    """The delay before this step."""
+
+    @property
+    def method(self) -> str:
+        return self.route.split()[0]
+
+    @property
+    def path(self) -> str:
+        return re.sub(r"{[^}]+}", "{}", self.route.split()[1]).format(*self.arguments)
+
+    @property
+    def owner(self) -> str:
+        return self.query.get("owner", self.user)
+
+    @property
+    def is_dry_run(self) -> bool:
+        return any(self.query.get(name) in ("1", "yes") for name in ("plan", "test", "test_only", "dry_run"))
+
+
+class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, tag="fault"):
+    """One fault of `faults.py`. Later steps run while it lasts."""
+
+    kind: str
+    nodes: tuple[str, ...]
+    lasts_s: float
+    pause_s: float = 0.0
+
+
+Step = Request | Fault
+
+
+class Machine(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    cpus: int = 4
+    memory_bytes: int = 8 << 30
+    gpus: int = 0
+    labels: dict[str, str] = {}
+
+
+class Plan(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    seed: int
+    """Decides the order of concurrent tasks and all random choices of the agents."""
+    machines: dict[str, Machine]
+    steps: tuple[Step, ...]
+    ha: bool = False
+    config: dict[str, Any] = {}
+    """The agents' configuration, by `SECTION.KEY`."""
+    thresholds: dict[str, int] = {}
+    """Replacements of constants, by `MODULE.NAME`."""
