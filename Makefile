@@ -9,6 +9,7 @@
 # make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
 # make test-compose-project   compare a project with PostgreSQL, Redis and nginx on Podman and in a running lab of two nodes
 # make bench   run the headline comparisons and redraw the chart of docs/reference/benchmarks.md (about 15 minutes; needs root, Slurm and Serf)
+# make simulate [SEED=0] [SEEDS=20] [PROCESSES=1] [OPTIONS=--help]   run random workloads and faults on simulated clusters of real agents
 # make test-overload   simulate an overloaded cluster of 1,000 nodes
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
 
@@ -19,10 +20,13 @@ STAMP := $(VENV)/.complete
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
 DEBIAN ?= 13
 SUITE ?= one_host
+SEED ?= 0
+SEEDS ?= 20
+PROCESSES ?= 1
 # Without cached bytecode, every pytest worker would compile every test file again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo bench test-overload test test-fast test-references quick-tests long-tests host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
+.PHONY: setup demo simulate bench test-overload test test-fast test-references quick-tests long-tests host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -75,6 +79,9 @@ test-system-container: setup
 
 test-compose-project: setup
 	@$(BIN)/python -m tests.end_to_end.docker.shop_scenario
+
+simulate: setup
+	@$(BIN)/python -m tests.simulation --seed $(SEED) --seeds $(SEEDS) --processes $(PROCESSES) $(OPTIONS)
 
 test-overload: setup
 	@FOFOCA_TEST_LARGE=1 $(BIN)/python -m pytest -n0 tests/sim/faults/test_overload.py

@@ -18,6 +18,7 @@ from tests.simulation.shrink import RUNS_MAX, shrink
 from tests.simulation.workload.commands import format_plan
 from tests.simulation.workload.generate import generate
 from tests.simulation.workload.plan import Plan
+from tests.simulation.workload.requests import USED_ROUTES
 
 
 def _parse_options() -> argparse.Namespace:
@@ -70,9 +71,11 @@ def _print_shrunk(plan: Plan, violation: Violation, options: argparse.Namespace)
 def _run_seeds(options: argparse.Namespace) -> bool:
     """Return whether all seeds passed."""
     failed_seeds = defaultdict(list)
+    unsuccessful_routes = set(USED_ROUTES)
     plans = (_plan(seed, options) for seed in range(options.seed, options.seed + options.seeds))
     for outcome in run_plans(plans, options.processes, traced=options.trace):
         plan = outcome.plan
+        unsuccessful_routes -= outcome.successful_routes
         if options.trace:
             print(format_plan(plan), *outcome.trace, sep="\n")
         violations = _reported(outcome, options)
@@ -86,6 +89,8 @@ def _run_seeds(options: argparse.Namespace) -> bool:
             break
     for guarantee, seeds in failed_seeds.items():
         print(f"{guarantee} failed with the seeds {seeds}")
+    if options.coverage:
+        print("Routes that never succeeded:", ", ".join(sorted(unsuccessful_routes)))
     return not failed_seeds
 
 

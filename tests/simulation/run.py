@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import signal
 import time
@@ -12,12 +13,12 @@ from functools import partial
 from multiprocessing.connection import Connection, wait
 
 import trio
-from tests.simulation.cluster import Cluster, simulate
 
 from sim.faults.checkers import Violation
 from tests.simulation import statements
 from tests.simulation.checks import ending, objects, placement, responses  # noqa: F401 (they register their checks)
 from tests.simulation.checks.registry import CHECKS, Evidence
+from tests.simulation.cluster import Cluster, simulate
 from tests.simulation.workload import faults, thresholds
 from tests.simulation.workload.plan import Fault, Plan, Request
 from tests.simulation.workload.session import WAIT_S_MAX, Session, host_spec
@@ -34,6 +35,7 @@ class Outcome:
     violations: list[Violation]
     digest: str = ""
     cpu_s: float = 0.0
+    successful_routes: frozenset[str] = frozenset()
     trace: list[str] = field(default_factory=list)
 
 
@@ -66,6 +68,7 @@ def run_plans(plans: Iterable[Plan], processes: int = 1, *, traced: bool = False
 
 
 def _run_child(plan: Plan, writer: Connection, traced: bool) -> None:
+    gc.set_threshold(200_000)
     signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
     try:
         thresholds.apply(plan.thresholds)
@@ -87,7 +90,9 @@ async def _scenario(plan: Plan, traced: bool, cluster: Cluster) -> Outcome:
         if first := min(check(evidence), default=None):
             session.history.report(name, first[1], first[0])
     violations = sorted(session.history.violations, key=lambda violation: violation.at_s)
-    return Outcome(plan, violations, cluster.trace_digest(), trace=_trace(session) if traced else [])
+    routes = frozenset(exchange.request.route for exchange in session.history.successes(".*"))
+    trace = _trace(session) if traced else []
+    return Outcome(plan, violations, cluster.trace_digest(), successful_routes=routes, trace=trace)
 
 
 async def _perform_steps(session: Session) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from tests.simulation.workload.history import RECOVERY_S, Exchange
+from tests.simulation.workload.history import SPREAD_S, Exchange
 from tests.simulation.workload.session import UNFINISHED, Session, poll
 
 PATIENCE_S = 400.0
@@ -20,12 +20,9 @@ _HARMLESS_FIELDS = {
 
 
 async def finish(session: Session) -> None:
-    history = session.history
-    session.cluster.heal()
     if not await _eventually(session, cluster_recovers):
         return
-    recovered_unix_s = max((outage.end_unix_s + RECOVERY_S for outage in history.outages), default=0)
-    await trio.sleep(max(6.0, recovered_unix_s + 0.1 - time.time()))
+    await trio.sleep(SPREAD_S + 1)
     await _read_everything(session)
     for condition in (
         nodes_agree,
@@ -86,6 +83,7 @@ async def cluster_recovers(session: Session) -> str:
 
 
 async def nodes_agree(session: Session) -> str:
+    start_unix_s = time.time()
     for collection in ("settings", "secrets", "schedules", "services"):
         views = {}
         for name in session.nodes:
@@ -95,6 +93,7 @@ async def nodes_agree(session: Session) -> str:
             )
         if any(view != views[session.nodes[0]] for view in views.values()):
             return f"the {collection} differ: {views}"
+    session.history.converged_unix_s = start_unix_s
     return ""
 
 

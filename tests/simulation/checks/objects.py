@@ -5,11 +5,8 @@ from __future__ import annotations
 from itertools import combinations
 
 from tests.simulation.checks.registry import Evidence, check, end_of
-from tests.simulation.workload.history import Exchange
+from tests.simulation.workload.history import SPREAD_S, Exchange
 from tests.simulation.workload.plan import ADMIN, USERS
-
-SPREAD_S = 5.0
-"""The time in which a change reaches all nodes of a healthy cluster."""
 
 
 def _key(exchange: Exchange) -> tuple[str, ...]:
@@ -25,7 +22,8 @@ def _listings(evidence: Evidence):
             continue  # A project changes the names of its services.
         for listing in evidence.history.successes(f"GET /v1/{collection}"):
             is_complete = listing.request.user == ADMIN and not listing.request.query
-            if is_complete and evidence.is_calm(listing.sent_unix_s, listing.received_unix_s):
+            has_converged = listing.sent_unix_s >= evidence.history.converged_unix_s
+            if is_complete and (has_converged or evidence.is_calm(listing.sent_unix_s, listing.received_unix_s)):
                 items = {(item.get("owner") or item["kind"], item["name"]): item for item in listing.document}
                 yield listing, items, [change for change in changes if change.sent_unix_s <= listing.received_unix_s]
 

@@ -26,7 +26,7 @@ def generate(seed: int) -> Plan:
     rng = random.Random(seed)
     count = rng.choices((3, 4, 5, 7), (30, 6, 3, 1))[0]
     machines = {f"n{number}": _machine(rng) for number in range(1, count + 1)}
-    values = Values(rng, list(machines), USERS[: rng.randint(1, len(USERS))])
+    values = Values(rng, list(machines), USERS[: rng.choice((1, 1, 2, 2, 3))])
     features = rng.sample(list(FEATURES.values()), rng.choice((1, 2, 2, 3, 4)))
     return Plan(
         seed=seed,

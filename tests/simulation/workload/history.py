@@ -12,6 +12,8 @@ from sim.faults.checkers import Violation
 from tests.simulation.workload.plan import Fault, Request
 
 NO_RESPONSE = 0
+SPREAD_S = 5.0
+"""The time in which a change reaches all nodes of a healthy cluster."""
 RECOVERY_S = 45.0
 """The time after the end of a fault in which nodes may still have outdated views."""
 
@@ -65,6 +67,8 @@ class History:
     violations: list[Violation] = field(default_factory=list)
     destroyed: set[str] = field(default_factory=set)
     """The hosts that have lost their disks."""
+    converged_unix_s: float = math.inf
+    """The time after the last fault at which all nodes listed the same objects."""
 
     def report(self, guarantee: str, text: str, unix_s: float | None = None) -> None:
         self.violations.append(Violation((unix_s or time.time()) - self.start_unix_s, guarantee, text))

@@ -82,11 +82,14 @@ class Requests:
         query = self._query(route)
         if user != owner and any(parameter.name == "owner" for parameter in declared.parameters):
             query["owner"] = owner
+        body = self._body(route, declared, owner)
+        for volume in re.findall(r"'folder': '(\w+)'", str(body)):
+            self._known["volumes"].append(Known(volume, owner))
         return Request(
             route,
             arguments=tuple(target.name for target in targets),
             query=query,
-            body=self._body(route, declared, owner),
+            body=body,
             user=user,
             node=self._values.choose(self._values.nodes),
             defines=self._reference(route, user),
@@ -166,7 +169,9 @@ class Requests:
         if route == CREATORS["projects"]:
             return body | bodies.project()
         if route == CREATORS["sessions"]:
-            return body | {"argv": self._values.choose(vocabulary.BATCH_COMMANDS).split()}
+            return {"argv": self._values.choose(vocabulary.BATCH_COMMANDS).split(), "tty": self._values.chance(0.3)}
+        if route == CREATORS["transfers"] and self._values.chance(0.9):
+            return {"kind": "copy", "to": "spare"} if body["kind"] == "copy" else {"kind": body["kind"]}
         if route == CREATORS["sites"]:
             key = f"b:u:{owner}:{self._values.choose((1, 2))}"
             self._known["sites"].append(Known(key, owner))

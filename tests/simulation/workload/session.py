@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 import trio
-from tests.simulation.cluster import Cluster, HostSpec, Unreachable
 
+from tests.simulation.cluster import Cluster, HostSpec, Unreachable
 from tests.simulation.workload.history import Exchange, History
 from tests.simulation.workload.plan import ADMIN, NOW, OPERATOR, REFERENCE, Machine, Plan, Request
 from tests.simulation.workload.requests import ALL_ROUTES
@@ -58,18 +58,22 @@ class Session:
         self.machines = dict(plan.machines)
         self._rng = random.Random(plan.seed)
         self._ids: dict[str, int | str] = {}
+        self._transfer_nodes: dict[str, str] = {}
 
     @property
     def nodes(self) -> list[str]:
         """The hosts that have not been destroyed."""
         return [name for name in self.machines if name not in self.history.destroyed]
 
+    def _any_node(self) -> str:
+        ready = [name for name in self.nodes if self.cluster.hosts[name].is_ready]
+        return self._rng.choice(ready or self.nodes)
+
     async def call(
         self, route: str, *arguments: object, body: Any = None, node: str = "", user: str = ADMIN, **query: str
     ) -> Exchange:
         """Send a request that is not in the plan, by default to a random node that is ready."""
-        ready = [name for name in self.nodes if self.cluster.hosts[name].is_ready]
-        node = node or self._rng.choice(ready or self.nodes)
+        node = node or self._any_node()
         return await self._send(Request(route, tuple(map(str, arguments)), query, body, user, node))
 
     async def items(self, collection: str, **query: str) -> list[dict[str, Any]]:
@@ -86,6 +90,8 @@ class Session:
         returned = next(iter(exchange.job_ids), exchange.document.get("id") or exchange.document.get("session"))
         if request.defines and returned:
             self._ids[request.defines] = returned
+        if request.route.endswith("/transfers"):
+            self._transfer_nodes[returned] = exchange.document["node"]
         if request.waits:
             await self._wait_for_effect(exchange)
 
@@ -95,12 +101,15 @@ class Session:
         body = json.dumps(request.body)
         body = re.sub(f'"({REFERENCE.pattern})"', lambda match: json.dumps(self._ids[match[1]]), body)
         body = re.sub(rf'"{re.escape(NOW)}(\d+)"', lambda match: str(int(time.time()) + int(match[1])), body)
+        arguments = [str(self._ids.get(argument, argument)) for argument in request.arguments]
+        if "{transfer}" in request.route:
+            arguments[0] = self._transfer_nodes.get(arguments[1], arguments[0])
         return msgspec.structs.replace(
             request,
-            arguments=tuple(str(self._ids.get(argument, argument)) for argument in request.arguments),
+            arguments=tuple(arguments),
             query={name: str(self._ids.get(value, value)) for name, value in request.query.items()},
             body=json.loads(body),
-            node=request.node if request.node in self.nodes else self.nodes[-1],
+            node=request.node if self.cluster.hosts[request.node].is_running else self._any_node(),
         )
 
     async def _send(self, request: Request) -> Exchange:
