@@ -60,6 +60,20 @@ def test_concurrent_changes_through_different_nodes_all_take_effect(lab: Command
     assert (user["shares"], user["tasks_max"], user["cpu_milli_max"]) == (2, 3, 4000)
 
 
+def test_only_one_of_concurrent_deployments_gets_a_port(lab: CommandLine) -> None:
+    def deploy_through(node: str) -> Any:
+        options = ("--detach", "--image=busybox", "--cpu=10m", "--memory=16M", "--stop-grace=0", "--publish=8099:80")
+        return lab("lab", "exec", node, "--", "fofoca", "service", "deploy", f"on-{node}", *options, "--", "sleep", 999)
+
+    nodes = ("n1", "n2", "n3")
+    with ThreadPoolExecutor() as threads:
+        results = list(threads.map(deploy_through, nodes))
+    for node, result in zip(nodes, results, strict=True):
+        if result.code == 0:
+            lab.ok("service", "rm", f"on-{node}")
+    assert sum("already published" in result.err for result in results) == 2
+
+
 def test_no_request_fails_during_rollout_rollback_drain_and_controller_loss(lab: CommandLine) -> None:
     assert deploy(lab, 1)[0] == 0
     first = show(lab)
