@@ -183,7 +183,9 @@ class ImageExchange:
         host = origin_of(name.name).host
         hint = f"To allow it, an operator can run `fofoca registry allow {host}`.{lab_hints.sealed_hint()}"
         shared = (each.name for each in self._names.entries() if each.digest and not each.name.startswith(REGISTRY))
-        suggestion = did_you_mean(str(name), shared)
+        # A common tag such as `latest` would make unrelated names look similar.
+        similar = (other for other in shared if did_you_mean(name.name, [other.rpartition(":")[0]]))
+        suggestion = did_you_mean(str(name), similar)
         return (
             f"The cluster has no such image.{suggestion} Run `fofoca image ls` to list the images. "
             f"The registry {host} is not allowed. {hint}"
