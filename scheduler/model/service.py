@@ -66,6 +66,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The reason why that rollout failed."""
     address_step: int = 0
     """How many candidate addresses the service skipped because older services had them."""
+    fallback_replicas: int | None = None
+    """The most instances that run if the current rollout fails, because the policy forbids more of version `proven`."""
 
     @property
     def key(self) -> str:
@@ -89,7 +91,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """
         versions = tuple(replace(each, well=each.well or each.number == number) for each in self.versions)
         failed, why = (0, "") if number > self.failed else (self.failed, self.why)
-        return replace(self, versions=versions, proven=number, failed=failed, why=why)
+        return replace(self, versions=versions, proven=number, failed=failed, why=why, fallback_replicas=None)
 
 
 class ServiceEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):

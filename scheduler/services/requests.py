@@ -54,6 +54,7 @@ from scheduler.services.projects import (
     untagged,
 )
 from scheduler.services.shared_volumes import check_other_writers, check_writers, noting_replicas
+from scheduler.settings import user_bounds
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.objects import Proposal
 from scheduler.settings.shared import Component, Shared
@@ -88,7 +89,7 @@ class ServiceRequests(Component):
             old = old.with_proven_version(old.version)
         if old is not None:
             event = replace(event, spec=inherit_project(old, event.spec))
-        replicas = _replicas(old, event.spec, event.replicas)
+        replicas = replicas_after_deployment(old, event.spec, event.replicas)
         at_once = event.at_once if event.at_once is not None else old.at_once if old else 1
         check_service(event.name, event.spec, replicas, at_once)
         if old is not None and belongs_to_other_project(old, event.spec):
@@ -197,7 +198,9 @@ class ServiceRequests(Component):
     def growth(self, key: str, spec: JobSpec, replicas: int | None) -> Draws:
         """Return what a request would add to the limits on unfinished jobs."""
         old = self._definitions.get(key)
-        return self._quotas.service_growth(old, key.rpartition("/")[0], spec, _replicas(old, spec, replicas))
+        return self._quotas.service_growth(
+            old, key.rpartition("/")[0], spec, replicas_after_deployment(old, spec, replicas)
+        )
 
     def matching_names(self, owner: str, name: str, image: str = "") -> list[str]:
         """Return the user's services that `name` can refer to, optionally narrowed to those that run `image`."""
@@ -240,8 +243,24 @@ class ServiceRequests(Component):
 
         if new == old:
             return Proposal(self._definitions, None, answer)
+        if old is not None:
+            new = replace(new, fallback_replicas=self._fallback_replicas(old, new))
         emit_change_event(fx, old, new, by)
         return self._definitions.propose(fx, new.key, new, answer)
+
+    def _fallback_replicas(self, old: Service, new: Service) -> int | None:
+        """Return the most instances that an automatic rollback may run, or None for any number.
+
+        Admission checks only the new version, so a failed rollout must not multiply a version that the policy forbids.
+        """
+        proven = new.spec_of(new.proven)
+        if proven is None or new.version == new.proven:
+            return None
+        if old.fallback_replicas is not None:
+            return old.fallback_replicas
+        if new.replicas > old.replicas and user_bounds.exceeds(self._job_policy.settings.policy, proven):
+            return old.replicas
+        return None
 
     def _with_spec(
         self, fx: Effects, old: Service | None, event: DeployService, replicas: int, at_once: int
@@ -341,7 +360,7 @@ class ServiceRequests(Component):
         return ServiceView(new, ServiceState.UPDATING, planned, doing=activity, starts=starts, changes=changes)
 
 
-def _replicas(old: Service | None, spec: JobSpec, requested: int | None) -> int:
+def replicas_after_deployment(old: Service | None, spec: JobSpec, requested: int | None) -> int:
     """Return the number of replicas after a deployment."""
     if requested is None:
         # A deployment runs completed instances again.

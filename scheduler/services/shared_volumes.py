@@ -63,7 +63,9 @@ def noting_replicas(old: Service | None, new: Service) -> Service:
 
 def rolled_back(service: Service) -> Service:
     """Return a service at its proven version. No user is present to accept a second writer, so it gets none."""
-    back = replace(service, version=service.proven)
+    back = replace(service, version=service.proven, fallback_replicas=None)
+    if service.fallback_replicas is not None:
+        back = replace(back, replicas=min(service.replicas, service.fallback_replicas))
     ran_alone = any(each.ran_alone for each in service.versions if each.number == service.proven)
     return replace(back, replicas=1) if ran_alone and _shared(back) - _shared(service) else back
 

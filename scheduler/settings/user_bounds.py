@@ -1,7 +1,6 @@
 """Apply the setting `policy/default`, which bounds what regular users may choose.
 
-The caller determines whether the user is an operator. Work that was admitted earlier is not checked again, so a
-stricter policy stops no running service.
+node/api/jobs/admission_checks.py determines the users and the changes to which each rule applies.
 """
 
 from __future__ import annotations
@@ -52,13 +51,16 @@ def check_new_work(rules: JobPolicy, policy: Policy, owner: str, spec: JobSpec) 
         )
 
 
-def check_stored(spec: JobSpec, bounded: JobSpec) -> None:
-    """Raise OperatorRequired if a spec that was admitted earlier has higher limits than `clamp` now leaves it."""
-    if (spec.limit, spec.limits) != (bounded.limit, bounded.limits):
+def check_nesting(policy: Policy, spec: JobSpec) -> None:
+    if _nests_without_permission(policy, spec):
         raise OperatorRequired(
-            f"Cannot start more of {spec.name}: this cluster's policy no longer allows limits above the request. "
-            "Deploy or submit it again, which lowers the limits."
+            "Only operators can use --nesting, which builds need. An operator can allow it with `fofoca settings set "
+            "policy/default nesting=everyone`."
         )
+
+
+def _nests_without_permission(policy: Policy, spec: JobSpec) -> bool:
+    return spec.security.nesting and policy.nesting is not Allowed.EVERYONE
 
 
 def check_resize(policy: Policy) -> None:
@@ -71,29 +73,45 @@ def check_freeze(policy: Policy) -> None:
         raise OperatorRequired("Only operators can freeze a job on this cluster.")
 
 
-def clamp(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
-    """Return the spec within the policy's bounds, and a warning for each value that the user chose in vain."""
-    changed = []
+def exceeds(policy: Policy, spec: JobSpec) -> bool:
+    """Return whether a spec has a value that a regular user can no longer choose."""
+    lowered, _ = clamp_stop_grace(policy, spec)
+    lowered, _ = clamp_limits(policy, lowered)
+    return lowered != spec or _nests_without_permission(policy, spec)
+
+
+def clamp_stop_grace(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
+    """Return the spec with an allowed stop grace period, and a warning if the user chose a longer one."""
     grace_max_s = policy.service_stop_grace_max_s if spec.kind is JobKind.SERVICE else policy.stop_grace_max_s
-    if grace_max_s is not None and spec.stop_grace_s > grace_max_s:
-        if spec.stop_grace_s not in _DEFAULT_GRACE_S:
-            changed.append(f"the stop grace period was lowered to {format_duration(grace_max_s)}")
-        spec = replace(spec, stop_grace_s=grace_max_s)
-    if not policy.bursting:
-        request, limit = spec.request, spec.limit
-        cpu_milli, memory_bytes = limit.cpu_milli, limit.memory_bytes
-        charged_whole = whole_node(spec) if spec.queueing.exclusive else ""
-        if charged_whole not in ("all", "memory"):
-            memory_bytes = min(memory_bytes, max(request.memory_bytes, MEMORY_LIMIT_BYTES_MIN))
-        if charged_whole in ("", "memory"):
-            cpu_milli = min(cpu_milli or request.cpu_milli, request.cpu_milli)
-        if cpu_milli < limit.cpu_milli or memory_bytes < limit.memory_bytes or spec.limits.swap_bytes:
-            changed.append("the limits for CPU, memory and swap were lowered to the request")
-        limits = replace(spec.limits, swap_bytes=0) if spec.limits.swap_bytes else spec.limits
-        if (limits.cpu_weight or 0) > max(1, request.cpu_milli // 10):
-            changed.append("the CPU weight was lowered to that of the request")
-            limits = replace(limits, cpu_weight=None)
-        spec = replace(spec, limit=Resources(cpu_milli, memory_bytes), limits=limits)
-    return spec, [
-        JobWarning(f"{each}, as this cluster's policy requires", WarningCode.OPERATORS_ONLY) for each in changed
-    ]
+    if grace_max_s is None or spec.stop_grace_s <= grace_max_s:
+        return spec, []
+    warnings = []
+    if spec.stop_grace_s not in _DEFAULT_GRACE_S:
+        warnings.append(_warning(f"the stop grace period was lowered to {format_duration(grace_max_s)}"))
+    return replace(spec, stop_grace_s=grace_max_s), warnings
+
+
+def clamp_limits(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
+    """Return the spec with the limits that `bursting` allows, and a warning for each chosen value that was lowered."""
+    if policy.bursting:
+        return spec, []
+    request = spec.request
+    cpu_milli = spec.limit.cpu_milli
+    memory_bytes = spec.limit.memory_bytes
+    charged_whole = whole_node(spec) if spec.queueing.exclusive else ""
+    if charged_whole not in ("all", "memory"):
+        memory_bytes = min(memory_bytes, max(request.memory_bytes, MEMORY_LIMIT_BYTES_MIN))
+    if charged_whole in ("", "memory"):
+        cpu_milli = min(cpu_milli or request.cpu_milli, request.cpu_milli)
+    warnings = []
+    if cpu_milli < spec.limit.cpu_milli or memory_bytes < spec.limit.memory_bytes or spec.limits.swap_bytes:
+        warnings.append(_warning("the limits for CPU, memory and swap were lowered to the request"))
+    limits = replace(spec.limits, swap_bytes=0) if spec.limits.swap_bytes else spec.limits
+    if (limits.cpu_weight or 0) > max(1, request.cpu_milli // 10):
+        warnings.append(_warning("the CPU weight was lowered to that of the request"))
+        limits = replace(limits, cpu_weight=None)
+    return replace(spec, limit=Resources(cpu_milli, memory_bytes), limits=limits), warnings
+
+
+def _warning(change: str) -> JobWarning:
+    return JobWarning(f"{change}, as this cluster's policy requires", WarningCode.OPERATORS_ONLY)

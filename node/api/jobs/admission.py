@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import enum
 import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from operator import attrgetter
 from typing import TypeVar
 
@@ -16,115 +16,123 @@ import trio
 from msgspec.structs import replace
 
 from node.api.framework.request import RequestContext
-from node.api.jobs.home_directories import check_home_directories
+from node.api.jobs.admission_checks import Request, run_checks
 from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
-from node.base.errors import InvalidValue, NotPermitted, WouldWait
+from node.base.errors import InvalidValue, WouldWait
 from node.base.host.accounts import is_in_groups
 from node.base.security.tokens import Role
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.job import JobSpec, State
+from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.risk import Risk, RiskCode
-from scheduler.model.settings import Allowed
 from scheduler.model.spec.files import Volume
-from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking, Protocol
+from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
 from scheduler.model.used_options import require_version
-from scheduler.settings import user_bounds
+from scheduler.settings.change import Change, Source
 from scheduler.settings.job_policy import NOT_A_MEMBER
-from scheduler.settings.privilege import clamp_priority
 
 Result = TypeVar("Result")
+_INGRESS = attrgetter("deploy.ingress")
+_PARTITION = attrgetter("queueing.partition")
 
 
 class Work(enum.Enum):
-    """The kind of request."""
+    """The kind of object that a request creates or changes."""
 
     JOB = enum.auto()
-    """A submission of jobs or of a workflow."""
-    SCHEDULE = enum.auto()
-    """The definition of a schedule."""
     RERUN = enum.auto()
-    """A submission of finished jobs, which keep their host account."""
-    UPDATE = enum.auto()
-    """A change to an active job."""
+    """A copy of a finished job, which keeps its host account."""
+    SCHEDULE = enum.auto()
     SERVICE = enum.auto()
-    """The deployment of a service or system container."""
+    """A service or system container."""
     SITE = enum.auto()
-    """The definition of a site."""
-    STORED = enum.auto()
-    """More work from a spec that was admitted earlier, such as a restart or a rollback."""
-    MORE_INSTANCES = enum.auto()
-    """The growth of a service, or the start of a stopped one. The policy may have changed since its deployment."""
-    EXTRA_RUN = enum.auto()
-    """A run of a schedule on request. Its spec was admitted, but its volumes or the policy may differ now."""
 
 
 async def admit(
     context: RequestContext,
     kind: Work,
-    work: JobSpec | Sequence[JobSpec],
+    work: JobSpec | Change | Sequence[JobSpec | Change],
     commit: Callable[[list[JobSpec]], Awaitable[Result]],
     *,
     owner: str = "",
-    previous: JobSpec | None = None,
     dry_run: bool = False,
 ) -> tuple[Result, list[str]]:
     """Apply defaults, permissions, the version check and limits to work. Return the result of `commit`, and warnings.
 
+    A plain spec in `work` is new work. `owner` defaults to the caller. A `dry_run` requests no confirmation.
+
     `commit` receives the admitted specs and must contain all side effects. The limits depend on the other work, so the
     scheduler applies them atomically within `commit`, before volumes are created (`HomeService._commit`).
-
-    `owner` defaults to the caller. `previous` is the spec that `work` replaces. The caller may keep what it was granted
-    there. A `dry_run` asks no questions.
     """
-    services, owner = context.services, owner or context.principal.name
-    specs = [work] if isinstance(work, JobSpec) else list(work)
-    warnings: dict[str, None] = {}
-    for spec in specs if kind in (Work.MORE_INSTANCES, Work.EXTRA_RUN) else ():
-        with _as_invalid_value():
-            bounded, _ = await _apply_policy(context, kind, owner, spec, None)
-        user_bounds.check_stored(spec, bounded)
-    for index, requested in enumerate(() if kind in (Work.STORED, Work.MORE_INSTANCES, Work.EXTRA_RUN) else specs):
-        spec, group_warnings = requested, list[JobWarning]()
-        if kind in (Work.JOB, Work.SCHEDULE):
-            spec, group_warnings = _with_allowed_groups(_with_defaults(context, spec))
-        if (
-            spec.project
-            and spec.networking.isolated is None
-            and kind is not Work.UPDATE
-            and services.policy.isolate_projects
-        ):
-            spec = replace(spec, networking=replace(spec.networking, isolated=True))
-        spec, priority_warnings = _apply_permissions(context, kind, spec, previous)
-        with _as_invalid_value(f"[{index}]." if kind is Work.JOB and not isinstance(work, JobSpec) else ""):
-            specs[index], policy_warnings = await _apply_policy(context, kind, owner, spec, previous)
-        warnings |= dict.fromkeys((*group_warnings, *priority_warnings, *policy_warnings))
-        warnings |= dict.fromkeys(ineffective_options(services, spec) if kind is not Work.SITE else ())
-    for spec in specs:
-        require_version(spec, services.cluster_version)
-    waits: list[str] = []
+    request = _request(context, kind, owner or context.principal.name)
+    is_list = not isinstance(work, JobSpec | Change)
+    items = [work] if isinstance(work, JobSpec | Change) else work
+    changes: list[Change] = []
+    warnings: list[str] = []
+    for index, item in enumerate(items):
+        change = item if isinstance(item, Change) else Change(item)
+        with _as_invalid_value(f"[{index}]." if is_list and kind is Work.JOB else ""):
+            spec, spec_warnings = await _admit_change(context, kind, request, change)
+        changes.append(replace(change, new=spec))
+        warnings += spec_warnings
+
     is_plan = dry_run or (context.declares("plan") and context.flag("plan"))
-    if kind in (Work.JOB, Work.RERUN, Work.SERVICE, Work.SCHEDULE) and not is_plan:
-        await require_uploads(services, owner, specs)
-    if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):
-        waits = await warnings_of(context, owner, specs[0] if isinstance(work, JobSpec) else specs)
-    elif kind is Work.UPDATE and context.job.state is State.PENDING:
-        reasons = services.jobs.warnings(context.job.owner, specs[0])
-        known = services.jobs.warnings(context.job.owner, context.job.spec)
-        waits = [each for each in reasons if warning_code(each) == WarningCode.BEYOND_LIMIT or each not in known]
-    elif kind is Work.SERVICE:
-        waits = await dependency_warnings(context, specs)
-    if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE, Work.SERVICE, Work.EXTRA_RUN):
-        waits += await _check_subdirectories(context, owner, specs, dry_run=dry_run)
-        warnings |= dict.fromkeys(image_warnings(services, specs))
-    if kind is Work.SERVICE:
-        waits += await _claim_host_names(context, owner, specs, is_plan=is_plan)
-    with _as_invalid_value():
-        return await commit(specs), [*waits[:WARNINGS_MAX], *list(warnings)[:WARNINGS_MAX]]
+    waits: list[str] = []
+    if kind is not Work.SITE:
+        defined = [change.new for change in changes if change.source is Source.DEFINITION]
+        if not is_plan:
+            await require_uploads(context.services, request.owner, defined)
+        waits += await _reasons_to_wait(context, request, changes, is_list=is_list)
+        # The volumes of a schedule may have changed since it was defined.
+        starting = [change.new for change in changes if change.grows] if kind is Work.SCHEDULE else defined
+        waits += await _check_subdirectories(context, request.owner, starting, dry_run=dry_run)
+        warnings += image_warnings(context.services, starting)
+
+    async with _host_names(request, changes, is_plan=is_plan) as ingress_warnings:
+        with _as_invalid_value():
+            result = await commit([change.new for change in changes])
+    waits += ingress_warnings
+    distinct_warnings = list(dict.fromkeys(warnings))
+    return result, [*waits[:WARNINGS_MAX], *distinct_warnings[:WARNINGS_MAX]]
+
+
+def _request(context: RequestContext, kind: Work, owner: str) -> Request:
+    caller = context.principal
+    return Request(
+        context.services,
+        context.services.policy,
+        owner,
+        is_operator=caller.operator,
+        is_regular_user=not caller.operator and caller.role is not Role.DOOR,
+        is_host_user=context.is_host_user,
+        is_service=kind is Work.SERVICE,
+        is_site=kind is Work.SITE,
+    )
+
+
+async def _admit_change(
+    context: RequestContext, kind: Work, request: Request, change: Change
+) -> tuple[JobSpec, list[JobWarning]]:
+    """Return the new spec of a change with its defaults and within the caller's bounds, and warnings."""
+    spec = change.new
+    warnings: list[JobWarning] = []
+    if change.source is Source.DEFINITION:
+        if kind in (Work.JOB, Work.SCHEDULE):
+            spec, warnings = _with_allowed_groups(_with_defaults(context, spec))
+        if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
+            spec = replace(spec, networking=replace(spec.networking, isolated=True))
+    if request.is_regular_user and change.affects(_PARTITION):
+        await _check_partition_groups(request, spec)
+    spec, check_warnings = run_checks(request, replace(change, new=spec))
+    warnings += check_warnings
+    require_version(spec, context.services.cluster_version)
+    if kind is not Work.SITE and change.source is not Source.STORED:
+        warnings += ineffective_options(context.services, spec)
+    return spec, warnings
 
 
 @contextmanager
@@ -171,92 +179,54 @@ def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
     return replace(spec, user=user), [JobWarning(f"{text} groups", "")]
 
 
-# --- Permissions
+# --- Steps that need I/O
 
 
-def _apply_permissions(
-    context: RequestContext, kind: Work, spec: JobSpec, previous: JobSpec | None
-) -> tuple[JobSpec, list[JobWarning]]:
-    """Restrict a spec to the caller's permissions. Return it with warnings about what was changed.
-
-    Raises InvalidValue or NotPermitted if the spec is not allowed.
-    """
-    services, caller = context.services, context.principal
-    if previous is None or spec.notify != previous.notify:
-        services.check_notify(spec, caller.operator or context.is_host_user or spec.user is not None)
-    if kind is Work.SERVICE:
-        services.services.check_ports(spec, operator=caller.operator)
-        _check_ingress_ports(context, spec)
-    if caller.operator or caller.role is Role.DOOR:
-        return spec, []
-    if (
-        spec.security.nesting
-        and services.policy.nesting is not Allowed.EVERYONE
-        and not (previous and previous.security.nesting)
-    ):
-        raise NotPermitted(
-            "Only operators can use --nesting, which builds need. An operator can allow it with `fofoca settings set "
-            "policy/default nesting=everyone`."
-        )
-    granted = previous.files.volumes if previous is not None else ()
-    check_home_directories(services, caller.name, spec, granted, is_site=kind is Work.SITE)
-    if previous is None:
-        return clamp_priority(spec)
-    if kind is not Work.UPDATE:
-        return clamp_priority(spec, max(0, previous.priority - previous.queueing.nice))
-    if spec.priority > previous.priority:
-        raise NotPermitted(
-            f"Only operators can raise a job's priority. The priority of job {context.job.id} is {previous.priority}."
-        )
-    return spec, []
+async def _check_partition_groups(request: Request, spec: JobSpec) -> None:
+    name, groups = request.services.job_policy.partition_groups(spec)
+    if groups and not await trio.to_thread.run_sync(is_in_groups, request.owner, groups):
+        expected = f"Only members of these groups may use this partition: {', '.join(groups)}."
+        raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
 
 
-def _check_ingress_ports(context: RequestContext, spec: JobSpec) -> None:
-    """A published port applies to every node, so it would take requests from the ingress nodes."""
-    for each in spec.networking.publish:
-        is_web = each.protocol is Protocol.TCP and (each.host_port or each.port) in (80, 443)
-        if is_web and context.services.ingress is not None and context.services.ingress.settings.nodes:
-            expected = f"The ingress uses ports 80 and 443. Use --ingress HOST:{each.port}, or publish another port."
-            raise InvalidValue("networking.publish", each.text, expected)
+@asynccontextmanager
+async def _host_names(request: Request, changes: Sequence[Change], *, is_plan: bool) -> AsyncIterator[list[str]]:
+    """Claim the host names of services, unless the block is refused. Yield a warning if no node would serve them."""
+    ingress = request.services.ingress
+    chosen = [change.new for change in changes if change.source is not Source.STORED and change.affects(_INGRESS)]
+    specs = [spec for spec in chosen if spec.deploy.ingress]
+    if not specs or ingress is None or not request.is_service:
+        yield []
+        return
+    warnings: list[str] = []
+    if not ingress.settings.nodes:
+        advice = "no node serves --ingress yet. An operator can run `fofoca ingress set --nodes NODE,...`"
+        warnings.append(JobWarning(advice, ""))
+    # The owner's deployments take turns, so that none relies on a claim that a refusal then withdraws.
+    async with request.services.merge_locks.setdefault(f"host names {request.owner}", trio.Lock()):
+        unclaimed = ingress.check(request.owner, specs, operator=request.is_operator)
+        async with ingress.claiming(request.owner, [] if is_plan else unclaimed):
+            yield warnings
 
 
-async def _claim_host_names(
-    context: RequestContext, owner: str, specs: Sequence[JobSpec], *, is_plan: bool
+async def _reasons_to_wait(
+    context: RequestContext, request: Request, changes: Sequence[Change], *, is_list: bool
 ) -> list[str]:
-    """Reserve the host names of services for their owner. Return a warning if no node would serve them."""
-    if not any(each.deploy.ingress for each in specs) or (ingress := context.services.ingress) is None:
-        return []
-    for host in ingress.check(owner, specs, operator=context.principal.operator):
-        if not is_plan:
-            await ingress.claim(owner, host)
-    advice = "no node serves --ingress yet. An operator can run `fofoca ingress set --nodes NODE,...`"
-    return [] if ingress.settings.nodes else [JobWarning(advice, "")]
-
-
-async def _apply_policy(
-    context: RequestContext, kind: Work, owner: str, spec: JobSpec, previous: JobSpec | None
-) -> tuple[JobSpec, list[JobWarning]]:
-    """Apply `policy/default` and the groups of the partition to a regular user's work."""
-    if context.principal.operator or context.principal.role is Role.DOOR:
-        return spec, []
-    rules, policy = context.services.job_policy, context.services.policy
-    previous = previous if kind is Work.UPDATE else None
-    if previous is None or previous.queueing.partition != spec.queueing.partition:
-        name, groups = rules.partition_groups(spec)
-        if groups and not await trio.to_thread.run_sync(is_in_groups, owner, groups):
-            expected = f"Only members of these groups may use this partition: {', '.join(groups)}."
-            raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
-    size = attrgetter("request", "limit", "limits")
-    has_same_size = previous is not None and size(spec) == size(previous)
-    payer = attrgetter("queueing.account", "queueing.qos", "queueing.partition")
-    if previous is None or payer(spec) != payer(previous):
-        user_bounds.check_new_work(rules, policy, owner, spec)
-    elif has_same_size:
-        return spec, []
-    if previous is not None and context.job.state is not State.PENDING and not has_same_size:
-        user_bounds.check_resize(policy)
-    # A site reserves less than its limits by design, and its owner cannot raise the request.
-    return user_bounds.clamp(replace(policy, bursting=True) if kind is Work.SITE else policy, spec)
+    """Return the reasons why the work would stay pending. Raises WouldWait instead if the request is strict."""
+    defined = [change.new for change in changes if change.source is Source.DEFINITION]
+    if request.is_service:
+        return await dependency_warnings(context, defined)
+    if defined:
+        return await warnings_of(context, request.owner, defined if is_list else defined[0])
+    reasons = []
+    for change in changes:
+        if change.old is None or change.source is Source.STORED or change.is_running_job:
+            continue
+        known = context.services.jobs.warnings(request.owner, change.old)
+        for reason in context.services.jobs.warnings(request.owner, change.new):
+            if warning_code(reason) == WarningCode.BEYOND_LIMIT or reason not in known:
+                reasons.append(reason)
+    return reasons
 
 
 # --- Risks

@@ -38,6 +38,7 @@ from node.containers.allocations.resources.host_grants import SCRIPT_CALL
 from scheduler.model.events import CancelJob, Event, HoldJob, ReleaseJob, RequeueJob
 from scheduler.model.job import MAX_TASKS_PER_JOB, JobSpec
 from scheduler.model.job_warning import warning_fields
+from scheduler.settings.change import repetition
 
 TASKS_SHOWN_MAX = 10_000
 KEY_LENGTH_MAX = 200
@@ -136,7 +137,8 @@ async def release(context: RequestContext) -> JobStateDocument:
 async def requeue(context: RequestContext) -> JobStateDocument:
     """Stop a job's running tasks and queue them again."""
     event = RequeueJob(context.job.id, context.tasks, context.principal.name)
-    document, _ = await admit(context, Work.STORED, context.job.spec, lambda _: _apply_event(context, event))
+    change = repetition(context.job.spec, grows=False)
+    document, _ = await admit(context, Work.JOB, change, lambda _: _apply_event(context, event))
     return document
 
 

@@ -28,10 +28,11 @@ from node.base.errors import InvalidValue
 from scheduler.home.updates import UpdateStatus
 from scheduler.model.errors import JobBusy, OperationNotAllowed
 from scheduler.model.events import UpdateJob
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobSpec, State
 from scheduler.model.job_warning import warning_fields
 from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import Ranges
+from scheduler.settings.change import job_update
 
 BUSY_WAIT_S, BUSY_POLL_S = 10.0, 0.1
 """How long an update waits for starting tasks and for other updates of the same job, and how often it checks."""
@@ -103,14 +104,15 @@ async def _update_once(
 ) -> tuple[UpdateStatus, list[str]]:
     """Apply the change to the job's current spec, which another update may have replaced since the request arrived."""
     job_id = context.job.id
-    previous = get_visible_job(context.services, context.principal, job_id).spec
+    job = get_visible_job(context.services, context.principal, job_id)
     timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
 
     async def commit(specs: list[JobSpec]) -> UpdateStatus:
         event = UpdateJob(job_id, specs[0], chosen, caller.name, sets_time_limit=timed, operator=caller.operator)
         return await context.services.jobs.update_job(event)
 
-    return await admit(context, Work.UPDATE, apply_update(previous, change), commit, previous=previous)
+    update = job_update(job.spec, apply_update(job.spec, change), is_running=job.state is not State.PENDING)
+    return await admit(context, Work.JOB, update, commit, owner=job.owner)
 
 
 def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:

@@ -22,6 +22,7 @@ from scheduler.model.events import ControlSchedule, ScheduleStep
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import warning_fields
 from scheduler.model.schedule import Missed, Overlap, Schedule, ScheduleView
+from scheduler.settings.change import repetition
 
 
 class RunDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,8 +145,8 @@ async def _start(context: RequestContext, step: ScheduleStep) -> ScheduleDocumen
     """Apply a step that makes a schedule submit its job."""
     requests = context.services.jobs.machine.parts.schedule_requests
     schedule = requests.view("/".join(owner_and_name(context)), time.time()).schedule
-    kind = Work.EXTRA_RUN if step is ScheduleStep.RUN else Work.STORED
-    started, _ = await admit(context, kind, schedule.spec, lambda _: _apply_step(context, step), owner=schedule.owner)
+    change = repetition(schedule.spec, grows=step is ScheduleStep.RUN or schedule.paused)
+    started, _ = await admit(context, Work.SCHEDULE, change, lambda _: _apply_step(context, step), owner=schedule.owner)
     return started
 
 

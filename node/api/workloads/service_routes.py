@@ -29,11 +29,13 @@ from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_warning import warning_fields
-from scheduler.model.service import REPLICAS_MAX, InstanceView, ServiceView, check_no_time_limit, service_key
+from scheduler.model.service import REPLICAS_MAX, InstanceView, Service, ServiceView, check_no_time_limit, service_key
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.used_options import require_version
 from scheduler.services.projects import adoption_risks, project_of
+from scheduler.services.requests import replicas_after_deployment
 from scheduler.services.shared_volumes import SharedVolume, shared_volume_risks
+from scheduler.settings.change import Change, Source, service_change
 
 NAME_LENGTH_MAX = 100
 NAMED_MAX = 10
@@ -143,11 +145,14 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
         )
 
     async def handle_locally() -> ServiceDocument:
-        async with context.services.merge_locks.setdefault(f"service {key}", trio.Lock()):
+        async with _lock(context, key):
             old = services.spec_of(key) if is_patch else None
             old = old or (services.as_clone(service_key(owner, like), name) if like else None)
             requested = changed_spec(old, spec, fields_of(content)) if old is not None else spec
-            view, warnings = await admit(context, Work.SERVICE, requested, commit, owner=owner, previous=old)
+            change = _deployment(context, key, requested, body.replicas)
+            if change.old is None:  # A clone inherits what an operator has granted its original.
+                change = Change(requested, old)
+            view, warnings = await admit(context, Work.SERVICE, change, commit, owner=owner)
         fields = {"warnings": msgspec.UNSET} | warning_fields([*view.warnings, *warnings])
         return msgspec.structs.replace(document(context, view), would_fail=view.would_fail or msgspec.UNSET, **fields)
 
@@ -177,7 +182,11 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
         )
         return await jobs.place_volumes(owner, admitted, dry_run=plan)
 
-    nodes, _ = await admit(context, Work.SERVICE, specs, place, owner=owner, dry_run=True)  # Each deployment asks.
+    changes = [
+        _deployment(context, service_key(owner, spec.name), spec, service.replicas)
+        for spec, service in zip(specs, body.services, strict=True)
+    ]
+    nodes, _ = await admit(context, Work.SERVICE, changes, place, owner=owner, dry_run=True)  # Each deployment asks.
     return VolumePlanDocument(nodes)
 
 
@@ -199,24 +208,31 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
         raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
     jobs, by = context.services.jobs, context.principal.name
 
-    async def commit(key: str) -> ServiceView:
-        if (spec := context.services.services.spec_of(key)) is not None:
-            await jobs.check_service_limits((key, spec, body.replicas))
+    async def commit(service: Service, spec: JobSpec) -> ServiceView:
+        key = service.key
+        await jobs.check_service_limits((key, spec, body.replicas))
         return await _with_consent(
             context, key, spec, lambda shared: jobs.request(ScaleService(key, body.replicas, by, shared))
         )
 
-    return await _change(context, commit, body.replicas)
+    return await _change(context, partial(_same_version, replicas=body.replicas), commit)
 
 
 @route("POST /v1/services/{name}/restart", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def restart(context: RequestContext) -> Any:
     """Replace all instances of a service with a rolling update."""
-    services, by = context.services, context.principal.name
-    return await _change(
-        context,
-        lambda key: services.jobs.request(services.services.restart_event(key, by, _version_in_project(context, key))),
-    )
+
+    async def commit(service: Service, _spec: JobSpec) -> ServiceView:
+        return await _redeploy(context, service.key)
+
+    return await _change(context, _same_version, commit)
+
+
+async def _redeploy(context: RequestContext, key: str, **event_fields: Any) -> ServiceView:
+    """Deploy a resolved spec as a new version. By default, that is the service's current spec."""
+    event = context.services.services.restart_event(key, context.principal.name, _version_in_project(context, key))
+    view: ServiceView = await context.services.jobs.request(msgspec.structs.replace(event, **event_fields))
+    return view
 
 
 def _version_in_project(context: RequestContext, key: str) -> int:
@@ -236,21 +252,31 @@ def _version_in_project(context: RequestContext, key: str) -> int:
 async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_VERSION) -> Any:
     """Roll a service back to the previous version or to a given version."""
 
-    async def commit(key: str) -> ServiceView:
-        services = context.services.services
-        old = services.show(key).service
+    def effect(service: Service) -> Change:
+        target = service.spec_of(body.version or service.previous)
+        if target is None:  # The scheduler refuses the request, and lists the stored versions.
+            return _same_version(service, replicas=0)
+        return service_change(service, target, service.replicas, Source.EDIT)
+
+    async def commit(old: Service, admitted: JobSpec) -> ServiceView:
+        key = old.key
         new = msgspec.structs.replace(old, version=body.version or old.previous)
-        if (spec := new.spec_of(new.version)) is not None:
-            await context.services.jobs.check_service_limits((key, spec, new.replicas))
-        if spec is not None and not context.flag("shared"):
-            others = (each.service for each in services.all_of(old.owner))
-            context.check_risks(*shared_volume_risks(old, new, others))
+        target = new.spec_of(new.version)
+        if target is not None:
+            await context.services.jobs.check_service_limits((key, admitted, new.replicas))
+            if not context.flag("shared"):
+                others = (other.service for other in context.services.services.all_of(old.owner))
+                context.check_risks(*shared_volume_risks(old, new, others))
+            if admitted != target:  # The policy has lowered a value, and stored versions do not change.
+                return await _redeploy(
+                    context, key, spec=admitted, replicas=old.replicas, force_restart=False, shared_volumes=True
+                )
         view: ServiceView = await context.services.jobs.request(
             RollBackService(key, body.version, context.principal.name)
         )
         return view
 
-    return await _change(context, commit)
+    return await _change(context, effect, commit)
 
 
 def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
@@ -306,20 +332,38 @@ def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceVi
     return msgspec.structs.replace(view, instances=tuple(instances))
 
 
-async def _change(context: RequestContext, commit: Callable[[str], Awaitable[ServiceView]], replicas: int = 0) -> Any:
-    """Admit a change that uses a service's stored specs, on its controller.
+def _lock(context: RequestContext, key: str) -> trio.Lock:
+    """Return the lock that keeps other requests from changing a service between admission and commit."""
+    return context.services.merge_locks.setdefault(f"service {key}", trio.Lock())
 
-    `commit` receives the service's key. `replicas` is the number of instances that the change requests, if any.
-    """
+
+def _deployment(context: RequestContext, key: str, spec: JobSpec, replicas: int | None) -> Change:
+    services = context.services.services
+    service = services.show(key).service if services.spec_of(key) is not None else None
+    return service_change(service, spec, replicas_after_deployment(service, spec, replicas), Source.DEFINITION)
+
+
+def _same_version(service: Service, replicas: int | None = None) -> Change:
+    spec = service.spec_of(service.version) or service.versions[-1].spec
+    return service_change(service, spec, replicas_after_deployment(service, spec, replicas), Source.STORED)
+
+
+async def _change(
+    context: RequestContext,
+    effect: Callable[[Service], Change],
+    commit: Callable[[Service, JobSpec], Awaitable[ServiceView]],
+) -> Any:
+    """Admit a change of an existing service on its controller. `commit` receives the service and the admitted spec."""
     key = _key(context)
 
     async def handle_locally() -> ServiceDocument:
-        service = context.services.services.show(key).service
-        kind, stored = Work.STORED, [each.spec for each in service.versions]
-        if replicas > service.replicas:
-            kind, stored = Work.MORE_INSTANCES, [service.spec_of(service.version) or stored[-1]]
-        view, _ = await admit(context, kind, stored, lambda _: commit(key), owner=service.owner)
-        return document(context, view)
+        async with _lock(context, key):
+            service = context.services.services.show(key).service
+            change = effect(service)
+            view, warnings = await admit(
+                context, Work.SERVICE, change, lambda specs: commit(service, specs[0]), owner=service.owner
+            )
+        return document(context, msgspec.structs.replace(view, warnings=(*view.warnings, *map(str, warnings))))
 
     return await at_controller(context, key, handle_locally)
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from functools import lru_cache
 
 import msgspec
 import trio
 
 from cluster.ingress import SITES, IngressSettings, Route, allowed_domains, is_within
-from node.base.errors import Conflict, InvalidValue, NotFound, NotPermitted
+from node.base import logs
+from node.base.errors import Conflict, InvalidValue, NodeError, NotFound, NotPermitted, is_outcome_unknown
 from node.gateway.ingress.caddy_config import Certificate
 from node.store.credentials import Credentials
 from node.store.store import Store
@@ -26,6 +28,8 @@ SITE_NAMES = Kind("site-host-names", str)
 UPLOADED = "certificates"
 ROOT_CERTIFICATE = "pki/authorities/local/root.crt"
 NAMES_PER_OWNER_MAX = 100
+
+log = logs.get("ingress")
 
 
 class IngressDirectory:
@@ -74,6 +78,31 @@ class IngressDirectory:
     async def claim(self, owner: str, host: str) -> None:
         """Make a user the owner of a host name. Raises Conflict, or an error of `Store.update`."""
         await self.names.update(host, lambda current: _claimed(host, owner, current))
+
+    @asynccontextmanager
+    async def claiming(self, owner: str, hosts: list[str]) -> AsyncIterator[None]:
+        """Claim new host names for the deployment in the block, and withdraw all claims if anything is refused.
+
+        After an unknown outcome the claims stay, because the service may exist.
+        """
+        try:
+            for host in hosts:
+                await self.claim(owner, host)
+            yield
+        except Exception as error:
+            if hosts and not is_outcome_unknown(error):
+                await self._withdraw(owner, hosts)
+            raise
+
+    async def _withdraw(self, owner: str, hosts: list[str]) -> None:
+        in_use = {route.host for route in self.requested_routes() if route.owner == owner}
+        for host in hosts:
+            if host in in_use or self.names.get(host) != owner:
+                continue
+            try:
+                await self.names.update(host, lambda current: None if current == owner else current)
+            except NodeError as error:
+                log.warning("cannot release the host name of a refused deployment", host=host, error=str(error))
 
     async def route_to_sites(self, owner: str, host: str) -> None:
         """Send the requests for a host name to the site that has it."""

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.api.app import ROUTES
-from node.api.jobs import admission
+from node.api.jobs import admission_checks
 from node.api.jobs.admission import Work, admit
 from node.base.errors import InvalidValue
 from node.base.host.mounts.volumes import HOMES, SHARED_HOMES
@@ -94,13 +94,13 @@ def test_call_through_a_helper_is_found():
 
 
 def test_only_admission_applies_permissions_to_specs():
-    rules = ("clamp_priority(", "check_home_directories(services", ".check_notify(", ".check_ports(")
+    rules = ("clamp_priority(", "check_home_directories(request", ".check_notify(", ".check_ports(")
     users = {
         path.relative_to(ROOT).as_posix()
         for path in (ROOT / "node").rglob("*.py")
         if any(rule in path.read_text() for rule in rules)
     }
-    assert users == {Path(admission.__file__).relative_to(ROOT).as_posix()}
+    assert users == {Path(admission_checks.__file__).relative_to(ROOT).as_posix()}
 
 
 def job(**fields):

@@ -53,13 +53,13 @@ def test_manual_names_the_bound_of_every_option_that_holds_something():
 def test_default_policy_changes_nothing():
     spec = replace(SERVICE, stop_grace_s=3600.0, limit=Resources(8000, 9 * GIB))
     user_bounds.check_new_work(rules_with(user__ana=User(job_time_max_s=1)), Policy(), "ana", spec)
-    assert user_bounds.clamp(Policy(), spec) == (spec, [])
+    assert user_bounds.clamp_stop_grace(Policy(), spec) == (spec, [])
 
 
 def test_grace_periods_of_jobs_and_services_have_their_own_bounds():
     policy = user_bounds.with_strict_defaults(Policy(service_stop_grace_max_s=120))
     (job, warnings), (service, _) = (
-        user_bounds.clamp(policy, replace(each, stop_grace_s=3600.0)) for each in (JOB, SERVICE)
+        user_bounds.clamp_stop_grace(policy, replace(each, stop_grace_s=3600.0)) for each in (JOB, SERVICE)
     )
     assert (job.stop_grace_s, service.stop_grace_s, len(warnings)) == (30, 120, 1)
 
@@ -75,14 +75,14 @@ def test_grace_periods_of_jobs_and_services_have_their_own_bounds():
 def test_without_bursting_an_exclusive_job_is_limited_in_the_resources_that_are_not_charged_whole(variable, limit):
     queueing = replace(JOB.queueing, exclusive=True)
     greedy = replace(JOB, limit=Resources(8000, 9 * GIB), queueing=queueing, env=((variable, "1"),))
-    assert user_bounds.clamp(Policy(bursting=False), greedy)[0].limit == limit
+    assert user_bounds.clamp_limits(Policy(bursting=False), greedy)[0].limit == limit
 
 
 def test_without_bursting_a_job_can_use_only_what_it_is_charged_for():
     greedy = replace(JOB, limit=Resources(8000, 9 * GIB), limits=Limits(swap_bytes=GIB, cpu_weight=101))
-    spec, warnings = user_bounds.clamp(Policy(bursting=False), greedy)
+    spec, warnings = user_bounds.clamp_limits(Policy(bursting=False), greedy)
     assert (spec.limit, spec.limits.swap_bytes, spec.limits.cpu_weight, len(warnings)) == (JOB.request, 0, None, 2)
-    assert user_bounds.clamp(Policy(bursting=False), JOB) == (replace(JOB, limit=Resources(1000)), [])
+    assert user_bounds.clamp_limits(Policy(bursting=False), JOB) == (replace(JOB, limit=Resources(1000)), [])
 
 
 @pytest.mark.parametrize("limit", [User(job_time_max_s=60), User(minutes_max={"cpu": 9})])
