@@ -75,7 +75,9 @@ class RollBack(Step, frozen=True):
         return f"roll {self.name} back to version {self.version}"
 
     def perform(self, memo: Document) -> Program[None]:
-        remember(memo, self.name, (yield API.roll_back_service(self.name, self.version, owner=self.owner, shared=1)))
+        status = yield API.roll_back_service(self.name, self.version, owner=self.owner, shared=1)
+        yield from warnings_of(status)
+        remember(memo, self.name, status)
 
 
 class RemoveService(Step, frozen=True):

@@ -15,10 +15,16 @@ from node.api.framework.forwarded_requests import send_delegated
 from node.api.framework.parameters import OWNER, WAIT, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
-from node.base.errors import Conflict, NotFound, PeerError
+from node.api.jobs.admission import Work, admit
+from node.base.errors import Conflict, NotFound, NotPermitted, PeerError
+from node.operations.containers import SetRunning
 from node.operations.program import CANCELLED, Plan, Program
 from node.operations.runner import Caller, Operations, Output, drive
+from node.operations.services import Scale
+from scheduler.model.errors import OperatorRequired
 from scheduler.model.risk import Consent
+from scheduler.model.service import service_key
+from scheduler.settings.change import repetition
 
 FORWARDED_WAIT_S_MAX = 5.0
 """The longest wait for news, which is below the timeout of a forwarded request."""
@@ -72,9 +78,30 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     owner = context.owner_named() if context.declares("owner") else context.principal.name
     before = {each.id for each in operations(context).all() if each.is_exclusive}
     plan = planning if isinstance(planning, Plan) else await evaluate(context, planning, output)
+    await check_restarts(context, owner, plan)
     accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
     caller = msgspec.structs.replace(caller, consent=accepted)
     return _document(await operations(context).start(caller, owner, kind, subject, plan, output, before))
+
+
+async def check_restarts(context: RequestContext, owner: str, plan: Plan) -> None:
+    """Refuse a plan that would stop a service for a while, if the policy forbids the caller to start it again."""
+    for step in plan.steps:
+        if not isinstance(step, Scale | SetRunning) or step.when is not When.ALWAYS:
+            continue
+        service_owner = step.owner or owner
+        spec = context.services.services.spec_of(service_key(service_owner, step.name))
+        if spec is None:
+            continue
+        change = repetition(spec, grows=not isinstance(step, Scale) or step.replicas > 0)
+        try:
+            await admit(context, Work.SERVICE, change, _commit_nothing, owner=service_owner, dry_run=True)
+        except OperatorRequired as error:
+            raise NotPermitted(f"Cannot stop {step.name}, because it could not be started again. {error}") from None
+
+
+async def _commit_nothing(_specs: object) -> None:
+    await trio.lowlevel.checkpoint()
 
 
 @route("GET /v1/operations", OWNER)

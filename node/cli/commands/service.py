@@ -464,6 +464,7 @@ def rollback(
     """Roll a service back to its previous version, with the same rolling update as for a new version."""
     agents = connect.agents()
     status = agents.roll_back_service(name, version or 0, owner=owner, shared=1 if shared_volumes else None).json()
+    output.print_warnings(status)
     wait_for_service(status, owner, detach=detach, as_json=as_json)
 
 

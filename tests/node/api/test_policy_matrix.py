@@ -5,6 +5,7 @@ Each case creates work under a lenient policy, tightens one field, and then requ
 
 import inspect
 import sys
+import time
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -14,14 +15,20 @@ import msgspec
 import pytest
 import trio
 
+from cluster.operations import When
 from node.api.app import ROUTES, build
-from node.base.errors import OutcomeUnknown
+from node.api.operations.tracking import check_restarts
+from node.base.errors import NotPermitted, OutcomeUnknown
+from node.base.security.tokens import Principal, Role
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.service_control import ServiceControl
 from node.gateway.ingress.directory import IngressDirectory
+from node.operations.containers import SetRunning
+from node.operations.program import Plan
+from node.operations.services import Scale
 from node.store.store import Store
-from scheduler.model.actions import StartContainer, StopContainer
-from scheduler.model.events import ContainerEnded, ContainerStarted, ResourcesMeasured
+from scheduler.model.actions import StartContainer, StopContainer, UpdateContainer
+from scheduler.model.events import ContainerEnded, ContainerStarted, ContainerUpdated, ResourcesMeasured
 from scheduler.model.job import JobKind
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Allowed, Policy
@@ -31,8 +38,6 @@ from tests.node.api.test_admission import names_used
 from tests.node.api.test_sites_api import SITE_REQUEST, FakeSites
 from tests.node.driver.test_home_service import home_of
 from tests.node.shell import NODE, CountingLedger, Wire, running
-
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 LENIENT = Policy(nesting=Allowed.EVERYONE)
 PLAIN = {"argv": ["sleep"], "cpu_milli": 100, "memory_bytes": 64 << 20}
@@ -91,7 +96,7 @@ class World:
         ClusterObjects(node.effects, store).follow()
         self.ingress = IngressDirectory(store, None, self.machine)
         self.api = make_cluster(1)["n1"]
-        services = replace(
+        self.services = replace(
             self.api.services,
             peers=Wire().join("n1"),
             jobs=self.home,
@@ -99,7 +104,7 @@ class World:
             sites=SimpleNamespace(show=FakeSites().show, ensure_awake=self._wake_site),
             ingress=self.ingress,
         )
-        self.api.app = build(services)
+        self.api.app = build(self.services)
 
     async def _wake_site(self, site, wait_s):
         self.site_specs.append(site.spec)
@@ -109,9 +114,11 @@ class World:
         self._wake(action)
         post = self.node.effects.post
         if isinstance(action, StartContainer):
-            post(ContainerStarted(action.allocation.id))
+            post(ContainerStarted(action.allocation.id, time.time()))
             if action.allocation.spec.argv == ("false",):
                 post(ContainerEnded(action.allocation.id, Result(exit_code=1)))
+        elif isinstance(action, UpdateContainer):
+            post(ContainerUpdated(action.allocation.id, action.revision))
         elif isinstance(action, StopContainer):
             post(ContainerEnded(action.id, Result(exit_code=0)))
 
@@ -247,7 +254,7 @@ async def attempt(name, route, role):
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-async def test_no_route_adds_work_that_the_policy_forbids(name):
+async def test_no_route_adds_work_that_the_policy_forbids(autojump_clock, name):
     restricted_routes = []
     for route in SCENARIOS:
         response, added_by_operator = await attempt(name, route, "operator")
@@ -263,7 +270,7 @@ async def test_no_route_adds_work_that_the_policy_forbids(name):
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-async def test_stricter_policy_lets_a_service_roll_back_and_shrink_with_what_it_has(name):
+async def test_stricter_policy_lets_a_service_roll_back_and_shrink_with_what_it_has(autojump_clock, name):
     restriction = RESTRICTIONS[name]
     async with new_world() as world:
         await world.ok("PUT", WEB, PLAIN | restriction.body | {"replicas": 2})
@@ -274,7 +281,7 @@ async def test_stricter_policy_lets_a_service_roll_back_and_shrink_with_what_it_
         assert [spec.argv for spec in world.work()] == [("sleep",)]
 
 
-async def test_rollback_to_forbidden_limits_restores_the_command_with_lower_limits():
+async def test_rollback_to_forbidden_limits_restores_the_command_with_lower_limits(autojump_clock):
     async with new_world() as world:
         await world.ok("PUT", WEB, PLAIN | RESTRICTIONS["bursting"].body)
         await world.set_policy(bursting=False)
@@ -286,7 +293,7 @@ async def test_rollback_to_forbidden_limits_restores_the_command_with_lower_limi
 
 @pytest.mark.parametrize("name", ["bursting", "nesting", "service_stop_grace_max_s"])
 @pytest.mark.parametrize(("is_strict", "instances"), [(True, 1), (False, 3)])
-async def test_failed_rollout_does_not_multiply_a_forbidden_version(name, is_strict, instances):
+async def test_failed_rollout_does_not_multiply_a_forbidden_version(autojump_clock, name, is_strict, instances):
     restriction = RESTRICTIONS[name]
     async with new_world() as world:
         await world.ok("PUT", WEB, PLAIN | restriction.body)
@@ -297,7 +304,7 @@ async def test_failed_rollout_does_not_multiply_a_forbidden_version(name, is_str
         assert [spec.argv for spec in world.work()] == [("sleep",)] * instances
 
 
-async def test_only_the_admitted_command_keeps_nesting():
+async def test_only_the_admitted_command_keeps_nesting(autojump_clock):
     async with new_world() as world:
         await world.ok("PUT", WEB, PLAIN | RESTRICTIONS["nesting"].body)
         await world.set_policy(nesting=Allowed.OPERATORS)
@@ -305,18 +312,31 @@ async def test_only_the_admitted_command_keeps_nesting():
         assert (await world.send("PATCH", WEB, {"argv": ["other"]})).status_code == 403
 
 
+@pytest.mark.parametrize("start", [Scale("web", 1, when=When.ALWAYS), SetRunning("web", True, when=When.ALWAYS)])
+async def test_operation_does_not_stop_a_service_that_it_could_not_start_again(autojump_clock, start):
+    async with new_world() as world:
+        await world.ok("PUT", WEB, PLAIN | RESTRICTIONS["bursting"].body)
+        caller = Principal("ana", Role.USER)
+        context = SimpleNamespace(services=world.services, principal=caller, is_host_user=False)
+        plan = Plan([Scale("web", 0), start], ["web"])
+        await check_restarts(context, "ana", plan)
+        await world.set_policy(bursting=False)
+        with pytest.raises(NotPermitted, match="Cannot stop web"):
+            await check_restarts(context, "ana", plan)
+
+
 SHOP = PLAIN | {"deploy": {"ingress": ["shop.example.test:80", "www.example.test:80"]}}
 
 
 @pytest.mark.parametrize("mistake", [{"image": "nosuch"}, {"replicas": -1}, {"time_limit_s": 5}])
-async def test_refused_deployment_claims_no_host_name_and_keeps_earlier_claims(mistake):
+async def test_refused_deployment_claims_no_host_name_and_keeps_earlier_claims(autojump_clock, mistake):
     async with new_world() as world:
         await world.ingress.claim("ana", "www.example.test")
         assert (await world.send("PUT", WEB, SHOP | mistake)).status_code == 400
         assert dict(world.ingress.names.items()) == {"www.example.test": "ana"}
 
 
-async def test_host_name_stays_claimed_after_an_unknown_outcome():
+async def test_host_name_stays_claimed_after_an_unknown_outcome(autojump_clock):
     async with new_world() as world:
         with pytest.raises(OutcomeUnknown):
             async with world.ingress.claiming("ana", ["shop.example.test"]):
@@ -324,7 +344,7 @@ async def test_host_name_stays_claimed_after_an_unknown_outcome():
         assert world.ingress.names.get("shop.example.test") == "ana"
 
 
-async def test_rollback_cannot_use_a_host_name_that_another_user_has_now():
+async def test_rollback_cannot_use_a_host_name_that_another_user_has_now(autojump_clock):
     async with new_world() as world:
         await world.ok("PUT", WEB, SHOP)
         await world.ok("PUT", WEB, PLAIN)
