@@ -68,7 +68,10 @@ def names_used(source, function):
     while pending:
         for node in (each for statement in functions[pending.pop()].body for each in ast.walk(statement)):
             name = node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
-            if isinstance(node, ast.Name) and name in functions and name not in names:
+            is_helper = name in functions and not any(
+                ast.unparse(line).startswith("route(") for line in functions[name].decorator_list
+            )
+            if isinstance(node, ast.Name) and is_helper and name not in names:
                 pending.append(name)
             names.add(name)
     return names

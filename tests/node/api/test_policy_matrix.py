@@ -253,6 +253,7 @@ async def attempt(name, route, role):
     return response, sum(map(restriction.forbids, after)) - sum(map(restriction.forbids, before))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RESTRICTIONS)
 async def test_no_route_adds_work_that_the_policy_forbids(autojump_clock, name):
     restricted_routes = []
@@ -348,6 +349,6 @@ async def test_rollback_cannot_use_a_host_name_that_another_user_has_now(autojum
     async with new_world() as world:
         await world.ok("PUT", WEB, SHOP)
         await world.ok("PUT", WEB, PLAIN)
-        await world.ingress.release("shop.example.test", "ana", operator=False)
+        await world.ingress.names.update("shop.example.test", lambda _owner: None)
         await world.ingress.claim("bob", "shop.example.test")
         assert (await world.send("POST", f"{WEB}/rollback", {})).status_code == 409
