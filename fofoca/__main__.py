@@ -30,7 +30,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         elif options.command == "logout":
             print(log_out(options.name))
         else:
-            print("{user} ({role}) in the cluster {cluster}, through node {node}".format_map(Client().whoami().raw))
+            identity = Client().whoami()
+            print(f"{identity.user} ({identity.role}) in the cluster {identity.cluster}, through node {identity.node}")
     except ClientError as error:
         print(f"fofoca: {error}".replace("`fofoca log", "`python -m fofoca log"), file=sys.stderr)
         return FAILURE

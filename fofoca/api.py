@@ -1,21 +1,39 @@
-"""The requests of the HTTP API for jobs, nodes, events, services and volumes.
+"""The parts of a request, on which the generated methods in `routes.py` are built.
 
-`Client`, the command line, the Slurm commands and the lab all build these requests here. Each has its own subclass of
-`Api`, which only defines how a request is sent. This module imports nothing slow, because every command loads it.
+`Client`, the command line, the Slurm commands, operations and the lab all use those methods. Each transport only
+defines how a request is sent. This module imports nothing slow, because every command loads it.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
-from typing import Any, Generic, TypeVar
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Decoded = typing_extensions.TypeVar("Decoded", covariant=True, default=object)
+    """The type of a response's JSON. Python 3.11 has no defaults for type variables."""
+else:
+    Decoded = TypeVar("Decoded", covariant=True)
 
 Response = TypeVar("Response")
 QueryValue = str | int | float | None
 JobSelector = int | str
 """A job ID, or some tasks of a job as in "12001.0-9"."""
 
-EVENTS = "/v1/events"
+READ_TIMEOUT_S = 60.0
+
+
+class Request(NamedTuple, Generic[Decoded]):
+    """An HTTP request whose response has the type `Decoded`. `body` is sent as JSON."""
+
+    method: str
+    target: str
+    body: Any = None
+    headers: Mapping[str, str] | None = None
+    timeout_s: float = READ_TIMEOUT_S
 
 
 def quoted(text: str, safe: str = "") -> str:
@@ -27,22 +45,19 @@ def quoted(text: str, safe: str = "") -> str:
     return quote(text, safe=safe)
 
 
+def segment(name: str) -> str:
+    """Percent-encode a name for use in a path."""
+    return quoted(name, ":*")
+
+
 def target(path: str, query: Mapping[str, object]) -> str:
     """Return the request target: the path plus the query parameters that are not None."""
     parameters = [f"{name}={quoted(str(value), ',:')}" for name, value in query.items() if value is not None]
     return f"{path}?{'&'.join(parameters)}" if parameters else path
 
 
-def _service(name: str) -> str:
-    return f"/v1/services/{quoted(name)}"
-
-
-def _volume(name: str) -> str:
-    return f"/v1/volumes/{quoted(name)}"
-
-
-class Api(Generic[Response]):
-    """One method for each request. `body` is sent as JSON. Query parameters that are None are omitted."""
+class BaseApi(Generic[Response]):
+    """One method for each HTTP method. `body` is sent as JSON. Query parameters that are None are omitted."""
 
     @abstractmethod
     def request(self, method: str, path: str, body: Any = None) -> Response:
@@ -62,132 +77,3 @@ class Api(Generic[Response]):
 
     def delete(self, path: str, **query: Any) -> Response:
         return self.request("DELETE", target(path, query))
-
-    # --- The cluster
-
-    def get_identity(self, **query: Any) -> Response:
-        return self.get("/v1/version", **query)
-
-    def list_nodes(self, **query: Any) -> Response:
-        return self.get("/v1/nodes", **query)
-
-    def get_node(self, name: str) -> Response:
-        return self.get(f"/v1/nodes/{quoted(name)}")
-
-    def list_events(self, **query: Any) -> Response:
-        return self.get(EVENTS, **query)
-
-    # --- Jobs
-
-    def submit_job(self, body: Any, **query: Any) -> Response:
-        return self.post("/v1/jobs", body, **query)
-
-    def submit_workflow(self, body: Any, **query: Any) -> Response:
-        return self.post("/v1/workflows", body, **query)
-
-    def list_jobs(self, **query: Any) -> Response:
-        return self.get("/v1/jobs", **query)
-
-    def get_job(self, job: JobSelector, **query: Any) -> Response:
-        return self.get(f"/v1/jobs/{job}", **query)
-
-    def explain_job(self, job: JobSelector) -> Response:
-        return self.get(f"/v1/jobs/{job}/explain")
-
-    def get_logs(self, job: JobSelector, **query: Any) -> Response:
-        return self.get(f"/v1/jobs/{job}/logs", **query)
-
-    def update_job(self, job: JobSelector, body: Any, **query: Any) -> Response:
-        return self.patch(f"/v1/jobs/{job}", body, **query)
-
-    def control_job(self, job: JobSelector, action: str, body: Any = None, **query: Any) -> Response:
-        """Apply an action, such as hold, release, requeue, freeze, thaw, signal or exec."""
-        return self.post(f"/v1/jobs/{job}/{action}", {} if body is None else body, **query)
-
-    def rerun_job(self, job: JobSelector, **fields: Any) -> Response:
-        return self.control_job(job, "rerun", fields)
-
-    def cancel_job(self, job: JobSelector) -> Response:
-        return self.delete(f"/v1/jobs/{job}")
-
-    # --- Services and volumes
-
-    def list_services(self, **query: Any) -> Response:
-        return self.get("/v1/services", **query)
-
-    def get_service(self, name: str, **query: Any) -> Response:
-        return self.get(_service(name), **query)
-
-    def deploy_service(self, name: str, body: Any, **query: Any) -> Response:
-        return self.put(_service(name), body, **query)
-
-    def update_service(self, name: str, body: Any, **query: Any) -> Response:
-        return self.patch(_service(name), body, **query)
-
-    def scale_service(self, name: str, replicas: int, **query: Any) -> Response:
-        return self.post(f"{_service(name)}/scale", {"replicas": replicas}, **query)
-
-    def restart_service(self, name: str, **query: Any) -> Response:
-        return self.post(f"{_service(name)}/restart", {}, **query)
-
-    def roll_back_service(self, name: str, version: int, **query: Any) -> Response:
-        return self.post(f"{_service(name)}/rollback", {"version": version}, **query)
-
-    def remove_service(self, name: str, **query: Any) -> Response:
-        return self.delete(_service(name), **query)
-
-    def list_volumes(self, **query: Any) -> Response:
-        return self.get("/v1/volumes", **query)
-
-    def transfer_volume(self, name: str, body: Any, **query: Any) -> Response:
-        return self.post(f"{_volume(name)}/transfers", body, **query)
-
-    def remove_volume(self, name: str, **query: Any) -> Response:
-        return self.delete(_volume(name), **query)
-
-    # --- Projects, system containers and operations
-
-    def list_projects(self, **query: Any) -> Response:
-        return self.get("/v1/projects", **query)
-
-    def deploy_project(self, name: str, body: Any, **query: Any) -> Response:
-        return self.put(f"/v1/projects/{quoted(name)}", body, **query)
-
-    def control_project(self, name: str, action: str, body: Any, **query: Any) -> Response:
-        """Apply one of the actions start, stop, rollback and remove."""
-        return self.post(f"/v1/projects/{quoted(name)}/{action}", body, **query)
-
-    def list_containers(self, **query: Any) -> Response:
-        return self.get("/v1/containers", **query)
-
-    def create_container(self, name: str, body: Any, **query: Any) -> Response:
-        return self.put(f"/v1/containers/{quoted(name)}", body, **query)
-
-    def control_container(self, name: str, action: str, body: Any, **query: Any) -> Response:
-        """Apply one of the actions start, stop, snapshot, restore, move and copy."""
-        return self.post(f"/v1/containers/{quoted(name)}/{action}", body, **query)
-
-    def remove_container(self, name: str, **query: Any) -> Response:
-        return self.delete(f"/v1/containers/{quoted(name)}", **query)
-
-    def drain_nodes(self, body: Any) -> Response:
-        return self.post("/v1/drains", body)
-
-    def list_operations(self, **query: Any) -> Response:
-        return self.get("/v1/operations", **query)
-
-    def get_operation(self, id_: str, **query: Any) -> Response:
-        return self.get(f"/v1/operations/{quoted(id_)}", **query)
-
-    def cancel_operation(self, id_: str) -> Response:
-        return self.delete(f"/v1/operations/{quoted(id_)}")
-
-
-class FunctionApi(Api[Response]):
-    """An `Api` that passes the method, the target and the body of each request to a function."""
-
-    def __init__(self, send: Callable[[str, str, Any], Response]) -> None:
-        self._send = send
-
-    def request(self, method: str, path: str, body: Any = None) -> Response:
-        return self._send(method, path, body)

@@ -6,13 +6,14 @@ import codecs
 import os
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, Self, SupportsInt, Unpack
+from typing import Any, Literal, Self, SupportsInt, Unpack, cast
 
 import anyio
 import anyio.to_thread
 
 from fofoca import environments
 from fofoca.client import connect, job_number
+from fofoca.documents import ContainerDocument, ProjectBody, ProjectDocument
 from fofoca.errors import ClientError
 from fofoca.failover import RETRY_S
 from fofoca.files import Progress
@@ -21,7 +22,8 @@ from fofoca.job_options import JobOptions
 from fofoca.operations import LogPosition, Stream, event_position
 from fofoca.requirements import Pip
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
-from fofoca.steps import API, Operation, Result, Send, Sleep, Step
+from fofoca.routes import API
+from fofoca.steps import Operation, Result, Send, Sleep, Step
 from fofoca.transport.async_agents import AsyncAgents
 
 
@@ -160,7 +162,7 @@ class AsyncClient:
         """See `Client.remove_volume`."""
         await self._run(self._operations.remove_volume(name, force=force))
 
-    async def projects(self) -> list[dict[str, Any]]:
+    async def projects(self) -> list[ProjectDocument]:
         """See `Client.projects`."""
         return await self._run(self._operations.documents(API.list_projects()))
 
@@ -168,9 +170,8 @@ class AsyncClient:
         self, name: str, services: Sequence[Mapping[str, Any]], *, wait: bool = True, **fields: Any
     ) -> ClusterOperation:
         """See `Client.deploy_project`."""
-        return await self._run(
-            self._operations.operate(API.deploy_project(name, {"services": services, **fields}), wait=wait)
-        )
+        body = cast("ProjectBody", {"services": services, **fields})  # The node validates the fields.
+        return await self._run(self._operations.operate(API.deploy_project(name, body), wait=wait))
 
     async def control_project(
         self, name: str, action: Literal["start", "stop", "rollback", "remove"], *, wait: bool = True, **fields: Any
@@ -178,7 +179,7 @@ class AsyncClient:
         """See `Client.control_project`."""
         return await self._run(self._operations.operate(API.control_project(name, action, fields), wait=wait))
 
-    async def containers(self) -> list[dict[str, Any]]:
+    async def containers(self) -> list[ContainerDocument]:
         """See `Client.containers`."""
         return await self._run(self._operations.documents(API.list_containers()))
 

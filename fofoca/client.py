@@ -7,10 +7,11 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, Self, SupportsInt, Unpack
+from typing import Any, Literal, Self, SupportsInt, Unpack, cast
 
 from fofoca import environments
 from fofoca.discovery import Selection, select_agents, uses_lab
+from fofoca.documents import ContainerDocument, ProjectBody, ProjectDocument
 from fofoca.errors import ClientError, InvalidArgument
 from fofoca.failover import RETRY_S, Failover
 from fofoca.files import Progress
@@ -20,7 +21,8 @@ from fofoca.local_lab import read_lab
 from fofoca.operations import LogPosition, Operations, Stream, event_position
 from fofoca.requirements import Pip
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
-from fofoca.steps import API, Operation, Result, Send, Sleep, Step
+from fofoca.routes import API
+from fofoca.steps import Operation, Result, Send, Sleep, Step
 
 
 def job_number(job_id: SupportsInt) -> int:
@@ -190,7 +192,7 @@ class Client:
         """Delete a volume and its contents. `force` accepts that waiting or stored workloads mount it."""
         self._run(self._operations.remove_volume(name, force=force))
 
-    def projects(self) -> list[dict[str, Any]]:
+    def projects(self) -> list[ProjectDocument]:
         """List the projects that the user may see, as the HTTP API returns them."""
         return self._run(self._operations.documents(API.list_projects()))
 
@@ -198,9 +200,8 @@ class Client:
         self, name: str, services: Sequence[Mapping[str, Any]], *, wait: bool = True, **fields: Any
     ) -> ClusterOperation:
         """Deploy services as one project. The arguments are the fields of `PUT /v1/projects/{name}`."""
-        return self._run(
-            self._operations.operate(API.deploy_project(name, {"services": services, **fields}), wait=wait)
-        )
+        body = cast("ProjectBody", {"services": services, **fields})  # The node validates the fields.
+        return self._run(self._operations.operate(API.deploy_project(name, body), wait=wait))
 
     def control_project(
         self, name: str, action: Literal["start", "stop", "rollback", "remove"], *, wait: bool = True, **fields: Any
@@ -208,7 +209,7 @@ class Client:
         """Start, stop, roll back or remove a project. `fields` are those of the request, such as `version`."""
         return self._run(self._operations.operate(API.control_project(name, action, fields), wait=wait))
 
-    def containers(self) -> list[dict[str, Any]]:
+    def containers(self) -> list[ContainerDocument]:
         """List the system containers that the user may see, as the HTTP API returns them."""
         return self._run(self._operations.documents(API.list_containers()))
 

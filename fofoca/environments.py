@@ -18,13 +18,15 @@ from typing import Any
 
 from fofoca import environment_builder as builder
 from fofoca.archives import pack_bytes
+from fofoca.documents import PolicyDocument
 from fofoca.errors import InvalidArgument, InvalidRequest, JobFailed, NotFound
 from fofoca.files import upload_archive
 from fofoca.job_body import Command, job_body, merged
 from fofoca.keyword_errors import naming_keywords
 from fofoca.operations import LogPosition, Operations
 from fofoca.requirements import Pip, Requirements, read_requirements
-from fofoca.steps import API, Blocking, Operation
+from fofoca.routes import API
+from fofoca.steps import Blocking, Operation
 
 DEFAULT_IMAGE = "python:{version}"
 MEMORY_BYTES_MIN = 512 << 20
@@ -40,12 +42,12 @@ export PYTHONPATH="$FOFOCA_WORK_DIR/{builder.PACKAGES}${{PYTHONPATH:+:$PYTHONPAT
 exec "$@\""""
 
 
-def _policy(operations: Operations) -> Operation[Mapping[str, Any]]:
+def _policy(operations: Operations) -> Operation[PolicyDocument | None]:
     try:
-        settings = yield from operations.request("GET", "/v1/settings/policy")
+        settings = yield from operations.fetch(API.list_settings_of_kind("policy"))
     except (NotFound, InvalidRequest):  # Earlier releases lack this kind of setting.
-        return {}
-    return next(iter(settings), {})
+        return None
+    return next((setting for setting in settings if setting["kind"] == "policy"), None)
 
 
 def with_image(operations: Operations, body: Mapping[str, Any]) -> Operation[dict[str, Any]]:
@@ -55,11 +57,12 @@ def with_image(operations: Operations, body: Mapping[str, Any]) -> Operation[dic
     for fields in ({}, {"image": "host"}):
         if (yield from _accepts_image(operations, {**body, **fields})):
             return {**body, **fields}
-    pattern = (yield from _policy(operations)).get("python_image") or DEFAULT_IMAGE
+    policy = yield from _policy(operations)
+    pattern = (policy.get("python_image") if policy else "") or DEFAULT_IMAGE
     image = pattern.replace("{version}", f"{sys.version_info.major}.{sys.version_info.minor}")
     if (yield from _accepts_image(operations, {**body, "image": image})):
         return {**body, "image": image}
-    images = yield from operations.request("GET", "/v1/images")
+    images = yield from operations.fetch(API.list_images())
     names = sorted(f"{each['name']}:{each['tag']}" for each in images)
     detail = (
         f"No image was specified, and the cluster lacks its default Python image {image}. Ask an administrator to "
@@ -103,7 +106,8 @@ def build(
 ) -> Operation[str]:
     """Return the digest of the environment for jobs like `body`, and build it first if necessary. Raises JobFailed."""
     source = yield Blocking(partial(pack_bytes, _source_files(requirements)))
-    job = _build_job(body, interpreters, (yield from _policy(operations)).get("python_index", ""))
+    policy = yield from _policy(operations)
+    job = _build_job(body, interpreters, policy.get("python_index", "") if policy else "")
     variables = sorted(each for each in job["env"].items() if each[0].startswith(("UV_", "PIP_")))
     image = yield from _image_identity(operations, job.get("image", "host"))
     key = json.dumps([source.digest, job["argv"], image, job.get("constraints"), variables])
@@ -112,10 +116,7 @@ def build(
     earlier = yield from operations.jobs(name=name, owner=owner, state="pending,running,succeeded")
     for each in (each for each in earlier if each.is_finished):
         digest = (yield from operations.tasks(each.id))[1][0].artifacts
-        if (
-            digest
-            and not (yield from operations.request("POST", "/v1/files/missing", {"digests": [digest]}))["digests"]
-        ):
+        if digest and not (yield from operations.fetch(API.find_missing_files({"digests": [digest]})))["digests"]:
             return digest
     if not (job_id := next((each.id for each in earlier if not each.is_finished), 0)):
         yield from operations.cluster.transfer(partial(upload_archive, archive=source))
@@ -125,7 +126,7 @@ def build(
 
 def _image_identity(operations: Operations, image: str) -> Operation[list[str]]:
     """Return the digests behind an image's name where they are known, so that a new image causes a new build."""
-    listed = [] if image == "host" else (yield from operations.request("GET", "/v1/images"))
+    listed = [] if image == "host" else (yield from operations.fetch(API.list_images()))
     digests = {f"{each['name']}:{each['tag']}": each["digest"] for each in listed}
     return [digests.get(name) or digests.get(f"{name}:latest", name) for name in image.split(";")]
 

@@ -13,9 +13,9 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
-from fofoca.api import target
+from fofoca.api import Decoded, Request, target
+from fofoca.documents import NodeDocument
 from fofoca.errors import (
     AgentUnreachable,
     ApiProblem,
@@ -24,7 +24,8 @@ from fofoca.errors import (
     SubmissionUnknown,
     Unavailable,
 )
-from fofoca.steps import API, Blocking, Operation, Request, Result, Send, Sleep
+from fofoca.routes import API
+from fofoca.steps import Blocking, Operation, Result, Send, Sleep
 from fofoca.transport.agents import AgentAddress, Agents, ApiResponse, parse_address
 
 RETRY_S = 120.0
@@ -54,11 +55,13 @@ class Failover:
         """Return a blocking transport for these addresses, or by default for all known addresses."""
         return self._agents.with_addresses(addresses or self.addresses)
 
-    def call(self, request: Request, *, repeatable: bool = True, until: float | None = None) -> Operation[ApiResponse]:
+    def call(
+        self, request: Request[Decoded], *, repeatable: bool = True, until: float | None = None
+    ) -> Operation[ApiResponse[Decoded]]:
         """Send a request. Unless it is `repeatable`, it is retried only if nothing was sent."""
 
-        def attempt(address: AgentAddress) -> Operation[ApiResponse]:
-            response: ApiResponse = yield Send(address, request)
+        def attempt(address: AgentAddress) -> Operation[ApiResponse[Decoded]]:
+            response: ApiResponse[Decoded] = yield Send(address, request)
             return response
 
         return self._retry(attempt, repeatable, until)
@@ -72,18 +75,18 @@ class Failover:
 
         return self._retry(attempt, True, None)
 
-    def submit(self, submission: Request) -> Operation[ApiResponse]:
+    def submit(self, submission: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         """Post a submission so that it takes effect at most once. Raises SubmissionUnknown if that stays undecided."""
         key = os.urandom(16).hex()
         home, is_in_doubt = "", False
 
-        def attempt(address: AgentAddress) -> Operation[ApiResponse]:
+        def attempt(address: AgentAddress) -> Operation[ApiResponse[Decoded]]:
             nonlocal home, is_in_doubt
             home = home if is_in_doubt else self._names[address]
             # The home node is always specified, because the address may belong to a load balancer.
             pinned = submission._replace(target=target(submission.target, {"home": home, "key": key}))
             try:
-                response: ApiResponse = yield Send(address, pinned._replace(timeout_s=SUBMIT_TIMEOUT_S))
+                response: ApiResponse[Decoded] = yield Send(address, pinned._replace(timeout_s=SUBMIT_TIMEOUT_S))
             except (AgentUnreachable, ApiProblem) as error:
                 is_in_doubt = is_in_doubt or _may_have_taken_effect(error)
                 raise
@@ -130,23 +133,28 @@ class Failover:
     def _greet(self, address: AgentAddress) -> Operation[None]:
         """Find out which node has this address, and periodically learn the addresses of the other nodes."""
         if address not in self._names:
-            response = yield Send(address, API.get_identity()._replace(timeout_s=GREETING_TIMEOUT_S))
-            self._names[address] = response.json()["node"]
+            identity = yield from _fetch_for_greeting(address, API.get_identity())
+            self._names[address] = identity["node"]
             if address.socket_path and not self._agents.authorization:
                 with self._lock:  # Only a socket identifies a user who has no token.
                     self.addresses = tuple(each for each in self.addresses if each.socket_path)
         if address.host and (self._learned_at is None or self.clock() > self._learned_at + RELEARN_S):
-            response = yield Send(address, API.list_nodes()._replace(timeout_s=GREETING_TIMEOUT_S))
+            nodes = yield from _fetch_for_greeting(address, API.list_nodes())
             resolved = yield Blocking(partial(_resolve, address.host))
-            learned = other_addresses(address, resolved, self._names[address], response.json())
+            learned = other_addresses(address, resolved, self._names[address], nodes)
             with self._lock:
                 self._learned_at = self.clock()
                 known = {(each.host, each.port) for each in self.addresses}
                 self.addresses += tuple(each for each in learned if (each.host, each.port) not in known)
 
 
+def _fetch_for_greeting(address: AgentAddress, request: Request[Decoded]) -> Operation[Decoded]:
+    response: ApiResponse[Decoded] = yield Send(address, request._replace(timeout_s=GREETING_TIMEOUT_S))
+    return response.json()
+
+
 def other_addresses(
-    address: AgentAddress, resolved: set[str], name: str, nodes: list[dict[str, Any]]
+    address: AgentAddress, resolved: set[str], name: str, nodes: list[NodeDocument]
 ) -> list[AgentAddress]:
     """Return the API addresses of the other live nodes. `resolved` has the IP addresses of the node `name`.
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
-from fofoca.api import target
 from fofoca.archives import Archive, ArchiveError, extract, pack_path, spool_files
+from fofoca.documents import JobDocument
 from fofoca.errors import AgentUnreachable, ClientError
+from fofoca.routes import API
 from fofoca.transport.agents import Agents
 
 STALL_TIMEOUT_S = 120.0
@@ -52,9 +53,9 @@ def upload_archive(agents: Agents, archive: Archive, progress: Progress | None =
     timeout_s, attempt = STALL_TIMEOUT_S + archive.size_bytes / COPY_BYTES_PER_S_MIN, 1
     while True:
         try:
-            if agents.post("/v1/files/missing", {"digests": [archive.digest]}).json()["digests"]:
+            if agents.find_missing_files({"digests": [archive.digest]}).json()["digests"]:
                 chunks = _reporting(_readable(archive, name), progress, name, archive.size_bytes)
-                agents.put_stream(f"/v1/files/{archive.digest}", chunks, timeout_s)
+                agents.put_stream(API.put_file(archive.digest), chunks, timeout_s)
         except AgentUnreachable:
             if attempt == ATTEMPTS_MAX:
                 raise
@@ -121,8 +122,8 @@ def fetch(
     while True:
         try:
             start, lengths = offset, [0]
-            path = target(f"/v1/files/{digest}", {"owner": owner, "offset": offset})
-            for chunk in agents.get_sized_stream(path, STALL_TIMEOUT_S, lengths.append):
+            request = API.get_file(digest, owner=owner, offset=offset)
+            for chunk in agents.get_sized_stream(request, STALL_TIMEOUT_S, lengths.append):
                 offset += len(chunk)
                 if progress is not None:
                     progress(name, offset, start + lengths[-1] if lengths[-1] else 0)
@@ -135,20 +136,21 @@ def fetch(
             return
 
 
-def _artifacts(agents: Agents, job_id: int | str) -> tuple[Mapping[str, Any], dict[int, str]]:
+def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str]]:
     """Return a job's document, and the digest of the artifacts of each task that has any."""
     digests, first = dict[int, str](), 0
     while True:
         job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE).json()
         for task in job["tasks"]:
-            if digest := (task.get("result") or {}).get("artifacts"):
-                digests[task["index"]] = digest
+            result = task.get("result")
+            if result and result.get("artifacts"):
+                digests[task["index"]] = result["artifacts"]
         first += TASKS_PER_PAGE
         if len(job["tasks"]) < TASKS_PER_PAGE:
             return job, digests
 
 
-def _describe_no_artifacts(job: Mapping[str, Any]) -> str:
+def _describe_no_artifacts(job: JobDocument) -> str:
     if job["state"] in ("pending", "running"):
         return f"Job {job['id']} has no artifacts yet, because it is {job['state']}. Wait for it to finish."
     if job["state"] != "succeeded":

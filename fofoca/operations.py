@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from fofoca import files
-from fofoca.api import QueryValue
+from fofoca.api import Decoded, QueryValue, Request
 from fofoca.content_syntax import with_base
+from fofoca.documents import OperationDocument
 from fofoca.errors import (
     AgentUnreachable,
     ApiProblem,
@@ -29,8 +30,9 @@ from fofoca.errors import (
 from fofoca.failover import Failover
 from fofoca.job_body import Command, job_body, merged
 from fofoca.keyword_errors import naming_keywords, with_keywords
-from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
-from fofoca.steps import API, Blocking, Operation, Request
+from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
+from fofoca.routes import API
+from fofoca.steps import Blocking, Operation
 from fofoca.transport.agents import ApiResponse
 from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, workflow_body
 
@@ -83,16 +85,16 @@ class Operations:
         self.cluster = cluster
         self._default_image = default_image
 
-    def _get(self, request: Request, until: float | None = None) -> Operation[ApiResponse]:
+    def _get(self, request: Request[Decoded], until: float | None = None) -> Operation[ApiResponse[Decoded]]:
         return self.cluster.call(request._replace(timeout_s=LONG_POLL_S + MARGIN_S), until=until)
 
-    def _list(self, request: Request) -> Operation[ApiResponse]:
+    def _list(self, request: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         response = yield from self._get(request)
         if response.missing:
             warn_caller(f"The list may be incomplete, because these nodes did not respond: {response.missing}.")
         return response
 
-    def _change(self, request: Request, *, repeatable: bool = True) -> Operation[ApiResponse]:
+    def _change(self, request: Request[Decoded], *, repeatable: bool = True) -> Operation[ApiResponse[Decoded]]:
         """Send a request that changes something, and issue the warnings in its response."""
         response = yield from self.cluster.call(request, repeatable=repeatable)
         is_json = request.method != "GET" and "json" in response.headers.get("content-type", "")
@@ -105,16 +107,16 @@ class Operations:
         response = yield from self._change(Request(method, path, body), repeatable=method in ("GET", "PUT"))
         return response.json() if "json" in response.headers.get("content-type", "") else response.body
 
+    def fetch(self, request: Request[Decoded]) -> Operation[Decoded]:
+        """Send a request, and return its decoded response."""
+        response = yield from self._change(request, repeatable=request.method in ("GET", "PUT"))
+        return response.json()
+
     def whoami(self) -> Operation[Identity]:
         return Identity.from_json((yield from self._get(API.get_identity())).json())
 
     def nodes(self) -> Operation[list[Node]]:
-        return [
-            Node.from_json(
-                raw, **{name: Resources.from_json(raw[name]) for name in ("allocatable", "committed", "used")}
-            )
-            for raw in (yield from self._get(API.list_nodes())).json()
-        ]
+        return [Node.from_json(raw) for raw in (yield from self._get(API.list_nodes())).json()]
 
     # --- Jobs
 
@@ -161,7 +163,7 @@ class Operations:
         return dict(submitted["jobs"])
 
     def rerun(self, job_id: int, failed: bool) -> Operation[dict[str, int]]:
-        request = API.rerun_job(job_id, failed=failed, key=os.urandom(16).hex())
+        request = API.rerun_job(job_id, {"failed": failed, "key": os.urandom(16).hex()})
         return dict((yield from naming_keywords(self._change(request))).json()["jobs"])
 
     def rerun_job(self, job_id: int, failed: bool) -> Operation[int]:
@@ -171,7 +173,8 @@ class Operations:
         return ids.get(name, next(iter(ids.values())))
 
     def status(self, job_id: int) -> Operation[JobStatus]:
-        return JobStatus.from_json((yield from self._get(API.get_job(job_id, count=0))).json())
+        job = (yield from self._get(API.get_job(job_id, count=0))).json()
+        return JobStatus.from_json(job, job["counts"])
 
     def tasks(self, job_id: int) -> Operation[tuple[JobStatus, list[Task]]]:
         tasks: list[Task] = []
@@ -179,7 +182,7 @@ class Operations:
             raw = (yield from self._get(API.get_job(job_id, first=len(tasks), count=TASKS_PER_PAGE))).json()
             tasks += map(Task.from_json, raw["tasks"])
             if len(raw["tasks"]) < TASKS_PER_PAGE:
-                return JobStatus.from_json(raw), tasks
+                return JobStatus.from_json(raw, raw["counts"]), tasks
 
     def jobs(self, **query: QueryValue) -> Operation[list[JobStatus]]:
         jobs: list[JobStatus] = []
@@ -199,10 +202,12 @@ class Operations:
                 if not self._is_past(until):
                     raise
                 raise WaitTimeout(f"Job {job_id} was not seen to finish within {timeout:g} s. {error}") from error
-            status = JobStatus.from_json(response.json())
+            job = response.json()
+            status = JobStatus.from_json(job, job["counts"])
             if status.is_finished:
                 if check and status.state != "succeeded":
-                    raise JobFailed(job_id, status.state, (status.raw.get("last_failure") or {}).get("reason", ""))
+                    failure = job.get("last_failure")
+                    raise JobFailed(job_id, status.state, failure["reason"] if failure else "")
                 return status
             if self._is_past(until):
                 raise WaitTimeout(f"Job {job_id} is still {status.state} after {timeout:g} s.")
@@ -285,7 +290,9 @@ class Operations:
         return Service.from_json(response.json())
 
     def scale(self, name: str, replicas: int, *, shared_volumes: bool = False) -> Operation[Service]:
-        response = yield from self._change(API.scale_service(name, replicas, shared=1 if shared_volumes else None))
+        response = yield from self._change(
+            API.scale_service(name, {"replicas": replicas}, shared=1 if shared_volumes else None)
+        )
         return Service.from_json(response.json())
 
     def wait_for_service(self, name: str, timeout: float | None) -> Operation[Service]:
@@ -308,10 +315,10 @@ class Operations:
     def remove_volume(self, name: str, *, force: bool = False) -> Operation[None]:
         yield from self._change(API.remove_volume(name, force="yes" if force else None), repeatable=False)
 
-    def documents(self, request: Request) -> Operation[list[dict[str, Any]]]:
+    def documents(self, request: Request[list[Decoded]]) -> Operation[list[Decoded]]:
         return list((yield from self._list(request)).json())
 
-    def operate(self, request: Request, *, wait: bool) -> Operation[ClusterOperation]:
+    def operate(self, request: Request[OperationDocument], *, wait: bool) -> Operation[ClusterOperation]:
         """Start an operation of the cluster, and by default wait for it."""
         started = ClusterOperation.from_json((yield from self._change(request, repeatable=False)).json())
         return (yield from self.wait_for_operation(started.id, None)) if wait else started

@@ -6,27 +6,13 @@ An operation is a generator that yields steps and receives their results. It per
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeVar
 
-from fofoca.api import FunctionApi
-from fofoca.transport.agents import READ_TIMEOUT_S, AgentAddress
+from fofoca.api import Request
+from fofoca.transport.agents import AgentAddress
 
 Result = TypeVar("Result")
-
-
-class Request(NamedTuple):
-    """An HTTP request. `body` is sent as JSON."""
-
-    method: str
-    target: str
-    body: Any = None
-    headers: Mapping[str, str] | None = None
-    timeout_s: float = READ_TIMEOUT_S
-
-
-API = FunctionApi(Request)
-"""Builds the `Request` for each method of `Api`."""
 
 
 class Send(NamedTuple):

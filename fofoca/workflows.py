@@ -13,6 +13,7 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fofoca.documents import WorkflowBody
 from fofoca.errors import ClientError
 
 PLURALS = {"artifacts": "artifact", "uploads": "upload"}
@@ -88,6 +89,6 @@ def _strings(location: str, value: object) -> tuple[str, ...]:
     return tuple(value)
 
 
-def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any]]) -> WorkflowBody:
     """Return the body of POST /v1/workflows, given each step's job body by name."""
     return {"jobs": {name: {"needs": list(step.needs), "job": jobs[name]} for name, step in steps.items()}}

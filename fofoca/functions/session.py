@@ -6,17 +6,17 @@ import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from functools import partial
 from itertools import chain
 
 from fofoca import files
 from fofoca.archives import spool
 from fofoca.client import Job
+from fofoca.documents import ExecBody
 from fofoca.errors import AgentUnreachable, ClientError, Unavailable
 from fofoca.functions import worker
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.payload import Outcome, decode_results
-from fofoca.steps import Request
+from fofoca.routes import API
 from fofoca.transport.agents import Agents, ApiResponse
 
 IDLE_S = 60
@@ -42,9 +42,9 @@ class Session:
         self._buffer = bytearray()
         self._errors = b""
         script = f'cd "$FOFOCA_WORK_DIR" && {worker.CONNECT}=1 exec "$@"'
-        body = {"argv": ["sh", "-c", script, "sh", *jobs.command()], "idle_s": IDLE_S}
-        opened = jobs.run(self._cluster.call(Request("POST", f"/v1/jobs/{job.id}/exec", body)))
-        self._path = f"/v1/sessions/{opened.json()['session']}"
+        body: ExecBody = {"argv": ["sh", "-c", script, "sh", *jobs.command()], "idle_s": IDLE_S}
+        opened = jobs.run(self._cluster.call(API.exec_job(job.id, body)))
+        self._id = opened.json()["session"]
 
     def call(self, needs: list[bytes], sections: list[bytes], keep_going: bool, uploads: list[str]) -> list[Outcome]:
         """Run a call or a batch, after sending the archives that the worker lacks. Raises ClientError."""
@@ -71,13 +71,16 @@ class Session:
 
     def close(self) -> None:
         """End the session, which makes the worker exit."""
-        self._send(lambda agents: agents.delete(self._path))
+        self._send(lambda agents: agents.remove_session(self._id))
 
     def _write(self, pieces: Iterable[bytes]) -> None:
         for chunk in _rechunked(pieces):
-            path = f"{self._path}/input"
-            self._send(partial(Agents.post_bytes, path=path, body=chunk, offset=self._written))
-            self._written += len(chunk)
+            self._write_chunk(chunk)
+
+    def _write_chunk(self, chunk: bytes) -> None:
+        request = API.write_session_input(self._id, offset=self._written)
+        self._send(lambda agents: agents.post_bytes(request, chunk))
+        self._written += len(chunk)
 
     def _read(self, size: int) -> bytes:
         while len(self._buffer) < size:
@@ -88,8 +91,9 @@ class Session:
 
     def _poll(self, wait_s: float) -> None:
         query = {"stdout": self._read_bytes, "stderr": self._error_bytes, "wait_s": wait_s}
-        path = f"{self._path}/output"
-        response = self._send(lambda agents: agents.get(path, read_timeout_s=wait_s + MARGIN_S, **query))
+        response = self._send(
+            lambda agents: agents.get_session_output(self._id, read_timeout_s=wait_s + MARGIN_S, **query)
+        )
         count = int(response.headers["x-stdout-bytes"])
         self._buffer += response.body[:count]
         self._errors = (self._errors + response.body[count:])[-1000:]

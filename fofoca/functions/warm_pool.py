@@ -24,6 +24,7 @@ from fofoca.functions.session import IDLE_S, Session
 from fofoca.functions.watcher import Receiver, crash_of
 from fofoca.operations import Origin, warnings_from
 from fofoca.results import FINAL_STATES
+from fofoca.routes import API
 
 ATTEMPTS_MAX = 3
 """The number of workers that a call may lose, because it may be the cause. The same limit applies to failed starts."""
@@ -79,7 +80,7 @@ class _Demand:
                 for each in nodes
                 if each.raw.get("draining") or not (each.accepting or each.raw.get("trouble"))
             }
-            queue = self._jobs.client.request("GET", "/v1/queue?count=100")
+            queue = self._jobs.run(self._jobs.operations.fetch(API.get_queue(count=100)))
             # The workers may also use up a limit for which the user's other jobs wait.
             self.has_waiting_jobs = bool(
                 queue.get("waiting_for_capacity", queue["waiting"]) or any(row.get("quota") for row in queue["jobs"])

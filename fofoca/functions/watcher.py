@@ -17,6 +17,7 @@ from typing import Protocol
 
 from fofoca import files
 from fofoca.client import run_blocking
+from fofoca.documents import PartialResultDocument
 from fofoca.errors import ClientError, DependencyFailed, JobFailed, OutOfMemory, PythonMismatch
 from fofoca.functions import worker
 from fofoca.functions.payload import Outcome, decode_results
@@ -167,7 +168,9 @@ class Watcher:
 
 def crash_of(job: JobStatus, task: Task) -> JobFailed:
     """Return the exception for a task that finished without the result of a call."""
-    result = task.raw.get("result") or {}
+    result: PartialResultDocument | None = task.raw.get("result")
+    if result is None:
+        result = {}
     output = result.get("last_lines", "").strip()
     if task.exit_code == worker.VERSION_MISMATCH:
         advice = "Pickled functions run only on the same version. Pass a matching image= or python= to the Executor."

@@ -13,10 +13,11 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol
 
-from fofoca.api import Api, QueryValue, target
+from fofoca.api import READ_TIMEOUT_S, Decoded, Request, target
 from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent
+from fofoca.routes import ResponseApi
 from fofoca.transport.http_connection import BadResponse, Connection, Response
 from fofoca.transport.json_body import encode_body
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     import ssl
 
 CONNECT_TIMEOUT_S = 3.0
-READ_TIMEOUT_S = 60.0
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 CHUNK_BYTES = 256 * 1024
 CONSENT_HEADER = "x-fofoca-consent"
@@ -46,20 +46,21 @@ class AgentAddress(NamedTuple):
     """Whether the agent serves HTTPS at this address."""
 
 
-class ApiResponse(NamedTuple):
+class ApiResponse(NamedTuple, Generic[Decoded]):
     """A complete response from an agent."""
 
     status: int
     headers: Mapping[str, str]  # lowercase names
     body: bytes
 
-    def json(self) -> Any:
-        return json.loads(self.body)
+    def json(self) -> Decoded:
+        document: Decoded = json.loads(self.body)
+        return document
 
     def risk_warnings(self) -> list[str]:
         """Return the warnings about data that the request may have lost or put at risk. They are the last ones."""
         codes = self.headers.get(RISKS_HEADER)
-        return self.json()["warnings"][-len(codes.split(",")) :] if codes else []
+        return json.loads(self.body)["warnings"][-len(codes.split(",")) :] if codes else []
 
     @property
     def missing(self) -> str:
@@ -146,7 +147,7 @@ def _tls_context(ca_file: str | None) -> ssl.SSLContext:
         ) from None
 
 
-class Agents(Api[ApiResponse]):
+class Agents(ResponseApi):
     """An API client that sends each request to the first reachable agent of a cluster.
 
     `ca_file` contains the CA certificates to trust for HTTPS. `advice` is added to the error message if no agent is
@@ -216,30 +217,34 @@ class Agents(Api[ApiResponse]):
             prompt.warn(warning)
         return response
 
-    def post_bytes(self, path: str, body: bytes, **query: QueryValue) -> ApiResponse:
-        return self._request("POST", target(path, query), body, READ_TIMEOUT_S, BYTES)
+    def post_bytes(self, request: Request[Decoded], body: bytes) -> ApiResponse[Decoded]:
+        return self._request("POST", request.target, body, READ_TIMEOUT_S, BYTES)
 
-    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
+    def put_stream(
+        self, request: Request[Decoded], chunks: Iterable[bytes], read_timeout_s: float
+    ) -> ApiResponse[Decoded]:
         """Send a body of unknown length with chunked transfer encoding."""
-        return self._request("PUT", path, chunks, read_timeout_s, BYTES)
+        return self._request("PUT", request.target, chunks, read_timeout_s, BYTES)
 
-    def get_stream(self, path: str, read_timeout_s: float, **query: QueryValue) -> Iterator[bytes]:
+    def get_stream(self, request: Request, read_timeout_s: float) -> Iterator[bytes]:
         """Yield the response body in chunks of at most CHUNK_BYTES.
 
         If the agent returns an error, ApiProblem is raised before the first chunk.
         """
-        yield from self._stream("GET", target(path, query), None, read_timeout_s, {})
+        yield from self._stream("GET", request.target, None, read_timeout_s, {})
 
-    def get_sized_stream(self, path: str, read_timeout_s: float, on_length: Callable[[int], None]) -> Iterator[bytes]:
+    def get_sized_stream(
+        self, request: Request, read_timeout_s: float, on_length: Callable[[int], None]
+    ) -> Iterator[bytes]:
         """Like `get_stream`, but first pass the body's length in bytes to `on_length`, or 0 if it is unknown."""
-        yield from self._stream("GET", path, None, read_timeout_s, {}, on_length)
+        yield from self._stream("GET", request.target, None, read_timeout_s, {}, on_length)
 
-    def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
+    def post_stream(self, request: Request, read_timeout_s: float) -> Iterator[bytes]:
         """Post a JSON body and yield the response body in chunks as they arrive.
 
         If the agent returns an error, ApiProblem is raised before the first chunk.
         """
-        yield from self._stream("POST", path, encode_body(body), read_timeout_s, JSON)
+        yield from self._stream("POST", request.target, encode_body(request.body), read_timeout_s, JSON)
 
     def _stream(
         self,
@@ -264,7 +269,7 @@ class Agents(Api[ApiResponse]):
 
     def _request(
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
-    ) -> ApiResponse:
+    ) -> ApiResponse[Any]:
         connection, response, label = self._send(method, path, body, read_timeout_s, headers)
         try:
             data = response.read(RESPONSE_BYTES_MAX)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from fofoca.api import Request
 from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import backed_up_files
@@ -32,7 +33,6 @@ from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.network.peer_networks import KEY as NETWORK_CARD
 from node.network.peer_networks import pools_of
-from node.operations.program import Request
 from node.operations.runner import Caller
 from node.peers.events.cluster import ClusterEvents
 from node.peers.gossip import GossipService

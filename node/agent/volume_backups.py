@@ -6,6 +6,7 @@ from pathlib import Path
 
 import trio
 
+from fofoca.routes import API
 from node.agent.parts import BaseParts, SchedulerParts
 from node.backup.volumes.catalogue import BackupCatalogue
 from node.backup.volumes.restic import Restic
@@ -13,7 +14,6 @@ from node.backup.volumes.runner import VolumeBackups
 from node.base import logs
 from node.base.errors import NodeError
 from node.base.security.tokens import Principal, Role
-from node.operations.program import API
 from node.operations.runner import Caller, Send
 
 CHECK_S, RETRY_S = 5.0, 300.0

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import click
 from click.shell_completion import CompletionItem
 
+from fofoca.documents import ServiceDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.cli import names
@@ -100,12 +101,12 @@ JOB_TASKS, READ_JOB_TASKS = JobTasksType(), JobTasksType(only_reads=True)
 
 def job_unless_service(
     agents: Agents, text: str, owner: str | None = None, *, only_reads: bool
-) -> str | dict[str, Any]:
+) -> str | ServiceDocument:
     """Return the service of a name, or else the text with a job's ID. Raises ApiProblem if neither exists."""
     if not text[:1].isalpha():
         return text
     try:
-        service: dict[str, Any] = agents.get_service(text, owner=owner).json()
+        service: ServiceDocument = agents.get_service(text, owner=owner).json()
     except ApiProblem as problem:
         if problem.status not in (400, 404) or owner is not None:
             raise

@@ -11,6 +11,8 @@ from typing import Any
 import click
 import msgspec
 
+from fofoca.documents import ProjectAction, ServiceDocument
+from fofoca.routes import API
 from node.base.errors import ApiProblem, UnknownImage
 from node.base.plain_text import printable
 from node.cli.commands.service import DeployCommand, deploy
@@ -24,11 +26,9 @@ from node.cli.options.project import ENV_FILES, PROFILES, VARIABLE, checked_proj
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.operations import projects
-from node.operations.program import API
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
 
 FILES, PROJECT = "compose_files", "compose_project"
-Status = dict[str, Any]
 
 
 def project_options(*, short_file: bool = True) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -95,7 +95,7 @@ class Project:
         return self.outline
 
     @cached_property
-    def deployed(self) -> dict[str, Status]:
+    def deployed(self) -> dict[str, ServiceDocument]:
         """The caller's services in this project, by their short names."""
         services = connect.agents().list_services(owner=caller()).json()
         short_names = {
@@ -152,7 +152,7 @@ class Project:
     def full_name(self, name: str) -> str:
         return str(self.deployed[name]["name"]) if name in self.deployed else qualified_name(self.name, name)
 
-    def control(self, action: str, names: Iterable[str], **fields: Any) -> None:
+    def control(self, action: ProjectAction, names: Iterable[str], **fields: Any) -> None:
         """Start, stop or remove the deployed services among `names`. `fields` are further fields of `Selection`."""
         depends_on = {
             self.full_name(each): list(map(self.full_name, self.file.dependencies(each)))

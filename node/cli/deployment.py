@@ -15,7 +15,9 @@ import click
 import msgspec
 
 from fofoca.archives import Archive
+from fofoca.documents import ServiceDocument
 from fofoca.files import upload_archive
+from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, lab_urls, output
@@ -25,7 +27,7 @@ from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.risk_prompt import TERMINAL
-from node.operations.program import API, Plan
+from node.operations.program import Plan
 from node.operations.projects import ProjectBody, ProjectPlan, ProjectService, check_project, plan_deployment
 from node.operations.services import AwaitJob, RunOnce
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
@@ -83,12 +85,12 @@ class Deployment:
         with self.context.scope(cleanup=False), job_body.errors_with_option_names():
             yield
 
-    def send(self, *, plan: bool = False) -> dict[str, Any]:
+    def send(self, *, plan: bool = False) -> ServiceDocument:
         """Send the request, and return the service's status or plan. Raises ApiProblem."""
         agents = connect.agents()
         query = {"shared": 1 if self.context.params["shared_volumes"] else None, "owner": self.owner}
         send = agents.deploy_service if self.is_whole else agents.update_service
-        response: dict[str, Any] = send(self.name, self.body, **query, plan=1 if plan else None).json()
+        response: ServiceDocument = send(self.name, self.body, **query, plan=1 if plan else None).json()
         return response
 
     def copy_folders(self, planned: Mapping[str, str], *, validate: bool) -> None:
@@ -167,7 +169,7 @@ def _print_project_plan(body: ProjectBody, plan: ProjectPlan) -> None:
         print(printable(f"volume {name}: create on {node}"))
 
 
-def report_plan(plan: dict[str, Any], *, as_json: bool) -> None:
+def report_plan(plan: ServiceDocument, *, as_json: bool) -> None:
     """Print a deployment plan. Raises CommandError if the deployment would fail."""
     name = plan["name"]
     output.print_json(plan) if as_json else print(plan_text(name, plan))
@@ -177,7 +179,7 @@ def report_plan(plan: dict[str, Any], *, as_json: bool) -> None:
         )
 
 
-def plan_text(name: str, plan: dict[str, Any]) -> str:
+def plan_text(name: str, plan: ServiceDocument) -> str:
     """Format a deployment plan, with the service's name followed by one line per instance."""
     lines = [f"changes: {', '.join(plan['changes'])}"] if plan["changes"] else []
     for each in plan["instances"]:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from fofoca.documents import ExplanationDocument, ForecastDocument
 from node.base.plain_text import printable
 
 
-def conclusion_lines(response: dict[str, Any]) -> list[str]:
+def conclusion_lines(response: ExplanationDocument | ForecastDocument) -> list[str]:
     """Return one line if the job could not start even in an idle cluster, and otherwise no lines."""
     reason = response.get("unschedulable")
     return [f"Unschedulable: {printable(reason)}."] if reason else []
 
 
-def cause_lines(response: dict[str, Any]) -> list[str]:
+def cause_lines(response: ExplanationDocument | ForecastDocument) -> list[str]:
     """Return one line for each cause in the summary, and for each reason that the summary omits."""
     reasons = [reason_text(each) for each in response.get("reasons") or ()]
     # A reason can itself contain the semicolon that separates the causes.

@@ -81,13 +81,14 @@ class Build(NamedTuple):
 def check_build(build: Build) -> str:
     """Raise CommandError if the cluster would refuse a build. Otherwise return the builder's image."""
     text, _ = build.read()
-    policy: dict[str, Any] = next(iter(connect.agents().get("/v1/settings/policy").json()), {})
-    builder = str(policy.get("builder_image") or DEFAULT_BUILDER)
-    if not policy.get("user_images_bytes_max"):
+    settings = connect.agents().list_settings_of_kind("policy").json()
+    policy = next((setting for setting in settings if setting["kind"] == "policy"), None)
+    if policy is None or not policy.get("user_images_bytes_max"):
         raise CommandError(
             f"Cannot build {build.name}: users have no quota for images. Ask an operator to run `fofoca settings set "
             "policy/default user_images_max=10G nesting=everyone`, or import the image with `fofoca image import`."
         )
+    builder = str(policy.get("builder_image") or DEFAULT_BUILDER)
     try:
         connect.agents().submit_job(_job(build, builder, text, []), test_only=1)
     except ApiProblem as problem:

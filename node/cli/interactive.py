@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from fofoca.documents import ExecBody
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.base.plain_text import printable
@@ -58,8 +59,13 @@ def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, 
     try:
         wait_until_running(agents, job)
         size = shutil.get_terminal_size()
-        request = {"argv": ["sh", "-c", SESSION_SCRIPT, "sh", *command], "tty": tty, "idle_s": IDLE_TIMEOUT_S,
-                 "rows": size.lines, "columns": size.columns}  # fmt: skip
+        request: ExecBody = {
+            "argv": ["sh", "-c", SESSION_SCRIPT, "sh", *command],
+            "tty": tty,
+            "idle_s": IDLE_TIMEOUT_S,
+            "rows": size.lines,
+            "columns": size.columns,
+        }
         code = attach(ExecSession(agents, job, request), interactive=interactive, tty=tty)
         agents.get_job(job, wait_s=END_WAIT_S)
     except BaseException:

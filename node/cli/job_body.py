@@ -6,10 +6,11 @@ import contextlib
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, overload
 
 import click
 
+from fofoca.documents import ForecastDocument, SubmittedDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import job_name, with_gpus
 from node.cli.arguments import with_option_names
@@ -28,7 +29,15 @@ MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME
 """Options that set more than one field."""
 
 
-def submit_job(command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), **query: int) -> Any:
+@overload
+def submit_job(command: tuple[str, ...], options: dict[str, Any], *, test_only: Literal[1]) -> ForecastDocument: ...
+@overload
+def submit_job(
+    command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), attached: int = ...
+) -> SubmittedDocument: ...
+def submit_job(
+    command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), **query: int
+) -> SubmittedDocument | ForecastDocument:
     """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
     body = build_submission(command, options)
     if options.get("upload"):

@@ -7,6 +7,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from fofoca.documents import AskedDocument, JobSummaryDocument
 from node.base.errors import ApiProblem
 from node.cli import output
 from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate
@@ -26,7 +27,7 @@ REDUCTIONS = (
 )  # fmt: skip
 
 
-def request_cells(request: dict[str, Any] | None, *, whole: bool = False) -> list[str]:
+def request_cells(request: AskedDocument | None, *, whole: bool = False) -> list[str]:
     """Return the cells for `REQUEST_COLUMNS`: a task's CPU, memory and command.
 
     The cells are empty if the request is unknown.
@@ -40,7 +41,7 @@ def request_cells(request: dict[str, Any] | None, *, whole: bool = False) -> lis
     return [output.cores(request.get("cpu_milli", 0)), output.size(request.get("memory_bytes", 0)), runs]
 
 
-def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **filters: str | int | None) -> None:
+def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **filters: Any) -> None:
     """Print the jobs of all reachable home nodes, and list the unreachable ones on stderr."""
     response = agents.list_jobs(**filters)
     missing, note = response.missing, "Jobs submitted there are not listed."
@@ -63,10 +64,10 @@ def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **f
         print(f"fofoca: No response from {missing}. {note}", file=sys.stderr)
 
 
-def active_first(jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def active_first(jobs: list[JobSummaryDocument]) -> list[JobSummaryDocument]:
     """Sort jobs into running, pending and finished ones, with the most recent first in each group."""
 
-    def key(job: dict[str, Any]) -> tuple[int, float]:
+    def key(job: JobSummaryDocument) -> tuple[int, float]:
         if job["state"] in ACTIVE_STATES:
             return ACTIVE_STATES.index(job["state"]), -job["submitted_unix_s"]
         return len(ACTIVE_STATES), -(job.get("ended_unix_s") or job["submitted_unix_s"])
@@ -74,11 +75,11 @@ def active_first(jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return sorted(jobs, key=key)
 
 
-def print_compact_jobs(jobs: list[dict[str, Any]], width: int) -> None:
+def print_compact_jobs(jobs: list[JobSummaryDocument], width: int) -> None:
     print_compact(HEAD, (_job_row(each, whole=width == UNLIMITED) for each in jobs), width, REDUCTIONS)
 
 
-def _job_row(entry: dict[str, Any], *, whole: bool = False) -> list[Any]:
+def _job_row(entry: JobSummaryDocument, *, whole: bool = False) -> list[Any]:
     counts = {**entry["tasks"], **{name: entry.get(name, 0) for name in ("frozen", "unhealthy")}}
     tasks = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
     since = output.age(entry["submitted_unix_s"])

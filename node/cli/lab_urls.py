@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
+from fofoca.documents import ServiceDocument
 from node.command_support import connect
 from node.lab import layout, state
 
@@ -18,7 +18,7 @@ def _has_relay() -> bool:
     return connect.lab_runtime() == "lxc" and layout.relayed_ports_path().exists()
 
 
-def print_urls(service: dict[str, Any]) -> None:
+def print_urls(service: ServiceDocument) -> None:
     """Print a URL for each published port and ingress rule of a service in a lab."""
     if not _has_relay() or not service["ready"]:
         return
@@ -31,7 +31,7 @@ def print_urls(service: dict[str, Any]) -> None:
             print(f"{name} is published at {scheme}://{addresses[port]}")
     if HTTPS not in addresses:
         return
-    for rule in connect.agents().get("/v1/host-names").json():
+    for rule in connect.agents().list_host_names().json():
         if rule["service"] == name and rule["owner"] == service["owner"]:
             url = f"https://{rule['host']}{rule['path']}"
             print(f"{name} is behind the ingress. Try: curl -k --connect-to ::{addresses[HTTPS]} {url}")
@@ -43,7 +43,7 @@ def print_project_urls(project: str, names: set[str], owner: str | None) -> None
         return
     agents = connect.agents()
     owner = owner or agents.get_identity().json()["user"]
-    for service in agents.get("/v1/services", owner=owner).json():
+    for service in agents.list_services(owner=owner).json():
         is_selected = service.get("project") == project if project else service["name"] in names
         if is_selected:  # The list can lag behind the service's controller.
             print_urls(agents.get_service(service["name"], owner=owner).json())

@@ -7,65 +7,76 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.shell_completion import CompletionItem
 
 from node.base.errors import ClientError
 
+if TYPE_CHECKING:
+    from fofoca.api import Decoded
+    from fofoca.transport.agents import Agents, ApiResponse
+
 SHOWN_MAX = 200
 REQUEST_TIMEOUT_S = 2.0
 
 
-def _fetch(path: str, **query: str | int) -> Any:
+def _fetch(request: Callable[[Agents], ApiResponse[Decoded]]) -> Decoded | None:
     from node.command_support import connect
     from node.command_support.exit_codes import CommandError
 
     with suppress(ClientError, CommandError, ValueError):
-        return connect.agents().get(path, read_timeout_s=REQUEST_TIMEOUT_S, **query).json()
-    return []
+        return request(connect.agents()).json()
+    return None
 
 
 def jobs() -> Iterable[tuple[str, str]]:
     """Return (ID, name and state) for the newest jobs."""
-    newest = _fetch("/v1/jobs", order="newest", limit=SHOWN_MAX)
-    return [(str(job["id"]), f"{job['name']}, {job['state']}") for job in newest]
+    newest = _fetch(lambda agents: agents.list_jobs(order="newest", limit=SHOWN_MAX, read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(str(job["id"]), f"{job['name']}, {job['state']}") for job in newest or ()]
 
 
 def nodes() -> Iterable[tuple[str, str]]:
-    return [(node["name"], node["state"]) for node in _fetch("/v1/nodes")]
+    listed = _fetch(lambda agents: agents.list_nodes(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(node["name"], node["state"]) for node in listed or ()]
 
 
 def images() -> Iterable[tuple[str, str]]:
-    return [(f"{each['name']}:{each['tag']}", "") for each in _fetch("/v1/images")]
+    listed = _fetch(lambda agents: agents.list_images(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(f"{each['name']}:{each['tag']}", "") for each in listed or ()]
 
 
 def services() -> Iterable[tuple[str, str]]:
-    return [(each["name"], each["state"]) for each in _fetch("/v1/services")]
+    listed = _fetch(lambda agents: agents.list_services(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(each["name"], each["state"]) for each in listed or ()]
 
 
 def schedules() -> Iterable[tuple[str, str]]:
     """Return (name, time expression) for each schedule."""
-    return [(each["name"], each["every"]) for each in _fetch("/v1/schedules")]
+    listed = _fetch(lambda agents: agents.list_schedules(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(each["name"], each["every"]) for each in listed or ()]
 
 
 def settings() -> Iterable[tuple[str, str]]:
-    return [(f"{each['kind']}/{each['name']}", "") for each in _fetch("/v1/settings")]
+    listed = _fetch(lambda agents: agents.list_settings(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(f"{each['kind']}/{each['name']}", "") for each in listed or ()]
 
 
 def tokens() -> Iterable[tuple[str, str]]:
-    return [(each["id"], f"{each['name']}, {each['role']}") for each in _fetch("/v1/tokens")]
+    listed = _fetch(lambda agents: agents.list_tokens(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(each["id"], f"{each['name']}, {each['role']}") for each in listed or ()]
 
 
 def keys() -> Iterable[tuple[str, str]]:
-    response = _fetch("/v1/keys")
+    response = _fetch(lambda agents: agents.get_keys(read_timeout_s=REQUEST_TIMEOUT_S))
     ids = dict.fromkeys(key for node in response["nodes"] for key in node["ids"]) if response else ()
     return [(key, "") for key in ids]
 
 
 def sites() -> Iterable[tuple[str, str]]:
-    return [(each["key"], each["phase"]) for each in _fetch("/v1/sites")]
+    listed = _fetch(lambda agents: agents.list_sites(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(each["key"], each["phase"]) for each in listed or ()]
 
 
 def complete(candidates: Callable[[], Iterable[tuple[str, str]]], incomplete: str) -> list[CompletionItem]:

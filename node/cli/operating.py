@@ -12,6 +12,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from cluster.operations import Line, LineKind, Operation
+from fofoca.api import Request
+from fofoca.documents import OperationDocument, ServiceDocument
+from fofoca.routes import API
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
@@ -23,15 +26,14 @@ from node.command_support.exit_codes import INTERRUPTED, TASK_FAILED, TEMPORARY_
 from node.command_support.risk_prompt import TERMINAL
 from node.command_support.waiting import RETRY_S, is_retryable
 from node.operations.program import (
-    API,
     CANCELLED,
     FAILED,
     Activity,
-    Document,
+    Memo,
     Pause,
     Plan,
     Program,
-    Request,
+    call,
     perform,
     problem,
 )
@@ -42,13 +44,13 @@ WAIT_S = 2
 T = TypeVar("T")
 
 
-def operate(request: Request, plan: Program[Plan] | None = None) -> None:
+def operate(request: Request[OperationDocument], plan: Program[Plan] | None = None) -> None:
     """Start an operation and follow it. `plan` is the same operation, in case it is too large to store.
 
     Raises CommandError if it fails, and ApiProblem if it is refused.
     """
     try:
-        operation = evaluate(_send(request))
+        operation = evaluate(call(request))
     except ApiProblem as error:
         if plan is None or error.status != 413:
             raise
@@ -62,7 +64,7 @@ def operate(request: Request, plan: Program[Plan] | None = None) -> None:
         raise CommandError(f"{error} {_how_to_return(operation)}", TEMPORARY_FAILURE) from None
 
 
-def _how_to_return(operation: Document) -> str:
+def _how_to_return(operation: OperationDocument) -> str:
     return (
         f"The {operation['kind']} continues. Follow it with `fofoca operation logs -f {operation['id']}`, or stop it "
         f"with `fofoca operation cancel {operation['id']}`."
@@ -72,17 +74,17 @@ def _how_to_return(operation: Document) -> str:
 def query(request: Request, program: Program[Any]) -> Any:
     """Return the response to a request that changes nothing. `program` computes it if the request is too large."""
     try:
-        return evaluate(_send(request))
+        return evaluate(call(request))
     except ApiProblem as error:
         if error.status != 413:
             raise
     return msgspec.to_builtins(evaluate(program))
 
 
-def follow_operation(operation: Document) -> Document:
+def follow_operation(operation: OperationDocument) -> OperationDocument:
     """Print an operation's output until it has finished, and return it."""
 
-    def program(latest: Document) -> Program[Document]:
+    def program(latest: OperationDocument) -> Program[OperationDocument]:
         after = 0
         while True:
             for line in msgspec.convert(latest["lines"], list[Line]):
@@ -91,18 +93,20 @@ def follow_operation(operation: Document) -> Document:
             if latest["finished_unix_s"] is not None:
                 return latest
             yield Activity(latest["activity"])
-            latest = yield API.get_operation(latest["id"], after=after, wait_s=WAIT_S)
+            latest = yield from call(API.get_operation(latest["id"], after=after, wait_s=WAIT_S))
 
     return evaluate(program(operation), has_responded=True)
 
 
-def require_success(operation: Document) -> None:
+def require_success(operation: OperationDocument) -> None:
     if (error := operation["error"]) is not None:
         with _failure_as_exit_code():
             raise ApiProblem.of(error["status"], error)
 
 
-def wait_for_service(status: Document, owner: str | None, *, detach: bool = False, as_json: bool = False) -> None:
+def wait_for_service(
+    status: ServiceDocument, owner: str | None, *, detach: bool = False, as_json: bool = False
+) -> None:
     """Wait until a changed service has settled, and print it. Raises CommandError unless it is healthy."""
     version = status["version"]
     status = status if detach else evaluate(follow(status, version, owner), has_responded=True)
@@ -116,7 +120,9 @@ def wait_for_service(status: Document, owner: str | None, *, detach: bool = Fals
 
 def perform_here(plan: Plan) -> None:
     """Perform the steps of a plan by the same rules as an agent. A signal cancels them."""
-    rules, memo, first_error = tuple(each.rule for each in plan.steps), Document(), None
+    rules = tuple(step.rule for step in plan.steps)
+    memo: Memo = {}
+    first_error = None
     state = Operation(id="", owner="", kind="", subject="", targets=(), node="", created_unix_s=0, rules=rules)
     with interrupt_on_termination():
         while not state.is_finished:
@@ -165,14 +171,10 @@ def evaluate(program: Program[T], *, has_responded: bool = False) -> T:
                 print_line(effect)
 
 
-def _send(request: Request) -> Program[Any]:
-    return (yield request)
-
-
-def _with_retries(agents: Agents, request: Request, responded_s: float | None) -> Any:
+def _with_retries(agents: Agents, request: Request, responded_s: float | None) -> object:
     while True:
         try:
-            return agents.request(*request).json()
+            return agents.request(request.method, request.target, request.body).json()
         except (AgentUnreachable, ApiProblem) as error:
             if request.method != "GET" or responded_s is None or not is_retryable(error, responded_s):
                 raise

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import json
-import operator
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, Generic, Literal, TextIO, TypeVar
 
+from fofoca.documents import AmountsDocument
 from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
 from node.command_support.exit_codes import CommandError
@@ -24,6 +24,16 @@ _COLOURS = {
     "frozen": "34", "healthy": "32", "starting": "33", "unhealthy": "31",
     "failed": "31", "lost": "31", "down": "33", "cancelled": "35", "left": "90",
 }  # fmt: skip
+if TYPE_CHECKING:
+    from typing_extensions import ReadOnly, TypedDict
+
+    class WithWarnings(TypedDict, total=False):
+        """Any response that can have warnings."""
+
+        warnings: ReadOnly[Sequence[str]]
+
+
+Item = TypeVar("Item")
 GAP = "  "
 MIN_COLUMN_WIDTH = 12
 _BAR = "▏▎▍▌▋▊▉█"
@@ -35,14 +45,14 @@ def print_json(value: Any) -> None:
 
 
 def json_option(
-    print_text: Callable[[Any], object], help_text: str = "Print JSON."
-) -> Callable[[Callable[..., Any]], Any]:
+    print_text: Callable[[Item], object], help_text: str = "Print JSON."
+) -> Callable[[Callable[..., Item]], Any]:
     """Return a decorator that adds --json to a command and prints the command's return value.
 
     Without --json, the value is passed to `print_text`.
     """
 
-    def declare(command: Callable[..., Any]) -> Any:
+    def declare(command: Callable[..., Item]) -> Any:
         import click
 
         @wraps(command)
@@ -54,15 +64,15 @@ def json_option(
     return declare
 
 
-def table(**columns: str | Callable[[Any], object]) -> Callable[[Iterable[Any]], None]:
-    """Return a function that prints items as a table.
+class Table(Generic[Item]):
+    """A function that prints items as a table. Each keyword names a column, and computes its cell from an item."""
 
-    Each keyword defines a column. Its value is either a key of the item or a function that computes the cell from the
-    item.
-    """
-    cells = [operator.itemgetter(each) if isinstance(each, str) else each for each in columns.values()]
-    head = [name.replace("_", " ") for name in columns]
-    return lambda items: print_table(head, [[cell(each) for cell in cells] for each in items])
+    def __init__(self, **columns: Callable[[Item], object]) -> None:
+        self._columns = columns
+
+    def __call__(self, items: Iterable[Item]) -> None:
+        head = [name.replace("_", " ") for name in self._columns]
+        print_table(head, [[cell(item) for cell in self._columns.values()] for item in items])
 
 
 def heading(name: str, released: str) -> str:
@@ -158,7 +168,7 @@ def bar(fraction: float, width: int = 10) -> str:
     return ("█" * full + (_BAR[rest - 1] if rest else "")).ljust(width, "·")
 
 
-def fraction(part: Mapping[str, int], whole: Mapping[str, int], name: str) -> float:
+def fraction(part: AmountsDocument, whole: AmountsDocument, name: Literal["cpu_milli", "memory_bytes"]) -> float:
     """Return `part[name] / whole[name]`, or 0 if the denominator is zero or missing."""
     return part.get(name, 0) / whole[name] if whole.get(name) else 0.0
 
@@ -190,7 +200,7 @@ def atomic_writer(path: Path, mode: int) -> Iterator[Callable[[bytes], int]]:
         part.unlink(missing_ok=True)
 
 
-def print_warnings(response: dict[str, Any]) -> None:
+def print_warnings(response: WithWarnings) -> None:
     """Flush stdout, then print the warnings in a job or service response on stderr."""
     for text in response.get("warnings", ()):
         if text in TERMINAL.printed:

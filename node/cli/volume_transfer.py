@@ -9,9 +9,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
-from typing import Any
 
-from fofoca.transport.agents import ApiResponse
+from fofoca.api import Decoded, Request
+from fofoca.documents import TransferBody, TransferDocument
+from fofoca.routes import API
+from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.base.plain_text import printable
 from node.cli import output
@@ -54,15 +56,18 @@ def explain_unreachable(action: str) -> Iterator[None]:
 class Transfer:
     """A transfer that an agent has started. `action` describes it in messages, as in "export the volume data"."""
 
-    def __init__(self, status: dict[str, Any], action: str, report: Callable[[str], None]) -> None:
+    def __init__(self, status: TransferDocument, action: str, report: Callable[[str], None]) -> None:
         self.status = status
-        self.path = f"/v1/nodes/{status['node']}/transfers/{status['id']}"
+        self.node = status["node"]
+        self.id = status["id"]
         self._agents, self._action, self._report = connect.agents(), action, report
 
     def receive(self, write: Callable[[bytes], object]) -> None:
         """Pass an export's archive to `write`. Raises CommandError if the archive is incomplete."""
         offset = 0
-        while (response := self._post("read", b"", offset=offset)).status != HTTPStatus.NO_CONTENT:
+        while (
+            response := self._post(API.read_node_transfer(self.node, self.id, offset=offset), b"")
+        ).status != HTTPStatus.NO_CONTENT:
             write(response.body)
             offset += len(response.body)
             self._show(offset)
@@ -76,60 +81,62 @@ class Transfer:
             while len(chunk) < CHUNK_BYTES and (block := read(CHUNK_BYTES - len(chunk))):
                 chunk += block
             while chunk and self.status["bytes"] == offset and self.status["state"] == "running":
-                self.status = self._post("write", bytes(chunk), offset=offset).json()
+                self.status = self._post(
+                    API.write_node_transfer(self.node, self.id, offset=offset), bytes(chunk)
+                ).json()
             offset, is_last = offset + len(chunk), len(chunk) < CHUNK_BYTES
             self._show(offset)
         if self.status["state"] == "running":
-            self.status = self._post("write", b"", offset=offset, ended=1).json()
+            self.status = self._post(API.write_node_transfer(self.node, self.id, offset=offset, ended=1), b"").json()
         self.wait()
 
     def wait(self) -> None:
         """Wait until the transfer has finished. Raises CommandError if it failed."""
         while self.status["state"] == "running":
-            self.status = _with_retries(lambda: self._agents.get(self.path, wait=1)).json()
+            self.status = _with_retries(lambda: self._agents.get_node_transfer(self.node, self.id, wait=1)).json()
             self._show(self.status["bytes"])
         if self.status["state"] != "succeeded":
             raise CommandError(f"Cannot {self._action}: {printable(self.status['error']).rstrip('.')}.", TASK_FAILED)
 
-    def _post(self, verb: str, body: bytes, **query: int) -> ApiResponse:
-        return _with_retries(lambda: self._agents.post_bytes(f"{self.path}/{verb}", body, **query))
+    def _post(self, request: Request[Decoded], body: bytes) -> ApiResponse[Decoded]:
+        return _with_retries(lambda: self._agents.post_bytes(request, body))
 
     def _show(self, size_bytes: int) -> None:
         self._report(f"{self.status['volume']}: {output.size(size_bytes)} transferred" if size_bytes else "copying")
 
 
 @contextmanager
-def started(name: str, owner: str | None, body: dict[str, Any]) -> Iterator[Transfer]:
+def started(name: str, owner: str | None, body: TransferBody) -> Iterator[Transfer]:
     """Start a transfer, and cancel it if the block does not complete it."""
     agents, kind = connect.agents(), body["kind"]
     action = f"{kind}{' into' if kind == 'import' else ''} the volume {name}"
     with interrupt_on_termination(), explain_unreachable(action), progress_line(PROGRESS_S) as report:
         status = agents.transfer_volume(name, body, owner=owner).json()
         transfer, done = Transfer(status, action, report), threading.Event()
-        threading.Thread(target=_keep_alive, args=(transfer.path, agents.get, done), daemon=True).start()
+        threading.Thread(target=_keep_alive, args=(agents, transfer, done), daemon=True).start()
         try:
             yield transfer
         finally:
             done.set()
             try:
                 if transfer.status["state"] == "running":
-                    agents.delete(transfer.path)
+                    agents.remove_node_transfer(transfer.node, transfer.id)
             except ClientError as error:
                 print(f"fofoca: Cannot cancel the transfer, which expires in a minute: {error}", file=sys.stderr)
     for warning in transfer.status["warnings"]:
         print(f"fofoca: warning: {name}: {printable(warning)}", file=sys.stderr)
 
 
-def _keep_alive(path: str, get: Callable[[str], object], done: threading.Event) -> None:
+def _keep_alive(agents: Agents, transfer: Transfer, done: threading.Event) -> None:
     """Postpone a transfer's expiry while the command waits for a slow pipe."""
     while not done.wait(KEEPALIVE_S):
         try:
-            get(path)
+            agents.get_node_transfer(transfer.node, transfer.id)
         except ClientError as error:
             print(f"fofoca: Lost contact with the volume's node: {error}", file=sys.stderr)
 
 
-def _with_retries(request: Callable[[], ApiResponse]) -> ApiResponse:
+def _with_retries(request: Callable[[], ApiResponse[Decoded]]) -> ApiResponse[Decoded]:
     deadline_s = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:

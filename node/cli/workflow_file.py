@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from fofoca.documents import NamedJobsDocument
 from fofoca.workflows import Step, WorkflowError, parse_workflow, workflow_body
 from node.base.config.section import unknown_key
 from node.base.errors import ApiProblem, InvalidValue
@@ -20,7 +21,7 @@ from node.command_support.exit_codes import CommandError
 from scheduler.text_encoding import BadText
 
 
-def submit_workflow(path: str, given: Mapping[str, Any]) -> Any:
+def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
     """Submit a workflow and return the response. The command line's options in `given` are defaults for all steps.
 
     Relative paths in a step start at the file's directory.

@@ -10,8 +10,10 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import TypeVar, Unpack
 
+from fofoca.documents import ControlBody, ExecBody
+from fofoca.routes import API
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 
@@ -41,15 +43,15 @@ def retry_while_unreachable(send_request: Callable[[], Result], timeout_s: float
 class ExecSession:
     """An exec session, opened by the constructor. The caller must call `close` on every exit path."""
 
-    def __init__(self, agents: Agents, job: int, request: dict[str, Any]) -> None:
+    def __init__(self, agents: Agents, job: int, request: ExecBody) -> None:
         """Open a session. `request` is the body of POST /v1/jobs/ID/exec.
 
         Unreachable agents are retried for as long as the session's idle timeout keeps it alive.
         """
         self._agents = agents
         self._retry_timeout_s: float = request.get("idle_s", RETRY_TIMEOUT_S)
-        response = agents.control_job(job, "exec", request).json()
-        self._path = f"/v1/sessions/{response['session']}"
+        response = agents.exec_job(job, request).json()
+        self._id = response["session"]
         self._input_error: Exception | None = None
         self._closed = False
 
@@ -76,7 +78,7 @@ class ExecSession:
         self._send(b"", offset=offset, ended=1)
 
     def _send(self, chunk: bytes, **query: int) -> None:
-        self._with_retries(lambda: self._agents.post_bytes(f"{self._path}/input", chunk, **query))
+        self._with_retries(lambda: self._agents.post_bytes(API.write_session_input(self._id, **query), chunk))
 
     def output(self) -> Iterator[tuple[bytes, bytes, int | None]]:
         """Yield (stdout, stderr, exit code) for each chunk of output.
@@ -99,19 +101,20 @@ class ExecSession:
                 raise self._input_error
 
     def _fetch_output(self, stdout: int, stderr: int) -> ApiResponse:
-        path = f"{self._path}/output"
-        return self._with_retries(lambda: self._agents.get(path, stdout=stdout, stderr=stderr, wait_s=WAIT_S))
+        return self._with_retries(
+            lambda: self._agents.get_session_output(self._id, stdout=stdout, stderr=stderr, wait_s=WAIT_S)
+        )
 
     def _with_retries(self, send_request: Callable[[], ApiResponse]) -> ApiResponse:
         return retry_while_unreachable(send_request, WAIT_S + self._retry_timeout_s)
 
-    def control(self, **changes: Any) -> None:
+    def control(self, **changes: Unpack[ControlBody]) -> None:
         """Resize the terminal or send a signal. Does nothing if the command has already exited."""
         with contextlib.suppress(ClientError):
-            self._with_retries(lambda: self._agents.post(self._path, changes))
+            self._with_retries(lambda: self._agents.post_session(self._id, changes))
 
     def close(self) -> None:
         if not self._closed:
             self._closed = True
             with contextlib.suppress(ClientError):
-                self._agents.delete(self._path)
+                self._agents.remove_session(self._id)

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from fofoca.documents import JobDocument, TaskDocument
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 TASKS_PER_PAGE = 10_000
 
-Job = dict[str, Any]
 
-
-def fetch_full_job(agents: Agents, selector: int | str) -> Job:
+def fetch_full_job(agents: Agents, selector: int | str) -> JobDocument:
     """Return a job with all of its selected tasks."""
-    job: Job = agents.get_job(selector).json()
+    job = agents.get_job(selector).json()
     return with_all_tasks(job, lambda first: agents.get_job(selector, first=first).json())
 
 
-def with_all_tasks(job: Job, fetch_page: Callable[[int], Job]) -> Job:
+def with_all_tasks(job: JobDocument, fetch_page: Callable[[int], JobDocument]) -> JobDocument:
     """Return `job` with its remaining tasks added. `fetch_page(n)` returns the job with its tasks from position `n`."""
     tasks = list(job["tasks"])
     if len(tasks) >= TASKS_PER_PAGE:
@@ -27,7 +27,7 @@ def with_all_tasks(job: Job, fetch_page: Callable[[int], Job]) -> Job:
     return {**job, "tasks": tasks}
 
 
-def tasks_from(first: int, fetch_page: Callable[[int], Job]) -> Iterator[dict[str, Any]]:
+def tasks_from(first: int, fetch_page: Callable[[int], JobDocument]) -> Iterator[TaskDocument]:
     """Yield a job's tasks, starting at position `first`."""
     while page := fetch_page(first)["tasks"]:
         yield from page

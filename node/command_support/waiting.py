@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
+from fofoca.documents import JobDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 
@@ -16,7 +16,7 @@ UNAVAILABLE = 503
 UNREACHABLE_S_MAX = 120.0  # how long to retry an unreachable home node when there is no timeout
 
 
-def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool = False) -> dict[str, Any] | None:
+def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool = False) -> JobDocument | None:
     """Wait for a job to finish and return it, or return None at the deadline.
 
     If `known` is true, the job is known to exist, and restarts of its home node are tolerated from the start. Otherwise
@@ -31,7 +31,7 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
         try:
             response = agents.get_job(job_id, read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
             last_response_at = time.monotonic()
-            job: dict[str, Any] = response.json()
+            job: JobDocument = response.json()
             if job["state"] in FINAL_STATES:
                 return job
         except (AgentUnreachable, ApiProblem) as error:

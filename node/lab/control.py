@@ -13,8 +13,9 @@ import signal
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
+from fofoca.documents import ImageDocument
+from fofoca.routes import API
 from node.base.client import high_availability
 from node.base.errors import ClientError
 from node.base.host.errors import HostError
@@ -141,7 +142,7 @@ def heal() -> None:
         network.heal()
 
 
-def import_busybox(lab: Lab) -> dict[str, Any] | None:
+def import_busybox(lab: Lab) -> ImageDocument | None:
     """Build and import the `busybox` image from this machine's static busybox. Return None if there is none."""
     from node.images.busybox import build_busybox_rootfs
 
@@ -151,10 +152,10 @@ def import_busybox(lab: Lab) -> dict[str, Any] | None:
     except HostError:
         return None
     try:
-        response = agents(lab).put_stream(f"/v1/images/{IMAGE}", upload.read(directory), IMPORT_TIMEOUT_S)
+        response = agents(lab).put_stream(API.put_image(IMAGE), upload.read(directory), IMPORT_TIMEOUT_S)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-    stored: dict[str, Any] = response.json()
+    stored: ImageDocument = response.json()
     return stored
 
 
@@ -195,7 +196,7 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
     state.store(lab)
     wait_until_joined(lab, JOIN_TIMEOUT_S + plan.nodes, progress)
     if plan.online:
-        agents(lab).put(f"/v1/registries/{HUB}", {})
+        agents(lab).put_registry(HUB, {})
     if plan.protected:
         progress("enabling high availability")
         _protect(lab)

@@ -17,6 +17,7 @@ from typing import Any
 from rich._export_format import CONSOLE_SVG_FORMAT
 from rich.console import Console
 
+from fofoca.documents import PartialTaskDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.lab import cleanup, control, status
@@ -278,7 +279,7 @@ def _find_remote_job(board: Board) -> tuple[str, str]:
     raise LabFailure("No job is running on a node other than its home node.", board.problems())
 
 
-def _runs_elsewhere(task: dict[str, Any], lost: str) -> bool:
+def _runs_elsewhere(task: PartialTaskDocument, lost: str) -> bool:
     return task["state"] == "running" and task["node"] not in ("", lost) and task["attempt"] > 1
 
 

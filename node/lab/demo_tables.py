@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
+from typing import Literal
 
 from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from fofoca.documents import JobDocument, NodeDocument, PartialTaskDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 
@@ -33,14 +34,14 @@ STATE_STYLES = {
     "down": "yellow",
 }
 REPORTING_STATES = ("alive", "suspect")
-PLACEHOLDER_TASK: dict[str, Any] = {"state": "pending", "node": "", "attempt": 0, "exit_code": None, "reason": ""}
+PLACEHOLDER_TASK: PartialTaskDocument = {"state": "pending", "node": "", "attempt": 0, "exit_code": None, "reason": ""}
 
 
 @dataclass
 class _WatchedJob:
     via: str
     id: int
-    job: dict[str, Any] = field(default_factory=dict)
+    job: JobDocument | None = None
     output: str = ""
 
     @property
@@ -50,9 +51,10 @@ class _WatchedJob:
         return "starting" if task["state"] == "pending" and task["node"] else str(task["state"])
 
     @property
-    def task(self) -> dict[str, Any]:
-        tasks = self.job.get("tasks") or [PLACEHOLDER_TASK]
-        return dict(tasks[0])
+    def task(self) -> PartialTaskDocument:
+        if self.job is None or not self.job["tasks"]:
+            return PLACEHOLDER_TASK
+        return self.job["tasks"][0]
 
 
 class Board:
@@ -61,7 +63,7 @@ class Board:
     def __init__(self, agents: Agents) -> None:
         self._agents = agents
         self._jobs: dict[str, _WatchedJob] = {}
-        self._nodes: list[dict[str, Any]] = []
+        self._nodes: list[NodeDocument] = []
         self._shown: object = None
 
     def watch(self, name: str, via: str, job_id: int) -> None:
@@ -77,11 +79,11 @@ class Board:
     def names(self) -> list[str]:
         return list(self._jobs)
 
-    def task(self, name: str) -> dict[str, Any]:
+    def task(self, name: str) -> PartialTaskDocument:
         return self._jobs[name].task
 
     def all_in(self, states: Collection[str]) -> bool:
-        return all(watched.job.get("state") in states for watched in self._jobs.values())
+        return all(watched.job is not None and watched.job["state"] in states for watched in self._jobs.values())
 
     def has_changed(self) -> bool:
         """Return whether the displayed state has changed since the last call."""
@@ -168,7 +170,7 @@ def _table(columns: Sequence[str]) -> Table:
     return table
 
 
-def _bar(node: dict[str, Any], resource: str) -> Text:
+def _bar(node: NodeDocument, resource: Literal["cpu_milli", "memory_bytes"]) -> Text:
     whole = node["allocatable"].get(resource, 0)
     share = node["committed"].get(resource, 0) / whole if whole and node["state"] in REPORTING_STATES else 0.0
     filled = round(min(share, 1.0) * BAR_CELLS)

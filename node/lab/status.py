@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
-from typing import Any
 
+from fofoca.documents import NodeDocument
 from fofoca.transport.agents import Agents, parse_address
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.lab import cleanup, state
@@ -66,7 +66,7 @@ def agent_of(lab: Lab, node: LabNode) -> Agents:
     return Agents([parse_address(f"unix://{node.api_socket}")], lab.token)
 
 
-def view_of(lab: Lab, node: LabNode) -> list[dict[str, Any]] | None:
+def view_of(lab: Lab, node: LabNode) -> list[NodeDocument] | None:
     """Return the node list from one node's agent, or None if the agent does not respond."""
     try:
         response = agent_of(lab, node).list_nodes(read_timeout_s=REQUEST_TIMEOUT_S).json()

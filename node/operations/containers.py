@@ -10,15 +10,18 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.operations import When
+from fofoca.documents import ServiceDocument
+from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.operations.program import (
-    API,
     FAILED,
-    Document,
+    Definition,
+    Memo,
     Pause,
     Plan,
     Program,
     Step,
+    call,
     problem,
     progress,
     result,
@@ -72,25 +75,31 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_containers(owner: str | None) -> Program[list[Container]]:
     """Return a user's containers, or by default all that the caller may see."""
-    volumes = {(each["owner"], each["name"]): each for each in (yield API.list_volumes(owner=owner))}
+    volumes = {(each["owner"], each["name"]): each for each in (yield from call(API.list_volumes(owner=owner)))}
     containers = []
-    for each in (yield API.list_services(owner=owner)):
+    for each in (yield from call(API.list_services(owner=owner))):
         if (name := root_volume_name(each["name"])) not in each.get("volumes", ()):
             continue
-        root, prefix = volumes.get((each["owner"], name), {}), snapshot_volume_name(each["name"], "")
+        root = volumes.get((each["owner"], name))
+        is_root_unavailable = root is not None and is_unavailable(root)
+        prefix = snapshot_volume_name(each["name"], "")
         snapshots = [key[len(prefix) :] for user, key in volumes if user == each["owner"] and key.startswith(prefix)]
         containers.append(
             Container(
-                **{key: each[key] for key in ("name", "owner", "address", "image", "volumes")},
-                state="down" if _state(each) == "starting" and is_unavailable(root) else _state(each),
+                name=each["name"],
+                owner=each["owner"],
+                address=each["address"],
+                image=each["image"],
+                volumes=each["volumes"],
+                state="down" if _state(each) == "starting" and is_root_unavailable else _state(each),
                 started=bool(each["replicas"]),
                 snapshots=snapshots,
-                unavailable=is_unavailable(root),
+                unavailable=is_root_unavailable,
                 unavailable_snapshots=[
                     one for one in snapshots if is_unavailable(volumes[each["owner"], prefix + one])
                 ],
-                node=root.get("node", ""),
-                size_bytes=root.get("size_bytes"),
+                node=root["node"] if root else "",
+                size_bytes=root.get("size_bytes") if root else None,
             )
         )
     return containers
@@ -104,7 +113,7 @@ def find(name: str, owner: str | None) -> Program[Container]:
     return containers[name]
 
 
-def _state(status: Document) -> str:
+def _state(status: ServiceDocument) -> str:
     if status["replicas"]:
         return "running" if status["ready"] else "starting" if status["version"] else "failed"
     return "stopping" if status["leaving"] or status["instances"] else "stopped"
@@ -117,19 +126,19 @@ class CreateContainer(Step, frozen=True):
     """Define a stopped container. With `like`, it inherits the definition of that container."""
 
     name: str
-    body: Document
+    body: Definition
     like: str | None = None
 
     @property
     def title(self) -> str:
         return f"create {self.name}"
 
-    def send(self, plan: int | None = None) -> Program[Document]:
-        send = API.update_service if self.like else API.deploy_service
-        status: Document = yield send(self.name, self.body, owner=self.owner, like=self.like, plan=plan)
-        return status
+    def send(self, plan: int | None = None) -> Program[ServiceDocument]:
+        if self.like:
+            return call(API.update_service(self.name, self.body, owner=self.owner, like=self.like, plan=plan))
+        return call(API.deploy_service(self.name, self.body, owner=self.owner, plan=plan))
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         yield from warnings_of((yield from self.send()))
         if (root := (yield from volumes_of(self.owner)).get(root_volume_name(self.name))) is None:
             yield API.remove_service(self.name, owner=self.owner)
@@ -150,12 +159,14 @@ class SetRunning(Step, frozen=True):
     def title(self) -> str:
         return f"{'start' if self.running else 'stop'} {self.name}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         memo["earlier_jobs"] = [
-            each["job"] for each in (yield API.get_service(self.name, owner=self.owner))["instances"]
+            each["job"] for each in (yield from call(API.get_service(self.name, owner=self.owner)))["instances"]
         ]
         # Containers may share the volumes from `--volume`. No request can share a root volume.
-        status = yield API.scale_service(self.name, int(self.running), shared=1, owner=self.owner)
+        status = yield from call(
+            API.scale_service(self.name, {"replicas": int(self.running)}, shared=1, owner=self.owner)
+        )
         if self.running and not status["version"]:  # Its first start failed, so it has no version to run.
             yield API.restart_service(self.name, owner=self.owner)
 
@@ -175,14 +186,14 @@ class AwaitContainer(Step, frozen=True):
     def title(self) -> str:
         return f"wait for {self.name} to {'start' if self.running else 'stop'}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         name, goal, reported = self.name, "running" if self.running else "stopped", ""
-        status, placed_s = (yield API.get_service(name, owner=self.owner)), (yield Pause(0))
+        status, placed_s = (yield from call(API.get_service(name, owner=self.owner))), (yield Pause(0))
         while _state(status) != goal:
             if bool(status["replicas"]) != self.running:
                 raise problem(f"The container {name} was {'stopped' if self.running else 'started'} meanwhile.", FAILED)
             if self.running and (reason := (yield from _exit_reason(status, memo["earlier_jobs"]))):
-                yield API.scale_service(name, 0, owner=self.owner)
+                yield API.scale_service(name, {"replicas": 0}, owner=self.owner)
                 raise problem(f"The container {name} exited after its start: {reason}.", FAILED)
             activity = next((each["reason"] for each in status["instances"]), "") if self.running else ""
             now_s = yield Pause(0)
@@ -193,18 +204,20 @@ class AwaitContainer(Step, frozen=True):
                 )
             if activity not in ("", reported):
                 yield progress(f"{name}: {(reported := activity)}")
-            status = yield API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=self.owner)
+            status = yield from call(
+                API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=self.owner)
+            )
         if not self.quiet:
             yield result(f"{name}: {goal}")
 
 
-def _exit_reason(status: Document, earlier_jobs: Sequence[int]) -> Program[str]:
+def _exit_reason(status: ServiceDocument, earlier_jobs: Sequence[int]) -> Program[str]:
     """Return how a new instance of a container exited, or "" if none has."""
     if not status["version"]:
         return str(status["failed_reason"])
     for job_id in (each["job"] for each in status["instances"] if each["job"] not in earlier_jobs):
-        for attempt in (yield API.get_job(job_id))["tasks"][0]["previous"]:
-            if (attempt["result"] or {}).get("exit_code") is not None:
+        for attempt in (yield from call(API.get_job(job_id)))["tasks"][0]["previous"]:
+            if attempt["result"] and attempt["result"].get("exit_code") is not None:
                 return f"{attempt['reason']} (see `fofoca logs {job_id}`)"
     return ""
 
@@ -237,7 +250,7 @@ def _while_stopped(
 # --- Plans
 
 
-def plan_creation(name: str, owner: str | None, definition: Document) -> Program[Plan]:
+def plan_creation(name: str, owner: str | None, definition: Definition) -> Program[Plan]:
     """Plan a new container. `definition` is the body of a service, and is completed with the container's defaults."""
     root, command = root_volume_name(name), definition.get("argv") or definition.get("arguments")
     body = {"stop_grace_s": STOP_GRACE_S, **({} if command else {"argv": [INIT]}), **definition}
@@ -255,7 +268,10 @@ def plan_creation(name: str, owner: str | None, definition: Document) -> Program
 
 
 def _check_new(step: CreateContainer) -> Program[None]:
-    if any(each["name"] == step.name for each in (yield API.list_services(owner=(yield from user_name(step.owner))))):
+    if any(
+        each["name"] == step.name
+        for each in (yield from call(API.list_services(owner=(yield from user_name(step.owner)))))
+    ):
         raise problem(f"Cannot create {step.name}: you already have a container or service of that name.")
     yield from step.send(plan=1)
 
@@ -291,7 +307,9 @@ def plan_restore(name: str, owner: str | None, snapshot: str) -> Program[Plan]:
     source = _snapshot_volume(container, snapshot)
     if snapshot in container.unavailable_snapshots:
         raise problem(f"Cannot restore the snapshot {snapshot}: {UNAVAILABLE}. Run `fofoca volume ls`.")
-    if container.node not in ("", node := (yield from volumes_of(owner)).get(source, {}).get("node")):
+    volume = (yield from volumes_of(owner)).get(source)
+    node = volume["node"] if volume else None
+    if container.node not in ("", node):
         raise problem(
             f"Cannot restore the snapshot {snapshot}: it is on {node}, and the container is on {container.node}. "
             f"Run `fofoca container move {name} {container.node}` first."

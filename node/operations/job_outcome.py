@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from fofoca.documents import JobDocument, TaskDocument
 from node.base.plain_text import printable
 
 FAILED_TASKS_SHOWN = 3
 
 
-def describe_outcome(job: dict[str, Any]) -> str:
+def describe_outcome(job: JobDocument) -> str:
     """Summarize a finished job, such as `job 1001 (name) failed: task 3 on n2: exit code 7; ...`."""
     unsuccessful = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
     parts = [_describe_task(task) for task in unsuccessful[:FAILED_TASKS_SHOWN]]
@@ -21,7 +20,7 @@ def describe_outcome(job: dict[str, Any]) -> str:
     return f"job {job['id']} ({job['name']}) {job['state']}" + (": " + "; ".join(parts) if parts else "")
 
 
-def _describe_task(task: dict[str, Any]) -> str:
+def _describe_task(task: TaskDocument) -> str:
     where = f" on {task['node']}" if task.get("node") else ""
     reason = task.get("reason") or (
         f"exit code {task['exit_code']}" if task.get("exit_code") is not None else task["state"]

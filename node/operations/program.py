@@ -9,7 +9,8 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 import msgspec
 
 from cluster.operations import Line, LineKind, Rule, When
-from fofoca.api import FunctionApi
+from fofoca.api import Request
+from fofoca.routes import API
 from node.base.errors import ApiProblem, UserSuspended
 
 FAILED, CANCELLED, TEMPORARY = "operation-failed", "operation-cancelled", "try-again"
@@ -18,15 +19,10 @@ PATIENCE_S = 600.0
 """How long a step is retried while a node is unreachable or a volume is locked."""
 RETRY_S = 2.0
 T = TypeVar("T")
-Document = dict[str, Any]
-
-
-class Request(NamedTuple):
-    """Send an API request. The program receives the JSON response, or ApiProblem is raised in it."""
-
-    method: str
-    path: str
-    body: Any
+Memo = dict[str, Any]
+"""The results that the steps of an operation store for later steps."""
+Definition = dict[str, Any]
+"""The body of a job or a service, which an operation passes on as the user sent it."""
 
 
 class Pause(NamedTuple):
@@ -43,7 +39,6 @@ class Activity(NamedTuple):
 
 Effect = Request | Pause | Activity | Line
 Program = Generator[Effect, Any, T]
-API = FunctionApi(Request)
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -64,7 +59,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
         return Rule(self.title, self.when, self.is_exclusive or self.when is When.ALWAYS)
 
     @abstractmethod
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         """Perform the step. It can add results for later steps to `memo`. Raises ApiProblem."""
 
 
@@ -74,6 +69,12 @@ class Plan(NamedTuple):
     steps: Sequence[Step]
     services: Sequence[str] = ()
     nodes: Sequence[str] = ()
+
+
+def call(request: Request[T]) -> Program[T]:
+    """Send an API request, and return its decoded response. Raises ApiProblem."""
+    response: T = yield request
+    return response
 
 
 def result(text: str) -> Line:
@@ -125,15 +126,15 @@ def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Pr
                 raise
 
 
-def perform(step: Step, memo: Document) -> Program[None]:
+def perform(step: Step, memo: Memo) -> Program[None]:
     """Perform a step with retries. A step that undoes or cleans up never gives up, because a workload may be down."""
     return patiently(lambda: step.perform(memo), forever=step.when is not When.SUCCESS)
 
 
-def unless_missing(request: Request) -> Program[Any]:
+def unless_missing(request: Request[T]) -> Program[T | None]:
     """Send a request. Return None if its object does not exist, as after an earlier attempt of a removal."""
     try:
-        return (yield request)
+        return (yield from call(request))
     except ApiProblem as error:
         if error.status != 404:
             raise
@@ -142,4 +143,4 @@ def unless_missing(request: Request) -> Program[Any]:
 
 def user_name(owner: str | None) -> Program[str]:
     """Return the owner, or by default the caller. Without a name, an operator's lists would include all users."""
-    return owner or str((yield API.get_identity())["user"])
+    return owner or str((yield from call(API.get_identity()))["user"])

@@ -8,15 +8,17 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from fofoca.api import quoted
+from fofoca.documents import ServiceDocument
+from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.operations.program import (
-    API,
     FAILED,
-    Document,
+    Definition,
+    Memo,
     Plan,
     Program,
     Step,
+    call,
     problem,
     reworded,
     user_name,
@@ -40,7 +42,7 @@ class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     name: str
-    definition: Document
+    definition: Definition
     depends_on: list[str] = []
     awaited: Literal["", "service_started", "service_healthy", "service_completed_successfully"] = ""
     job_name: str = ""
@@ -51,12 +53,12 @@ class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.awaited == "service_completed_successfully"
 
     @property
-    def ports(self) -> dict[tuple[int, str], Document]:
+    def ports(self) -> dict[tuple[int, str], Definition]:
         """The published ports, by the port on the nodes and the protocol."""
         published = self.definition.get("networking", {}).get("publish", ())
         return {(each.get("host_port") or each["port"], each.get("protocol", "tcp")): each for each in published}
 
-    def as_job(self) -> Document:
+    def as_job(self) -> Definition:
         """Return the body of a job that runs the service's command once."""
         body = {key: value for key, value in self.definition.items() if key not in ("replicas", "at_once", "deploy")}
         if "networking" in body:
@@ -87,7 +89,7 @@ class ProjectPlan(msgspec.Struct, frozen=True):
     services share. `would_fail` lists the deployments that cannot succeed.
     """
 
-    services: dict[str, Document]
+    services: dict[str, ServiceDocument]
     volumes: dict[str, str]
     would_fail: list[str]
 
@@ -112,14 +114,14 @@ class Selection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class PlaceVolumes(Step, frozen=True):
     """Create the new volumes of several services, so that each service finds all its volumes on one node."""
 
-    bodies: list[Document]
+    bodies: list[Definition]
 
     @property
     def title(self) -> str:
         return "create the volumes"
 
-    def perform(self, memo: Document) -> Program[None]:
-        yield API.post("/v1/volume-plans", {"services": self.bodies}, owner=self.owner)
+    def perform(self, memo: Memo) -> Program[None]:
+        yield API.post_volume_plans({"services": self.bodies}, owner=self.owner)
 
 
 class RecordProject(Step, frozen=True):
@@ -132,16 +134,14 @@ class RecordProject(Step, frozen=True):
     def title(self) -> str:
         return "record the version"
 
-    def perform(self, memo: Document) -> Program[None]:
-        yield API.post(
-            f"/v1/projects/{quoted(self.project)}/versions", {"depends_on": self.depends_on}, owner=self.owner
-        )
+    def perform(self, memo: Memo) -> Program[None]:
+        yield API.record_project_version(self.project, {"depends_on": self.depends_on}, owner=self.owner)
 
 
 def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
     """Check all services against the cluster without changing anything. Raises ApiProblem with the member `service`."""
     _check_distinct_ports(body.services)
-    plans: dict[str, Document] = {}
+    plans: dict[str, ServiceDocument] = {}
     replaced, bodies = set(body.remove), []
     for each in body.services:
         try:
@@ -162,7 +162,7 @@ def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
     ]
     if failures or len(bodies) == 1:
         return ProjectPlan(plans, {}, failures)
-    placed = yield API.post("/v1/volume-plans", {"services": bodies}, owner=owner, plan=1)
+    placed = yield from call(API.post_volume_plans({"services": bodies}, owner=owner, plan=1))
     return ProjectPlan(plans, placed["nodes"], [])
 
 
@@ -173,20 +173,20 @@ def require_feasible(plan: ProjectPlan) -> None:
 
 def _check_service(
     service: ProjectService, owner: str | None, replaced: Collection[str], shared: bool
-) -> Program[Document]:
+) -> Program[ServiceDocument]:
     """Return the plan of one service. It may take over ports from the services in `replaced`, which change first."""
     query = {"shared": 1 if shared else None, "owner": owner, "plan": 1}
     body = service.as_job() if service.runs_once else service.definition
     try:
-        return dict((yield API.deploy_service(service.name, body, **query)))
+        return (yield from call(API.deploy_service(service.name, body, **query)))
     except ApiProblem as error:
         if error.status != 409 or service.runs_once or not (service.ports and replaced):
             raise
-    others = yield API.list_services(owner=owner)
+    others = yield from call(API.list_services(owner=owner))
     published = (text for each in others if each["name"] in replaced for text in each["publish"])
     freed = {(int(text.partition(":")[0]), "udp" if "/udp" in text else "tcp") for text in published}
     networking = body["networking"] | {"publish": [each for key, each in service.ports.items() if key not in freed]}
-    return dict((yield API.deploy_service(service.name, body | {"networking": networking}, **query)))
+    return (yield from call(API.deploy_service(service.name, body | {"networking": networking}, **query)))
 
 
 def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
@@ -250,8 +250,8 @@ def plan_removal(project: str, owner: str | None, body: Selection) -> Program[Pl
     return Plan([*steps, RecordProject(project, {}, owner=owner)] if steps else [], list(selected))
 
 
-def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Program[dict[str, Document]]:
-    listed = yield API.list_services(owner=(yield from user_name(owner)))
+def _select(project: str, owner: str | None, names: Sequence[str] | None) -> Program[dict[str, ServiceDocument]]:
+    listed = yield from call(API.list_services(owner=(yield from user_name(owner))))
     services = {each["name"]: each for each in listed if each["project"] == project}
     for name in (each for each in names or () if each not in services):
         raise problem(f"Project {project} has no service {name!r}.{did_you_mean(name, services)}", "not-found", 404)

@@ -8,15 +8,16 @@ from functools import partial
 import msgspec
 
 from cluster.operations import When
-from fofoca.api import quoted
+from fofoca.documents import TransferBody
+from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.operations.program import (
-    API,
     FAILED,
-    Document,
+    Memo,
     Plan,
     Program,
     Step,
+    call,
     patiently,
     problem,
     result,
@@ -60,12 +61,12 @@ class RestoreVolume(Step, frozen=True):
     def title(self) -> str:
         return f"restore the {describe_volume(self.name)}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         volume = yield from await_release(self.name, self.owner)
         if self.if_unavailable and not (volume and is_unavailable(volume)):
             yield result(f"{describe_volume(self.name)}: not restored, because it is no longer unavailable.")
             return
-        body = {"kind": "restore", "node": self.node, "backup": self.backup}
+        body: TransferBody = {"kind": "restore", "node": self.node, "backup": self.backup}
         status = yield from run_transfer(self.name, self.owner, body, memo)
         taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_s))
         age = format_duration(max(0, round(time.time() - self.unix_s)))
@@ -81,7 +82,7 @@ class BackUpVolume(Step, frozen=True):
     def title(self) -> str:
         return f"back up the {describe_volume(self.name)}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         try:
             yield from patiently(partial(run_transfer, self.name, self.owner, {"kind": "backup"}, memo))
         except ApiProblem as error:
@@ -103,10 +104,14 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     for name in dict.fromkeys(body.volumes):
         steps.append((yield from _step(name, (yield from user_name(owner)), body)))
     restored = {(each.owner, each.name) for each in steps}
-    left = {(each["owner"], each["name"]) for each in (yield API.list_volumes(owner=owner)) if is_unavailable(each)}
+    left = {
+        (each["owner"], each["name"])
+        for each in (yield from call(API.list_volumes(owner=owner)))
+        if is_unavailable(each)
+    }
     services = [
         each
-        for each in (yield API.list_services(owner=owner))
+        for each in (yield from call(API.list_services(owner=owner)))
         if each["replicas"] and any((each["owner"], name) in restored for name in each.get("volumes", ()))
     ]
     # A volume that was given up can already be in use again, so the services of lost volumes are stopped too.
@@ -131,7 +136,7 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
 
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
     host, steps, skipped, without_backups = body.lost_host, [], [], []
-    volumes = [each for each in (yield API.list_volumes(owner=owner)) if each["node"] == host]
+    volumes = [each for each in (yield from call(API.list_volumes(owner=owner))) if each["node"] == host]
     if not (lost := [each for each in volumes if is_unavailable(each)]):
         reason = "its volumes are available" if volumes else "it has none that you can see. Run `fofoca volume ls`"
         raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
@@ -155,7 +160,7 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
 
 
 def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
-    backups = yield API.get(f"/v1/volumes/{quoted(name)}/backups", owner=owner)
+    backups = yield from call(API.list_volume_backups(name, owner=owner))
     if not (eligible := [each for each in backups if body.at_unix_s is None or each["unix_s"] <= body.at_unix_s]):
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")

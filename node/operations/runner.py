@@ -15,12 +15,13 @@ import trio
 from msgspec.structs import replace
 
 from cluster.operations import Line, LineKind, Operation, expired, overlapping, predecessors
+from fofoca.api import Request
 from node.base import logs
 from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, TooLarge
 from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, restores
-from node.operations.program import CANCELLED, FAILED, Activity, Pause, Plan, Program, Request, Step, perform, problem
+from node.operations.program import CANCELLED, FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
 from node.operations.references import references_of
 from node.operations.volumes import abandon_transfer
 from node.store.kinds import Reference
@@ -285,7 +286,7 @@ class Operations:
         await self._update(operation.id, advance)
         output.lines, output.activity = [], ""
 
-    async def _perform(self, operation: Operation, memo: dict[str, Any], send: Send, output: Output) -> None:
+    async def _perform(self, operation: Operation, memo: Memo, send: Send, output: Output) -> None:
         """Perform the current step until it is over, cancelled or taken over. Raises ApiProblem."""
         caller, steps = _read_payload(operation, self._box)
 

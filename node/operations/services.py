@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from fofoca.documents import ServiceDocument
+from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.operations.job_outcome import describe_outcome
 from node.operations.program import (
-    API,
     FAILED,
-    Document,
+    Definition,
+    Memo,
     Pause,
     Program,
     Step,
+    call,
     is_temporary,
     problem,
     progress,
@@ -29,7 +32,7 @@ class Deploy(Step, frozen=True):
     """Create or replace a service. With `recreate`, its instances are replaced even if nothing has changed."""
 
     name: str
-    body: Document
+    body: Definition
     shared: bool = False
     recreate: bool = False
 
@@ -37,13 +40,15 @@ class Deploy(Step, frozen=True):
     def title(self) -> str:
         return f"deploy {self.name}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         query = {"shared": 1 if self.shared else None, "owner": self.owner}
-        planned = (yield API.deploy_service(self.name, self.body, **query, plan=1)) if self.recreate else None
-        status = yield API.deploy_service(self.name, self.body, **query)
+        planned = (
+            (yield from call(API.deploy_service(self.name, self.body, **query, plan=1))) if self.recreate else None
+        )
+        status = yield from call(API.deploy_service(self.name, self.body, **query))
         yield from warnings_of(status)
         if planned is not None and any(each["action"] == "keep" for each in planned["instances"]):
-            status = yield API.restart_service(status["name"], owner=self.owner)
+            status = yield from call(API.restart_service(status["name"], owner=self.owner))
         remember(memo, self.name, status)
 
 
@@ -59,9 +64,13 @@ class Scale(Step, frozen=True):
     def title(self) -> str:
         return f"scale {self.name} to {self.replicas}" if self.replicas else f"stop {self.name}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         query = {"shared": 1 if self.shared else None, "owner": self.owner}
-        remember(memo, self.key or self.name, (yield API.scale_service(self.name, self.replicas, **query)))
+        remember(
+            memo,
+            self.key or self.name,
+            (yield from call(API.scale_service(self.name, {"replicas": self.replicas}, **query))),
+        )
 
 
 class RollBack(Step, frozen=True):
@@ -74,8 +83,10 @@ class RollBack(Step, frozen=True):
     def title(self) -> str:
         return f"roll {self.name} back to version {self.version}"
 
-    def perform(self, memo: Document) -> Program[None]:
-        status = yield API.roll_back_service(self.name, self.version, owner=self.owner, shared=1)
+    def perform(self, memo: Memo) -> Program[None]:
+        status = yield from call(
+            API.roll_back_service(self.name, {"version": self.version}, owner=self.owner, shared=1)
+        )
         yield from warnings_of(status)
         remember(memo, self.name, status)
 
@@ -90,7 +101,7 @@ class RemoveService(Step, frozen=True):
     def title(self) -> str:
         return f"remove {self.name}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         yield from unless_missing(API.remove_service(self.name, owner=self.owner))
         if not self.quiet:
             yield result(f"{self.name}: removed")
@@ -111,7 +122,7 @@ class AwaitServices(Step, frozen=True):
     def title(self) -> str:
         return f"wait for {', '.join(self.names[:5])}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         errors = []  # One unhealthy service must not hide the others.
         for key in (each for each in self.names if each in memo):
             try:
@@ -123,9 +134,9 @@ class AwaitServices(Step, frozen=True):
         if errors:
             raise problem(" ".join(f"{each.rstrip('.')}." for each in errors), FAILED)
 
-    def _await(self, memo: Document, key: str) -> Program[None]:
+    def _await(self, memo: Memo, key: str) -> Program[None]:
         name, version = memo[key]
-        status = yield API.get_service(name, owner=self.owner)
+        status = yield from call(API.get_service(name, owner=self.owner))
         if not self.detach:
             status = yield from follow(status, version, self.owner)
         if self.only_started and status["version"] == version and _unhealthy_reason(status):
@@ -140,15 +151,15 @@ class RunOnce(Step, frozen=True):
     """Submit a service's command as a job. `key` makes a repeated submission return the same job."""
 
     name: str
-    body: Document
+    body: Definition
     key: str | None = None
 
     @property
     def title(self) -> str:
         return f"run {self.name}"
 
-    def perform(self, memo: Document) -> Program[None]:
-        accepted = yield API.submit_job(self.body, key=self.key)
+    def perform(self, memo: Memo) -> Program[None]:
+        accepted = yield from call(API.submit_job(self.body, key=self.key))
         memo[self.name] = accepted["id"]
         yield progress(f"{self.name}: running once as job {accepted['id']}")
 
@@ -162,10 +173,10 @@ class AwaitJob(Step, frozen=True):
     def title(self) -> str:
         return f"wait for {self.name}"
 
-    def perform(self, memo: Document) -> Program[None]:
-        job = yield API.get_job(memo[self.name], wait_s=POLL_S)
+    def perform(self, memo: Memo) -> Program[None]:
+        job = yield from call(API.get_job(memo[self.name], wait_s=POLL_S))
         while job["state"] not in ("succeeded", "failed", "cancelled", "lost"):
-            job = yield API.get_job(job["id"], wait_s=POLL_S)
+            job = yield from call(API.get_job(job["id"], wait_s=POLL_S))
         if job["state"] != "succeeded":
             raise problem(
                 f"{self.name} must succeed before the services that depend on it can start: {describe_outcome(job)}. "
@@ -175,12 +186,12 @@ class AwaitJob(Step, frozen=True):
         yield result(f"{self.name}: succeeded as job {job['id']}")
 
 
-def remember(memo: Document, key: str, status: Document) -> None:
+def remember(memo: Memo, key: str, status: ServiceDocument) -> None:
     """Record the full name and the desired version of a changed service, for `AwaitServices`."""
     memo[key] = status["name"], status["version"]
 
 
-def follow(status: Document, version: int, owner: str | None) -> Program[Document]:
+def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[ServiceDocument]:
     """Report a deployment's progress until the service settles, possibly on another version. Return its last status."""
     name, reported, rollback_s = status["name"], "", None
     while not _is_settled(status, version):
@@ -192,11 +203,11 @@ def follow(status: Document, version: int, owner: str | None) -> Program[Documen
             rollback_s = now_s if rollback_s is None else rollback_s
             if now_s - rollback_s > ROLLBACK_S_MAX:
                 break
-        status = yield API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=owner)
+        status = yield from call(API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=owner))
     return status
 
 
-def require_deployed(status: Document, version: int) -> None:
+def require_deployed(status: ServiceDocument, version: int) -> None:
     """Raise ApiProblem unless a settled service runs `version` and is healthy."""
     if status["version"] != version:
         raise problem(_deployment_error(status, version), FAILED)
@@ -204,13 +215,13 @@ def require_deployed(status: Document, version: int) -> None:
         raise problem(f"{status['name']} is unhealthy but still running: {reason}", FAILED)
 
 
-def _unhealthy_reason(status: Document) -> str:
+def _unhealthy_reason(status: ServiceDocument) -> str:
     """Return why an instance of the current version failed a report-only health check, or ""."""
     unhealthy = (each for each in status["instances"] if each.get("unhealthy") and each["version"] == status["version"])
     return next((printable(each["reason"]) or "its health checks failed" for each in unhealthy), "")
 
 
-def _is_settled(status: Document, version: int) -> bool:
+def _is_settled(status: ServiceDocument, version: int) -> bool:
     """Return whether the service is healthy, unhealthy, failed, or superseded by a newer version."""
     return (
         (status["state"] in ("healthy", "failed") and not _is_stopping(status))
@@ -219,12 +230,12 @@ def _is_settled(status: Document, version: int) -> bool:
     )
 
 
-def _is_stopping(status: Document) -> bool:
+def _is_stopping(status: ServiceDocument) -> bool:
     """Return whether a service was scaled to zero and still has instances that have not exited."""
     return not status["replicas"] and bool(status["leaving"] or status["instances"])
 
 
-def _deployment_error(status: Document, version: int) -> str:
+def _deployment_error(status: ServiceDocument, version: int) -> str:
     if status["failed_version"] == version:
         reason = status["failed_reason"]
         rollback_note = (
@@ -236,7 +247,7 @@ def _deployment_error(status: Document, version: int) -> str:
     return f"{status['name']} is running version {status['version']}, because another deployment superseded yours."
 
 
-def display_state(status: Document) -> str:
+def display_state(status: ServiceDocument) -> str:
     """Return the state to display.
 
     The API reports `degraded` even if no instance is ready, which is shown as `down`.
@@ -244,7 +255,7 @@ def display_state(status: Document) -> str:
     return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])
 
 
-def summary(status: Document) -> str:
+def summary(status: ServiceDocument) -> str:
     if not status["replicas"] and status["state"] == "healthy":
         return f"{status['name']}: version {status['version']}, {'stopping' if _is_stopping(status) else 'stopped'}"
     activity = f": {status['doing']}" if status["doing"] else ""

@@ -9,17 +9,19 @@ import msgspec
 
 from cluster.operations import When
 from cluster.volume_backups import MOVE_FAILED
+from fofoca.documents import BackupPolicyDocument, NodeDocument, TransferBody, TransferDocument, VolumeDocument
+from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.operations.program import (
-    API,
     FAILED,
     TEMPORARY,
     Activity,
-    Document,
+    Memo,
     Pause,
     Plan,
     Program,
     Step,
+    call,
     patiently,
     problem,
     progress,
@@ -40,53 +42,58 @@ TRANSFER = "transfer"
 """The key of the memo under which a running transfer is noted, so that it can be cancelled."""
 
 
-def volumes_of(owner: str | None) -> Program[dict[str, Document]]:
+def volumes_of(owner: str | None) -> Program[dict[str, VolumeDocument]]:
     """Return a user's volumes by name."""
-    return {each["name"]: each for each in (yield API.list_volumes(owner=(yield from user_name(owner))))}
+    return {each["name"]: each for each in (yield from call(API.list_volumes(owner=(yield from user_name(owner)))))}
 
 
-def await_release(name: str, owner: str | None) -> Program[Document]:
-    """Wait until no task that uses a volume is shutting down. Return the volume, which is empty if it does not exist.
+def await_release(name: str, owner: str | None) -> Program[VolumeDocument | None]:
+    """Wait until no task that uses a volume is shutting down. Return the volume, or None if it does not exist.
 
     Requests such as a cancellation return before their tasks have written their last data.
     """
     is_reported = False
-    while stopping := (volume := (yield from volumes_of(owner)).get(name, {})).get("stopping"):
+    while True:
+        volume = (yield from volumes_of(owner)).get(name)
+        if volume is None or not volume.get("stopping"):
+            return volume
         if not is_reported:
-            yield progress(f"Waiting for {describe_tasks(volume, stopping)} to exit.")
+            yield progress(f"Waiting for {describe_tasks(volume, volume['stopping'])} to exit.")
         is_reported = True
         yield Pause(RELEASE_POLL_S)
-    return volume
 
 
-def describe_tasks(volume: Document, tasks: Sequence[str]) -> str:
+def describe_tasks(volume: VolumeDocument, tasks: Sequence[str]) -> str:
     names = volume.get("job_names", {})
     described = [f"{names[each]} (task {each})" if names.get(each) else f"task {each}" for each in tasks]
     return abbreviate_list(described, 5) if described else ""
 
 
-def is_unavailable(volume: Document) -> bool:
+def is_unavailable(volume: VolumeDocument) -> bool:
     return bool(volume.get("unreachable") or volume.get("missing"))
 
 
-def require_node(name: str) -> Program[Document]:
+def require_node(name: str) -> Program[NodeDocument]:
     """Return a node. Raises ApiProblem if the cluster has none of that name."""
-    nodes: dict[str, Document] = {each["name"]: each for each in (yield API.list_nodes())}
+    nodes: dict[str, NodeDocument] = {each["name"]: each for each in (yield from call(API.list_nodes()))}
     if name not in nodes:
         hint = f"{did_you_mean(name, nodes)} Run `fofoca nodes` to list the nodes."
         raise problem(f"There is no node {name!r}.{hint}", "not-found", 404)
     return nodes[name]
 
 
-def run_transfer(name: str, owner: str | None, body: Document, memo: Document) -> Program[Document]:
+def run_transfer(name: str, owner: str | None, body: TransferBody, memo: Memo) -> Program[TransferDocument]:
     """Run a transfer that needs no data from the client, and return its final status."""
     verb = "back up" if body["kind"] == "backup" else body["kind"]
-    status: Document = yield API.transfer_volume(name, body, owner=owner)
-    path = memo[TRANSFER] = f"/v1/nodes/{status['node']}/transfers/{status['id']}"
+    status: TransferDocument = yield from call(API.transfer_volume(name, body, owner=owner))
+    poll = API.get_node_transfer(status["node"], status["id"], wait=1)
+    memo[TRANSFER] = API.remove_node_transfer(status["node"], status["id"]).target
     while status["state"] == "running":
         yield Activity(f"{name}: {format_size(status['bytes'])} transferred" if status["bytes"] else "copying")
-        if (status := (yield from unless_missing(API.get(path, wait=1)))) is None:
+        latest = yield from unless_missing(poll)
+        if latest is None:
             raise problem(f"The agent that had to {verb} the volume {name} was restarted.", TEMPORARY)
+        status = latest
     del memo[TRANSFER]
     if status["state"] != "succeeded":
         code = TEMPORARY if status.get("is_temporary") else FAILED
@@ -96,7 +103,7 @@ def run_transfer(name: str, owner: str | None, body: Document, memo: Document) -
     return status
 
 
-def abandon_transfer(memo: Document) -> Program[None]:
+def abandon_transfer(memo: Memo) -> Program[None]:
     """Cancel the transfer of an interrupted step, so that its volume is released at once."""
     try:
         if TRANSFER in memo:
@@ -117,7 +124,7 @@ class CopyVolume(Step, frozen=True):
     def title(self) -> str:
         return f"copy the {describe_volume(self.source)}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         for name in (self.source, self.target):
             yield from await_release(name, self.owner)
         yield from run_transfer(self.source, self.owner, {"kind": "copy", "to": self.target, "replace": True}, memo)
@@ -136,8 +143,9 @@ class MoveVolume(Step, frozen=True):
     def title(self) -> str:
         return f"move the {describe_volume(self.name)} to {self.node}"
 
-    def perform(self, memo: Document) -> Program[None]:
-        if (yield from await_release(self.name, self.owner)).get("node") != self.node:
+    def perform(self, memo: Memo) -> Program[None]:
+        volume = yield from await_release(self.name, self.owner)
+        if volume is None or volume["node"] != self.node:
             status = yield from run_transfer(self.name, self.owner, {"kind": "move", "node": self.node}, memo)
             yield result(f"{describe_volume(self.name)}: moved from {status['node']} to {status['target']}")
 
@@ -154,7 +162,7 @@ class DeleteVolume(Step, frozen=True):
     def title(self) -> str:
         return f"delete the {describe_volume(self.name)}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         if (yield from await_release(self.name, self.owner)):
             yield from delete(self.name, self.owner, lost=self.lost, force=True)
         if not self.quiet:
@@ -197,8 +205,8 @@ class Drain(Step, frozen=True):
     def title(self) -> str:
         return f"drain {self.node}"
 
-    def perform(self, memo: Document) -> Program[None]:
-        response = yield API.post(f"/v1/nodes/{self.node}/drain", {}, deadline_s=self.deadline_s)
+    def perform(self, memo: Memo) -> Program[None]:
+        response = yield from call(API.drain_node(self.node, deadline_s=self.deadline_s))
         for text in response.get("warnings", ()):
             if "--move-volumes" not in text:  # The previous release has no codes for these warnings.
                 yield progress(f"{self.node}: {text}")
@@ -213,9 +221,9 @@ class Uncordon(Step, frozen=True):
     def title(self) -> str:
         return f"uncordon {self.node}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         if not memo.get("continues"):
-            yield API.post(f"/v1/nodes/{self.node}/uncordon", {})
+            yield API.uncordon_node(self.node)
             yield result(f"{self.node}: accepts tasks again")
 
 
@@ -228,7 +236,7 @@ class Evacuate(Step, frozen=True):
     def title(self) -> str:
         return f"move the volumes of {abbreviate_list(self.nodes, 5)}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         failed: list[str] = []
         awaited: set[str] = set()
         while remaining := [each for each in (yield from stored_on(self.nodes)) if describe(each) not in failed]:
@@ -250,9 +258,10 @@ class Evacuate(Step, frozen=True):
                 f"The drain continues, but these were not moved: {abbreviate_list(failed, NAMED_MAX)}.", FAILED
             )
 
-    def _move(self, volume: Document, memo: Document) -> Program[None]:
+    def _move(self, volume: VolumeDocument, memo: Memo) -> Program[None]:
         # An attempt that lost its response may have moved the volume.
-        if (yield from volumes_of(volume["owner"])).get(volume["name"], {}).get("node") in self.nodes:
+        current = (yield from volumes_of(volume["owner"])).get(volume["name"])
+        if current is not None and current["node"] in self.nodes:
             yield from MoveVolume(volume["name"], owner=volume["owner"]).perform(memo)
 
 
@@ -265,7 +274,7 @@ class AwaitRepositories(Step, frozen=True):
     def title(self) -> str:
         return f"move the backups of {abbreviate_list(self.nodes, 5)}"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         stored = yield from repositories_on(self.nodes)
         while stored:
             yield Pause(REPOSITORY_POLL_S)
@@ -277,8 +286,8 @@ class AwaitRepositories(Step, frozen=True):
             yield warning(f"The backups of {describe(each)} stay on {each['repository']}: {reason.rstrip('.')}.")
 
 
-def repositories_on(nodes: Sequence[str]) -> Program[list[Document]]:
-    backups = yield API.get("/v1/volume-backups")
+def repositories_on(nodes: Sequence[str]) -> Program[list[BackupPolicyDocument]]:
+    backups = yield from call(API.list_backup_policies())
     return [backup for backup in backups if backup["repository"] in nodes]
 
 
@@ -291,10 +300,10 @@ class Regroup(Step, frozen=True):
     def title(self) -> str:
         return "move the remaining volumes of partly moved services"
 
-    def perform(self, memo: Document) -> Program[None]:
+    def perform(self, memo: Memo) -> Program[None]:
         if memo.get("continues"):
             return
-        for service in (yield API.list_services()):
+        for service in (yield from call(API.list_services())):
             stored = (yield from volumes_of(service["owner"])) if len(service.get("volumes", ())) > 1 else {}
             nodes = {name: stored[name]["node"] for name in service.get("volumes", ()) if name in stored}
             if targets := sorted(set(nodes.values()) - set(self.nodes)):
@@ -302,11 +311,11 @@ class Regroup(Step, frozen=True):
                     yield from MoveVolume(name, targets[0], owner=service["owner"]).perform(memo)
 
 
-def stored_on(nodes: Sequence[str]) -> Program[list[Document]]:
-    return [each for each in (yield API.list_volumes()) if each["node"] in nodes]
+def stored_on(nodes: Sequence[str]) -> Program[list[VolumeDocument]]:
+    return [each for each in (yield from call(API.list_volumes())) if each["node"] in nodes]
 
 
-def describe(volume: Document) -> str:
+def describe(volume: VolumeDocument | BackupPolicyDocument) -> str:
     return f"{volume['owner']}'s {describe_volume(volume['name'])}"
 
 

@@ -5,21 +5,22 @@ from __future__ import annotations
 import pwd
 import re
 import signal
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple
 
+from fofoca.documents import StepDocument, TaskStepsDocument
 from node.base.notation.quantities import format_elapsed
 from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, Field, by_widths, normalize_name
 from node.slurm.job_columns import allocated, format_timestamp, group_name, requested, sort_tres
-from node.slurm.jobs import JobRow, earlier_attempts, lines
+from node.slurm.jobs import JobRow, ListedJob, earlier_attempts, lines
 
 DEFAULT = "jobid,jobname,partition,account,alloccpus,state,exitcode"
 BRIEF = "jobid,state,exitcode"
 LONG = "jobid,jobidraw,jobname,partition,maxrss,ntasks,alloccpus,elapsed,state,exitcode,reqmem,avecpu,alloctres"
 
-Steps = Callable[[Mapping[str, Any]], Sequence[Mapping[str, Any]]]
+Steps = Callable[[ListedJob], Sequence[TaskStepsDocument]]
 """Returns the response of `GET /v1/jobs/ID/steps` for a job."""
 
 
@@ -43,7 +44,7 @@ class AccountingRecord(NamedTuple):
 
 
 def records(
-    jobs: Sequence[dict[str, Any]], steps_of: Steps | None, *, duplicates: bool = False
+    jobs: Sequence[ListedJob], steps_of: Steps | None, *, duplicates: bool = False
 ) -> Iterator[AccountingRecord]:
     """Yield each job followed by its steps. The script's own usage is reported as the step `batch`.
 
@@ -55,10 +56,9 @@ def records(
             for attempt in earlier_attempts(line) if duplicates else ():
                 yield AccountingRecord(attempt)
                 yield from _steps(attempt, ()) if steps_of is not None else ()
-            task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), {})
-            yield AccountingRecord(
-                line, worst_code=max((each["code"] for each in task_report.get("steps", ())), default=0)
-            )
+            task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), None)
+            steps = task_report["steps"] if task_report else []
+            yield AccountingRecord(line, worst_code=max((step["code"] for step in steps), default=0))
             if steps_of is not None:
                 yield from _steps(line, task_reports)
 
@@ -72,11 +72,11 @@ def running_steps(line: JobRow, steps_of: Steps) -> Iterator[JobRow]:
             yield record.line.replace(job={**line.job, **overrides}, index=None)
 
 
-def _steps(line: JobRow, task_reports: Sequence[Mapping[str, Any]]) -> Iterator[AccountingRecord]:
+def _steps(line: JobRow, task_reports: Sequence[TaskStepsDocument]) -> Iterator[AccountingRecord]:
     """Yield the steps of a job or array element: the script itself, and then the steps that it started."""
     if not line.start_unix_s:
         return
-    task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), {})
+    task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), None)
     if not line.end_unix_s and task_report:
         line = line.replace(
             result={"cpu_ns": task_report["cpu_s"] * 1e9, "memory_peak_bytes": task_report["memory_bytes"]}
@@ -85,7 +85,8 @@ def _steps(line: JobRow, task_reports: Sequence[Mapping[str, Any]]) -> Iterator[
         yield AccountingRecord(_batch(line), "batch", line.name, line.tasks)
     else:
         yield AccountingRecord(line, "0", line.name, line.tasks)
-    yield from (_step(line, each) for each in task_report.get("steps", ()))
+    if task_report:
+        yield from (_step(line, step) for step in task_report["steps"])
 
 
 def _batch(line: JobRow) -> JobRow:
@@ -104,7 +105,7 @@ def _exit_code(record: AccountingRecord) -> str:
     return f"{int(code) % 128}:{number}"
 
 
-def _step(line: JobRow, step_report: Mapping[str, Any]) -> AccountingRecord:
+def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
     """Return the record for one step."""
     code = step_report["code"]
     end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
@@ -137,8 +138,10 @@ def _state(record: AccountingRecord) -> str:
 
 
 def _canceller_uid(line: JobRow) -> int:
-    if not (name := line.job.get("cancelled_by")) and line.asked.get("uid"):
-        return int(line.asked["uid"])
+    name = line.job.get("cancelled_by")
+    uid = line.asked.get("uid")
+    if not name and uid:
+        return uid
     try:
         return pwd.getpwnam(name or line.job["owner"]).pw_uid
     except KeyError:
@@ -153,7 +156,7 @@ def _cpu(seconds: float) -> str:
     return f"{int(minutes):02}:{rest:06.3f}"
 
 
-def _used(record: AccountingRecord, field: str) -> float:
+def _used(record: AccountingRecord, field: Literal["cpu_ns", "memory_peak_bytes"]) -> float:
     return float(record.line.result.get(field) or 0) if record.step else 0.0
 
 

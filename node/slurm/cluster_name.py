@@ -17,4 +17,4 @@ def cluster_name() -> str:
 def _ask_agent() -> str:
     from node.slurm.commands.agent_client import AgentClient
 
-    return str(AgentClient().get("/v1/version")["cluster"])
+    return str(AgentClient().get_identity()["cluster"])

@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from fofoca.documents import AskedDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.jobs import DEFAULT_PARTITION
@@ -26,7 +27,7 @@ _MESSAGES = MESSAGES_BY_FIELD | {"queueing.after": "Circular job dependency", "g
 
 
 def change_body(
-    fields: Mapping[str, str], spec: Mapping[str, Any], nodes_max: int, start_unix_s: float = 0.0
+    fields: Mapping[str, str], spec: AskedDocument, nodes_max: int, start_unix_s: float = 0.0
 ) -> dict[str, Any]:
     """Return the request body for the changed `fields`.
 
@@ -61,7 +62,7 @@ def change_body(
     return {name: value for name, value in body.items() if value != {}}
 
 
-def _sizes(fields: Mapping[str, str], spec: Mapping[str, Any], nodes_max: int) -> dict[str, Any]:
+def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> dict[str, Any]:
     """Convert size changes. Slurm counts cores across all nodes, whereas Fofoca's amounts are per node."""
     body: dict[str, Any] = {}
     nodes, cores = spec.get("nodes") or 1, max(1, spec.get("cpu_milli", 0) // 1000)
@@ -98,7 +99,7 @@ def _number(name: str, value: str, *, signed: bool = False) -> int:
     return int(value)
 
 
-def _time_limit_s(value: str, spec: Mapping[str, Any]) -> float | None:
+def _time_limit_s(value: str, spec: AskedDocument) -> float | None:
     """Parse a time limit. A leading + or - makes it relative to the current limit."""
     if not value.startswith(("+", "-")):
         return parse_time(value)

@@ -6,7 +6,7 @@ import os
 import re
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, normalize_name
@@ -59,7 +59,7 @@ def expected_end(line: JobRow) -> float:
     return line.end_unix_s or (start_unix_s + limit_s + line.suspended_s() if start_unix_s and limit_s else 0.0)
 
 
-def file_name(line: JobRow, field: str) -> str:
+def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
     """Return the path of a script's stdin, stdout or stderr file, leaving out details that only its node has."""
     from scheduler.model.spec.script import expand_file_pattern as named  # imported lazily: few tables need it
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
-from node.slurm.jobs import JobRow
+from node.slurm.jobs import JobRow, ListedJob
 from node.slurm.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 
@@ -75,7 +75,7 @@ def matches_selector(line: JobRow, job: int, elements: Ranges) -> bool:
     return line.job["id"] == job and (not elements or bool(intersect_ranges(line.elements, elements)))
 
 
-def resolve_element_ids(jobs: Iterable[Mapping[str, Any]], named: Sequence[JobSelector]) -> list[JobSelector]:
+def resolve_element_ids(jobs: Iterable[ListedJob], named: Sequence[JobSelector]) -> list[JobSelector]:
     """Replace each array element's own job ID in `named` with the array's ID and the element's index."""
     unresolved = {job for job, _ in named} - {job["id"] for job in jobs}
     listed = ((job["id"], task) for job in jobs for task in job["listed"]) if unresolved else ()

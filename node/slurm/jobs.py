@@ -8,11 +8,20 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from operator import mul
-from typing import Any
+from typing import Any, NotRequired, cast
 
+from fofoca.documents import (
+    AskedDocument,
+    GangComponentDocument,
+    JobSummaryDocument,
+    PartialResultDocument,
+    PartialTaskDocument,
+    PreviousAttemptDocument,
+    TaskDocument,
+)
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
 from node.slurm.limit_reasons import limit_reason
@@ -60,6 +69,15 @@ _BY_NAME = ("node=", "node in (", "node!=", "node not in (")
 """The prefixes of constraints that select nodes by name."""
 
 
+class ListedJob(JobSummaryDocument):
+    """A job's summary, with the fields that `AgentClient` adds from other responses."""
+
+    node_sizes: NotRequired[dict[str, tuple[int, int]]]
+    """The cores and bytes of memory of each node, if the job is exclusive."""
+    node_gpus: NotRequired[dict[str, dict[str, int]]]
+    expected_start_unix_s: NotRequired[float]
+
+
 class JobRow:
     """One row of a job listing.
 
@@ -69,7 +87,7 @@ class JobRow:
 
     def __init__(
         self,
-        job: Mapping[str, Any],
+        job: ListedJob,
         state: str,
         *,
         index: int | None = None,
@@ -77,20 +95,20 @@ class JobRow:
         nodes: tuple[str, ...] = (),
         start_unix_s: float = 0.0,
         end_unix_s: float = 0.0,
-        result: Mapping[str, Any] | None = None,
+        result: PartialResultDocument | None = None,
         attempt: int = 0,
         held: bool = False,
         element_id: int = 0,
-        task: Mapping[str, Any] | None = None,
+        task: PartialTaskDocument | None = None,
         part: tuple[int, int, int] | None = None,
     ) -> None:
         self.part = part
         """The seconds of run time, CPU time and suspension of a truncated row."""
         self.job, self.state, self.index, self.waiting, self.nodes = job, state, index, waiting, nodes
         self.start_unix_s, self.end_unix_s = start_unix_s, end_unix_s
-        self.result: Mapping[str, Any] = result or {}
+        self.result: PartialResultDocument = result or {}
         self.attempt, self.held, self.element_id = attempt, held, element_id
-        self.task: Mapping[str, Any] = task or {}
+        self.task: PartialTaskDocument = task or {}
 
     def replace(self, **changed: Any) -> JobRow:
         return JobRow(**{**vars(self), **changed})
@@ -118,11 +136,11 @@ class JobRow:
         return () if self.index is None else ((self.index, self.index),)
 
     @property
-    def asked(self) -> Mapping[str, Any]:
+    def asked(self) -> AskedDocument:
         """The job's specification, including the changes that applied to this row's attempt."""
-        spec: Mapping[str, Any] = self.job["asked"]
+        spec: AskedDocument = self.job["asked"]
         if own := self.result.get("asked") or {**self.task.get("asked", {}), **self.task.get("resize", {})}:
-            spec = {**spec, **own}
+            spec = cast("AskedDocument", {**spec, **own})
         return {**spec, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else spec
 
     @property
@@ -148,16 +166,16 @@ class JobRow:
         cores: int = sum(max(1, -(-each.get("cpu_milli", 0) // 1000)) * count for each, count in self._requests())
         return cores * int(per_node)
 
-    def _resized_members(self) -> list[Mapping[str, Any]]:
+    def _resized_members(self) -> Sequence[AskedDocument | GangComponentDocument]:
         """Return the size of each member if the row is a whole gang of which one was resized or updated."""
         listed = self.job.get("listed") or ()
         is_gang = self.index is None and len(listed) > 1 and not self.asked.get("components")
         if not is_gang or len(self.nodes) < len({each["node"] for each in listed}):
             return []
         own = [(self._result_of(each) or {}).get("asked") or each.get("resize") for each in listed]
-        return [each or self.job["asked"] for each in own] if any(own) else []
+        return [cast("AskedDocument", each) or self.job["asked"] for each in own] if any(own) else []
 
-    def _requests(self) -> list[tuple[Mapping[str, Any], int]]:
+    def _requests(self) -> list[tuple[AskedDocument | GangComponentDocument, int]]:
         """Return each different request among the row's nodes, with the number of nodes that have it."""
         if not (components := self.asked.get("components")):
             return [(self.asked, self.node_count)]
@@ -280,8 +298,6 @@ class JobRow:
 
     def requested_nodes(self, *, excluded: bool = False) -> str:
         """Return the nodes that the job requests by name, or those that it excludes, as a host list."""
-        if not excluded and (names := (self.asked.get("gang") or {}).get("including")):
-            return compress_hosts(names)
         forms = _BY_NAME[2:] if excluded else _BY_NAME[:2]
         for each in self.asked.get("constraints", ()):
             if each.startswith(forms) and "|" not in each:
@@ -383,13 +399,13 @@ class JobRow:
         return round((run_s - unused_s) * self.cpus)
 
     @property
-    def members(self) -> list[tuple[int, Mapping[str, Any]]]:
+    def members(self) -> list[tuple[int, PartialResultDocument]]:
         """The index and result of each of the row's tasks. A result that has not arrived is taken to be the row's."""
         if self.index is not None or len(listed := self.job.get("listed") or ()) < 2:
             return [(self.index or 0, self.result)]
         return [(each["index"], self._result_of(each) or self.result) for each in listed]
 
-    def _result_of(self, task: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    def _result_of(self, task: TaskDocument) -> PartialResultDocument | None:
         """Return a member's result in this row's attempt."""
         attempts = (*task.get("previous", ()), task) if self.result else (task,)
         return next((each.get("result") for each in attempts if each.get("attempt") == self.attempt), None)
@@ -407,14 +423,21 @@ class JobRow:
         return float(sum(each.get("mean_request", [milli])[0] * held_s(each) for (_, each), milli in pairs) / 1000)
 
 
-def held_s(result: Mapping[str, Any]) -> float:
+def _result_or_empty(attempt: TaskDocument | PreviousAttemptDocument) -> PartialResultDocument:
+    result = attempt.get("result")
+    if result is None:
+        return {}
+    return result
+
+
+def held_s(result: PartialResultDocument) -> float:
     """Return the time for which an attempt is charged, or 0 if it never ran."""
     if not result.get("started_unix_s"):
         return 0.0
     return max(0.0, float(result["ended_unix_s"] - result["started_unix_s"] - result.get("frozen_s", 0)))
 
 
-def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
+def lines(job: ListedJob) -> Iterator[JobRow]:
     """Yield a job's rows: one per array element, or a single row for a gang."""
     listed = job.get("listed") or []
     if not job["asked"].get("array"):
@@ -448,7 +471,7 @@ def _split_by_holder(held: str, operator_holds: str) -> list[str]:
     return [format_ranges(part) + ",..." * held.endswith(",...") for part in parts if part]
 
 
-def _untried_rows(job: Mapping[str, Any], indices: str, throttle: str, *, held: bool) -> Iterator[JobRow]:
+def _untried_rows(job: ListedJob, indices: str, throttle: str, *, held: bool) -> Iterator[JobRow]:
     """Yield the rows of pending elements that have never run. An element with its own time limit gets its own row."""
     indices = _expand_steps(indices)
     if limits := job.get("task_time_limits_s"):
@@ -466,9 +489,10 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
     """Yield a row for each stored earlier attempt of a job or array element, oldest first."""
     members = [line.task] if line.index is not None else line.job.get("listed") or []
     for position, each in enumerate(line.task.get("previous", ())):
-        result, reason = each["result"] or {}, each["reason"]
+        result = _result_or_empty(each)
+        reason = each["reason"]
         same = [other for task in members for other in task.get("previous", ()) if other["attempt"] == each["attempt"]]
-        is_lost = any((other["result"] or {}).get("exit_code") is None for other in (each, *same))
+        is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (each, *same))
         yield line.replace(
             state="PREEMPTED" if reason.startswith(PREEMPTED_ON) else "NODE_FAIL" if is_lost else "REQUEUED",
             nodes=tuple(dict.fromkeys(other["node"] for other in same)),
@@ -485,12 +509,12 @@ def _expand_steps(text: str) -> str:
     return format_ranges(parse_ranges(text)) if ":" in text else text
 
 
-def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
+def _job_row(job: ListedJob, listed: list[TaskDocument]) -> JobRow:
     """Return the row for a job that is not an array. A gang's members are reported together."""
     if not listed:
         return JobRow(job, state_of(job["state"], {}, bool(job.get("frozen"))), end_unix_s=job.get("ended_unix_s", 0.0))
     worst = next((task for task in listed if task["state"] == job["state"]), listed[0])
-    result = _of_all_members(worst.get("result") or {}, [task.get("result") for task in listed])
+    result = _of_all_members(_result_or_empty(worst), [task.get("result") for task in listed])
     nodes = tuple(dict.fromkeys(task["node"] for task in listed if task["node"] and task["state"] != "pending"))
     start_unix_s = job.get("started_unix_s", 0.0)
     if any(task.get("previous") for task in listed):  # the job's own start time is that of its first attempt
@@ -507,7 +531,9 @@ def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
     )
 
 
-def _of_all_members(result: Mapping[str, Any], members: list[Mapping[str, Any] | None]) -> Mapping[str, Any]:
+def _of_all_members(
+    result: PartialResultDocument, members: list[PartialResultDocument | None]
+) -> PartialResultDocument:
     """Return a job's result with the CPU time of all its tasks, their highest memory peak, and any OOM kill."""
     known = [each for each in members if each]
     if not result or len(known) < 2:
@@ -517,8 +543,8 @@ def _of_all_members(result: Mapping[str, Any], members: list[Mapping[str, Any] |
     return {**result, "cpu_ns": cpu_ns, "memory_peak_bytes": peak_bytes, "oom_killed": oom_killed}
 
 
-def _element_row(job: Mapping[str, Any], task: Mapping[str, Any]) -> JobRow:
-    result = task.get("result") or {}
+def _element_row(job: ListedJob, task: TaskDocument) -> JobRow:
+    result = _result_or_empty(task)
     is_finished = task["state"] not in ("pending", "running")
     return JobRow(
         job,
@@ -535,7 +561,7 @@ def _element_row(job: Mapping[str, Any], task: Mapping[str, Any]) -> JobRow:
     )
 
 
-def state_of(state: str, result: Mapping[str, Any], frozen: bool, reason: str = "") -> str:
+def state_of(state: str, result: PartialResultDocument, frozen: bool, reason: str = "") -> str:
     """Return Slurm's name for a state."""
     if state == "lost" and reason.startswith(PREEMPTED_ON):
         return "PREEMPTED"

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
+from fofoca.documents import NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
 from node.slurm.documents import number
 from node.slurm.nodes import Partition, cores, extras, features, megabytes, reason, state_of, totals
-from node.slurm.show import VERSION
+from node.slurm.show import VERSION, UsedLicence
 
 _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
 
 
-def node_document(node: Mapping[str, Any], known: Iterable[Partition]) -> dict[str, Any]:
+def node_document(node: NodeDocument, known: Iterable[Partition]) -> dict[str, Any]:
     busy = min(cores(node), -(-node["committed"]["cpu_milli"] // 1000))
     address, _, port = node["address"].rpartition(":")
     node_features = [each for each in features(node).split(",") if each]
@@ -48,7 +49,7 @@ def node_document(node: Mapping[str, Any], known: Iterable[Partition]) -> dict[s
         "gres": extras(node, "allocatable"),
         "gres_used": extras(node, "committed"),
         "tres": totals([node]),
-        "tres_used": totals([{"committed": node["committed"]}], "committed") if busy else "",
+        "tres_used": totals([node], "committed") if busy else "",
         "temporary_disk": 0,
         "weight": 1,
         "reason": reason(node),
@@ -57,14 +58,14 @@ def node_document(node: Mapping[str, Any], known: Iterable[Partition]) -> dict[s
     }
 
 
-def _states(node: Mapping[str, Any]) -> list[str]:
+def _states(node: NodeDocument) -> list[str]:
     """Return a node's base state followed by its state flags."""
     state = state_of(node)
     not_responding = ["NOT_RESPONDING"] * (node["state"] in ("failed", "suspect"))
     return _STATES.get(state, [state.upper()]) + not_responding
 
 
-def sinfo_document(each: Partition, node: Mapping[str, Any]) -> dict[str, Any]:
+def sinfo_document(each: Partition, node: NodeDocument) -> dict[str, Any]:
     """Return one sinfo entry, for a node in one of its partitions."""
     whole = node_document(node, [each])
     total, busy, state = whole["cpus"], whole["alloc_cpus"], state_of(node)
@@ -118,7 +119,7 @@ def partition_document(each: Partition) -> dict[str, Any]:
     }
 
 
-def reservation_document(each: Mapping[str, Any]) -> dict[str, Any]:
+def reservation_document(each: ReservationDocument) -> dict[str, Any]:
     return {
         "name": each["name"],
         "node_list": compress_hosts(each["nodes"]),
@@ -131,6 +132,6 @@ def reservation_document(each: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def licence_document(each: Mapping[str, Any]) -> dict[str, Any]:
+def licence_document(each: UsedLicence) -> dict[str, Any]:
     use = {"Used": each["used"], "Free": max(0, each["count"] - each["used"])} if "used" in each else {}
     return {"LicenseName": each["name"], "Total": each["count"], **use, "Remote": False}

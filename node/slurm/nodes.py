@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple
 
+from fofoca.documents import NodeDocument, PartialNodeDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, normalize_name
 from node.slurm.job_columns import format_timestamp, memory
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.syntax import format_extras, format_time
+
+AmountsField = Literal["allocatable", "committed", "used"]
 
 COMPACT = {
     "idle": "idle", "mixed": "mix", "allocated": "alloc", "draining": "drng", "drained": "drain", "down": "down",
@@ -26,7 +29,7 @@ STATES = (
 """The states that `sinfo -t` accepts, in full or abbreviated."""
 
 
-def in_state(node: Mapping[str, Any], word: str) -> bool:
+def in_state(node: PartialNodeDocument, word: str) -> bool:
     """Return whether a node is in the named state. Raises ValueError for an unknown name.
 
     `drain` matches any node that accepts no new tasks, whether it is busy or not.
@@ -49,7 +52,7 @@ class Partition(NamedTuple):
     """A partition and the nodes that satisfy its constraints."""
 
     name: str
-    nodes: tuple[Mapping[str, Any], ...]
+    nodes: tuple[NodeDocument, ...]
     default: bool = False
     up: bool = True
     time_limit_s: float | None = None
@@ -64,15 +67,15 @@ class NodeGroup(NamedTuple):
     """One row of sinfo: the nodes of a partition that agree in all displayed columns."""
 
     partition: Partition
-    nodes: tuple[Mapping[str, Any], ...]
+    nodes: tuple[NodeDocument, ...]
 
     @property
-    def representative(self) -> Mapping[str, Any]:
+    def representative(self) -> PartialNodeDocument:
         """A representative node, or an empty mapping if the group has none."""
         return self.nodes[0] if self.nodes else {}
 
 
-def partitions(nodes: Sequence[Mapping[str, Any]], settings: Sequence[Mapping[str, Any]]) -> list[Partition]:
+def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument]) -> list[Partition]:
     """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
     declared = [
         Partition(
@@ -90,12 +93,14 @@ def partitions(nodes: Sequence[Mapping[str, Any]], settings: Sequence[Mapping[st
     ]
     if not any(each.default for each in declared):
         declared.insert(0, Partition(DEFAULT_PARTITION, tuple(nodes), default=True))
-    rules: Mapping[str, Any] = next((each for each in settings if each["kind"] == "preemption"), {})
+    rules = next((each for each in settings if each["kind"] == "preemption"), None)
+    if rules is None:
+        return [partition._replace(preempt_mode="OFF", grace_s=0.0) for partition in declared]
     mode = rules.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
     return [each._replace(preempt_mode=mode, grace_s=rules.get("grace_s", 0.0)) for each in declared]
 
 
-def _meets_all(node: Mapping[str, Any], constraints: Iterable[str]) -> bool:
+def _meets_all(node: PartialNodeDocument, constraints: Iterable[str]) -> bool:
     """Return whether a node's labels satisfy constraints written in the syntax of `fofoca settings`."""
     labels = {"node": node["name"], **node["labels"]}
     return all(_meets(labels, text) for text in constraints)
@@ -108,7 +113,7 @@ def _meets(labels: Mapping[str, str], text: str) -> bool:
     return first_unmet(parse_constraints(text), labels) is None
 
 
-def state_of(node: Mapping[str, Any]) -> str:
+def state_of(node: PartialNodeDocument) -> str:
     """Return Slurm's name for a node's state."""
     if node["state"] in ("down", "failed", "left"):
         return "down"
@@ -120,19 +125,19 @@ def state_of(node: Mapping[str, Any]) -> str:
     return "allocated" if busy >= node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"] else "mixed"
 
 
-def shown_state(node: Mapping[str, Any]) -> str:
+def shown_state(node: PartialNodeDocument) -> str:
     """Return a node's state, with a trailing * if the node is not responding."""
     return state_of(node) + ("*" if node["state"] in ("failed", "suspect") else "")
 
 
-def sinfo_rank(node: Mapping[str, Any]) -> int:
+def sinfo_rank(node: PartialNodeDocument) -> int:
     """Return a node's sort rank in sinfo: unavailable nodes first, then busy ones, then idle ones."""
     state = shown_state(node)
     order = ("draining", "drained", "mixed", "allocated", "idle", "down")
     return -1 if state.endswith("*") else order.index(state) if state in order else len(order)
 
 
-def _compact(node: Mapping[str, Any]) -> str:
+def _compact(node: PartialNodeDocument) -> str:
     return COMPACT[state_of(node)] + ("*" if node["state"] in ("failed", "suspect") else "")
 
 
@@ -140,7 +145,7 @@ def _limit(partition: Partition) -> str:
     return "infinite" if partition.time_limit_s is None else format_time(partition.time_limit_s)
 
 
-def cores(node: Mapping[str, Any]) -> int:
+def cores(node: PartialNodeDocument) -> int:
     return int(node.get("allocatable", {}).get("cpu_milli", 0)) // 1000
 
 
@@ -162,7 +167,7 @@ def _counts(group: NodeGroup) -> str:
     return f"{used}/{idle}/{len(group.nodes) - used - idle}/{len(group.nodes)}"
 
 
-def features(node: Mapping[str, Any]) -> str:
+def features(node: PartialNodeDocument) -> str:
     """Return a node's operator-assigned labels as Slurm features."""
     from scheduler.placement.requirements import operator_labels  # imported lazily: it dominates sinfo's run time
 
@@ -170,7 +175,7 @@ def features(node: Mapping[str, Any]) -> str:
     return ",".join(f"{name}={value}" if value else name for name, value in labels)
 
 
-def extras(node: Mapping[str, Any], of: str) -> str:
+def extras(node: PartialNodeDocument, of: AmountsField) -> str:
     """Format a node's allocatable or committed generic resources, such as `gpu:4`, by type where types exist."""
     counts: dict[str, int] = node.get(of, {}).get("extra", {})
     if of == "committed":
@@ -184,17 +189,17 @@ def extras(node: Mapping[str, Any], of: str) -> str:
     return ",".join(format_extras(counts))
 
 
-def megabytes(node: Mapping[str, Any], of: str) -> str:
+def megabytes(node: PartialNodeDocument, of: AmountsField) -> str:
     """Return a node's allocatable, committed or used memory in MiB."""
     return str(int(node.get(of, {}).get("memory_bytes", 0)) >> 20)
 
 
-def tmp_disk(node: Mapping[str, Any]) -> str:
+def tmp_disk(node: PartialNodeDocument) -> str:
     """Return the size in MiB of the disk that holds jobs' /tmp, or 0 if the node's release does not report it."""
     return str(int(node.get("labels", {}).get("max.disk", 0)) >> 20)
 
 
-def totals(nodes: Iterable[Mapping[str, Any]], of: str = "allocatable") -> str:
+def totals(nodes: Iterable[NodeDocument], of: AmountsField = "allocatable") -> str:
     """Format the nodes' combined resources as Slurm's trackable resources (TRES)."""
     amounts = [node[of] for node in nodes]
     cpus, size = sum(-(-each["cpu_milli"] // 1000) for each in amounts), sum(each["memory_bytes"] for each in amounts)
@@ -263,13 +268,13 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
 )  # fmt: skip
 
 
-def reason(node: Mapping[str, Any]) -> str:
+def reason(node: PartialNodeDocument) -> str:
     """Return why a node is closed, degraded or failed. A reason from an operator or the node takes precedence."""
     text: str = node.get("closed_for") or node.get("trouble") or ""
     return text or ("Not responding" if node.get("state") == "failed" else "")
 
 
-def _free(node: Mapping[str, Any]) -> str:
+def _free(node: PartialNodeDocument) -> str:
     allocatable, used = node.get("allocatable", {}), node.get("used", {})
     return str((allocatable.get("memory_bytes", 0) - used.get("memory_bytes", 0)) >> 20)
 

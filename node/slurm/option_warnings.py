@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
+from fofoca.documents import NodeDocument
 from node.slurm.option_parser import OptionSupport, OptionTable
 
 NETWORKS = ("host", "bridge", "none")
@@ -48,7 +48,7 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
             yield f"--mail-type={word} is ignored: no mail is sent for this event"
 
 
-def node_warnings(options: Mapping[str, str], nodes: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+def node_warnings(options: Mapping[str, str], nodes: Sequence[NodeDocument]) -> Iterator[tuple[str, str]]:
     """Yield the name of each option that the cluster's nodes are not configured for, with a warning."""
     labels = [node["labels"] for node in nodes if node.get("labels")]
     unbound = sum("cpu-binding" not in each for each in labels)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
-from urllib.parse import quote
 
 from node.base.errors import InvalidValue
 
@@ -60,7 +59,3 @@ def changes(settings: Named, existing: Named) -> Iterator[tuple[tuple[str, str],
         value = checked(kind, name, fields)
         if (kind, name) not in existing or setting(kind, dict(existing[kind, name])) != value:
             yield (kind, name), fields
-
-
-def write(put: Callable[[str, dict[str, Any]], object], key: tuple[str, str], fields: dict[str, Any]) -> None:
-    put(f"/v1/settings/{key[0]}/{quote(key[1], safe=':*')}", fields)

@@ -11,8 +11,9 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Generic
+from typing import Generic, NotRequired
 
+from fofoca.documents import LicenceDocument, NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
@@ -180,11 +181,11 @@ def _limit(limit_s: float | None) -> str:
     return "UNLIMITED" if limit_s is None else format_elapsed(limit_s)
 
 
-def node_entry(node: Mapping[str, Any], known: Iterable[Partition]) -> Entry:
+def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
     """Return the entry for a node, including its partitions."""
     node_partitions = [each for each in known if any(other["name"] == node["name"] for other in each.nodes)]
     used, state = -(-node["committed"]["cpu_milli"] // 1000), shown_state(node).upper()
-    taken = re.sub(",billing=[0-9]+", "", totals([{"committed": node["committed"]}], "committed")) if used else ""
+    taken = re.sub(",billing=[0-9]+", "", totals([node], "committed")) if used else ""
     attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]" if node.get("closed_for") else ""
     values = _Columns(
         nodes.BY_NAME,
@@ -217,7 +218,7 @@ def partition_entry(each: Partition) -> Entry:
     return _fill_template(PARTITION, values)
 
 
-def reservation_entry(each: Mapping[str, Any]) -> Entry:
+def reservation_entry(each: ReservationDocument) -> Entry:
     start_s, end_s = each["start_unix_s"], each["end_unix_s"]
     values = {
         "name": each["name"],
@@ -233,6 +234,12 @@ def reservation_entry(each: Mapping[str, Any]) -> Entry:
     return _fill_template(RESERVATION, values)
 
 
-def licence_entry(each: Mapping[str, Any]) -> Entry:
+class UsedLicence(LicenceDocument):
+    """A licence, with the number that jobs hold."""
+
+    used: NotRequired[int]
+
+
+def licence_entry(each: UsedLicence) -> Entry:
     use = f" Used={each['used']} Free={max(0, each['count'] - each['used'])} Reserved=0" if "used" in each else ""
     return [f"LicenseName={each['name']}", f"Total={each['count']}{use} Remote=no"]

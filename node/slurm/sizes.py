@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from fofoca.documents import NodeDocument
 from node.base.errors import InvalidValue
 from node.slurm.syntax import parse_memory
 
@@ -70,7 +71,7 @@ def node_range(text: str) -> tuple[int, int]:
     return counts[0], counts[1]
 
 
-def nodes_for(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> int:
+def nodes_for(options: Mapping[str, str], nodes: Iterable[NodeDocument]) -> int:
     """Return the number of nodes needed for tasks that do not fit on the requested minimum.
 
     Returns 0 if more nodes would not help or the options do not allow them.
@@ -79,13 +80,13 @@ def nodes_for(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) ->
     return counts[0] if counts and counts[0] in allowed else 0
 
 
-def larger_node_counts(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> list[int]:
+def larger_node_counts(options: Mapping[str, str], nodes: Iterable[NodeDocument]) -> list[int]:
     """Return the allowed node counts above the minimum that the tasks need on each size of node, in ascending order."""
     counts, allowed = _node_counts(options, nodes)
     return [count for count in counts if count in allowed]
 
 
-def _node_counts(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> tuple[list[int], range]:
+def _node_counts(options: Mapping[str, str], nodes: Iterable[NodeDocument]) -> tuple[list[int], range]:
     """Return the sorted node counts that the tasks need on each size of node, and the allowed larger counts."""
     if "nodes" in options and "-" not in options["nodes"]:
         return [], range(0)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from fofoca.documents import ForecastDocument, NodeDocument
 from node.base.errors import ApiProblem, InvalidValue, NodeError
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.jobs import DEFAULT_PARTITION
@@ -101,7 +102,7 @@ def _with_option_name(problem: ApiProblem) -> str:
     return _OPTIONS_BY_FIELD[field] + text.removeprefix(field)
 
 
-def lasting_cause(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], forecast: Mapping[str, Any]) -> str:
+def lasting_cause(body: Mapping[str, Any], nodes: Sequence[NodeDocument], forecast: ForecastDocument) -> str:
     """Return why no node could ever run a job, without temporary shortages. Return "" if the forecast has no cause."""
     names = {node["name"] for node in nodes}
     if unknown := set(body.get("gang", {}).get("including", ())) - names:
@@ -117,13 +118,13 @@ def lasting_cause(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], f
     return _unschedulable_cause(forecast) or (f"--constraint: no node has the feature {missing[0]}" if missing else "")
 
 
-def _missing_features(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+def _missing_features(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> list[str]:
     """Return the required features that no node has."""
     features = (each for each in body.get("constraints", ()) if re.fullmatch(r"[\w.-]+", each))
     return [each for each in features if not any(each in node["labels"] for node in nodes)]
 
 
-def _unschedulable_cause(forecast: Mapping[str, Any]) -> str:
+def _unschedulable_cause(forecast: ForecastDocument) -> str:
     if not forecast.get("unschedulable"):
         return ""
     exclusions = [each["text"] for each in forecast["reasons"] if each["kind"] == "constraint"]
@@ -132,7 +133,7 @@ def _unschedulable_cause(forecast: Mapping[str, Any]) -> str:
 
 def unschedulable_message(
     warnings: Sequence[str],
-    nodes: Iterable[Mapping[str, Any]],
+    nodes: Iterable[NodeDocument],
     failed: str = BATCH_FAILED,
     codes: Sequence[str] = (),
     body: Mapping[str, Any] = {},
@@ -164,7 +165,7 @@ def node_shortages(warnings: Sequence[str], codes: Sequence[str]) -> list[str]:
     return [each for each, code in coded if code == "no-such-node"]
 
 
-def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
+def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> str:
     """Return Slurm's message for a node name, feature or generic resource that no node has, or ""."""
     names = {node["name"] for node in nodes}
     for each in body.get("constraints", ()):
@@ -176,7 +177,7 @@ def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[Mapping[s
     return "" if {name.partition("/")[0] for name in body.get("extra", ())} <= offered else NO_GRES
 
 
-def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
+def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
     """Return the `--test-only` message of when and where a job would start.
 
     Raises SubmissionRejected if it never would.

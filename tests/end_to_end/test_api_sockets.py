@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from cluster import KeyRing
+from fofoca.routes import API
 from fofoca.transport.agents import Agents, parse_address
 from node.api.framework import server
 from node.api.framework.rpc import serve_calls
@@ -131,7 +132,7 @@ async def test_images_are_streamed_in_both_directions(tmp_path):
         chunks = (b"x" * 65_536 for _ in range(64))
         image = (await call(agents.put_stream, "/v1/images/busybox:1", chunks, 10.0)).json()
         assert image["size_bytes"] == 64 * 65_536
-        exported = await call(lambda: list(agents.get_stream("/v1/images/busybox:1/export", 10.0)))
+        exported = await call(lambda: list(agents.get_stream(API.get_image_export("busybox:1"), 10.0)))
         assert sum(map(len, exported)) == 64 * 65_536
         await call(agents.delete, "/v1/images/busybox:1")
         with pytest.raises(ApiProblem, match="no image busybox:1"):

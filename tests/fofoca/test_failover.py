@@ -9,10 +9,12 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from fofoca.api import Request
 from fofoca.errors import AgentUnreachable, ApiProblem, ClientError, NoAgent, NotFound, SubmissionUnknown, WaitTimeout
 from fofoca.failover import Failover, other_addresses
 from fofoca.operations import Operations
-from fofoca.steps import API, Blocking, Operation, Request, Sleep
+from fofoca.routes import API
+from fofoca.steps import Blocking, Operation, Sleep
 from fofoca.transport.agents import Agents, ApiResponse, parse_address
 
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}

@@ -34,7 +34,8 @@ ORDER = {
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
     "node/gateway": "sites < proxy < ingress",
-    "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster | operations",
+    "node/api": """schema < framework < console | storage | tasks < jobs < workloads < cluster | operations
+        < client_code""",
 }
 # Thin compatibility modules for the import paths that the released manual used.
 OLD_PATHS = {"node/cli/slurm/program.py", "scheduler/backfill.py", "scheduler/model/__init__.py"}

@@ -12,11 +12,11 @@ from urllib.parse import unquote
 import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope
 
+from fofoca.api import Request
 from fofoca.transport.agents import CONSENT_HEADER, RISKS_HEADER, ApiResponse, problem_of
 from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER
 from node.base.errors import InvalidValue, NotFound
 from node.base.security.tokens import Principal, Role
-from node.operations.program import Request
 from node.operations.runner import Caller
 
 PREFIX = "/v1/"
@@ -78,7 +78,7 @@ async def run_forwarded(app: ASGIApp, request: ForwardedRequest) -> ForwardedRes
 
 async def send_delegated(app: ASGIApp, caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
     """Run an operation's request as if its caller had sent it to this node. See `runner.Send`."""
-    path, _, query = request.path.partition("?")
+    path, _, query = request.target.partition("?")
     body, principal = b"" if request.body is None else msgspec.json.encode(request.body), caller.principal
     local = ForwardedRequest(
         request.method, unquote(path), query.encode(), principal.name, principal.role, body, caller.consent,

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from fofoca.documents import ClusterDocument
 from node.base.errors import ClientError
 
 if TYPE_CHECKING:
@@ -24,16 +25,16 @@ class MigrationTimeout(ClientError):
 
 def set_high_availability(
     agents: Agents, *, protected: bool, hosts: Sequence[str] = (), on_poll: Callable[[], None] = lambda: None
-) -> Any:
+) -> ClusterDocument:
     """Request the change, wait until all job records are migrated, and return the result of `GET /v1/cluster`.
 
     `on_poll` is called between polls and can raise an exception to abort the wait. Raises ClientError if a request
     fails or the wait times out.
     """
-    agents.post("/v1/cluster/protection", {"protected": protected, "hosts": list(hosts)})
+    agents.post_cluster_protection({"protected": protected, "hosts": list(hosts)})
     deadline_s = time.monotonic() + MIGRATION_TIMEOUT_S
     while True:
-        status = agents.get("/v1/cluster").json()
+        status = agents.get_cluster().json()
         if status["protected"] == protected and not status["moving"]:
             return status
         if time.monotonic() > deadline_s:

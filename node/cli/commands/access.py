@@ -6,11 +6,10 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import Any
-from urllib.parse import quote
 
 import click
 
+from fofoca.documents import KeysDocument, NodeKeysDocument, RevokedTokenDocument, TokenDocument
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_duration
@@ -23,7 +22,7 @@ from node.command_support.exit_codes import TASK_FAILED, CommandError
 DEFAULT_KEY_FILE = Path("/etc/fofoca/cluster.key")
 
 
-def _print_keys(nodes: list[dict[str, Any]]) -> None:
+def _print_keys(nodes: list[NodeKeysDocument]) -> None:
     head = ["NODE", output.heading("PRIMARY", "SEALS"), output.heading("OTHER KEYS", "OPENS TOO"), "NOTE"]
     output.print_table(head, [[node["name"], node["seals"], " ".join(node["ids"][1:]), node["why"]] for node in nodes])
 
@@ -104,16 +103,16 @@ def keys_remove(key_id: str, force: bool) -> None:
 @keys.command("list", short_help="List the key IDs on each node.")
 @output.json_option(lambda response: _print_keys(response["nodes"]))
 @connect.connection_options
-def keys_list() -> Any:
+def keys_list() -> KeysDocument:
     """List the IDs of the keys on each node, and show which key is primary. The keys themselves are never shown."""
-    return connect.agents().get("/v1/keys").json()
+    return connect.agents().get_keys().json()
 
 
-def _change_keys(change: dict[str, str], *, force: bool = False) -> Any:
-    return connect.agents().post("/v1/keys", change, force="yes" if force else None).json()
+def _change_keys(change: dict[str, str], *, force: bool = False) -> KeysDocument:
+    return connect.agents().post_keys(change, force="yes" if force else None).json()
 
 
-def _check_applied_everywhere(response: dict[str, Any]) -> None:
+def _check_applied_everywhere(response: KeysDocument) -> None:
     """Report the nodes that the key change did not reach, and raise CommandError if any must be retried.
 
     Nodes that are down are reported too, because they matter before a key is removed.
@@ -133,18 +132,18 @@ def token() -> None:
 
 @token.command("list", short_help="List the tokens in use.")
 @output.json_option(
-    output.table(
-        ID="id",
-        USER="name",
-        ROLE="role",
+    output.Table[TokenDocument](
+        ID=lambda token: token["id"],
+        USER=lambda token: token["name"],
+        ROLE=lambda token: token["role"],
         ISSUED=lambda token: _day(token["issued_unix_s"]),
         EXPIRES=lambda token: _day(token["expires_unix_s"]),
     )
 )
 @connect.connection_options
-def token_list() -> Any:
+def token_list() -> list[TokenDocument]:
     """List the IDs of valid tokens that have been used on any node. Administrators see the tokens of all users."""
-    return connect.agents().get("/v1/tokens").json()
+    return connect.agents().list_tokens().json()
 
 
 def _day(unix_s: float) -> str:
@@ -165,7 +164,8 @@ def token_revoke(ids: tuple[str, ...]) -> None:
         if missing := response.missing:
             print(f"fofoca: No response from {missing}. The revocation will be delivered later.", file=sys.stderr)
         revoked = response.json()
-        if lines := describe_workloads(revoked.get("workloads", {})):
+        lines = describe_workloads(revoked["workloads"]) if "workloads" in revoked else []
+        if lines:
             name = revoked["name"]
             advice = f"To stop them without deleting anything, an operator can run `fofoca user suspend {name}`."
             heading = f"fofoca: the token is revoked, but these workloads of {name} keep running:"
@@ -178,19 +178,19 @@ def token_revoke(ids: tuple[str, ...]) -> None:
             )
 
 
-def _revoke(text: str, agents: Agents) -> ApiResponse:
+def _revoke(text: str, agents: Agents) -> ApiResponse[RevokedTokenDocument]:
     """Revoke a token, given its ID or the token itself. Only the ID appears in the request path."""
     from node.base.security.tokens import PREFIX, id_of
 
     if not text.startswith(PREFIX):
-        return agents.delete(f"/v1/tokens/{quote(text, safe='')}")
-    path = f"/v1/tokens/{id_of(text)}"
+        return agents.remove_token(text)
+    token_id = id_of(text)
     try:
-        return agents.with_token(text).delete(path)
+        return agents.with_token(text).remove_token(token_id)
     except ApiProblem as problem:
         if problem.status not in (401, 403):
             raise
-        return agents.delete(path)  # the token is invalid here or is a gateway token
+        return agents.remove_token(token_id)  # the token is invalid here or is a gateway token
 
 
 @token.command("create", short_help="Create a token and print it.")

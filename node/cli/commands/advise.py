@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-from typing import Any, TextIO
+from typing import Literal, TextIO
 
 import click
 
+from fofoca.documents import AdviceDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
@@ -28,10 +29,10 @@ def advise(apply: bool, as_json: bool) -> None:
     run for an hour before it gets a recommendation.
     """
     agents = connect.agents()
-    response = agents.get("/v1/advice")
+    response = agents.list_advice()
     if missing := response.missing:
         print(f"fofoca: No response from {missing}. Tasks running there are not included.", file=sys.stderr)
-    rows: list[dict[str, Any]] = response.json()
+    rows: list[AdviceDocument] = response.json()
     advised = sorted(filter(_is_significant, rows), key=lambda row: -_freed(row)["cpu_milli"])
     if as_json:
         output.print_json(rows)
@@ -41,7 +42,7 @@ def advise(apply: bool, as_json: bool) -> None:
         _apply(agents, [row for row in advised if row["kind"] == "service"], sys.stderr if as_json else sys.stdout)
 
 
-def _print(rows: list[dict[str, Any]], advised: list[dict[str, Any]]) -> None:
+def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
     for row in advised:
         print(_line(row))
     freed = [tuple(_freed(row).values()) for row in advised]
@@ -60,21 +61,32 @@ def _print(rows: list[dict[str, Any]], advised: list[dict[str, Any]]) -> None:
         )
 
 
-def _is_significant(row: dict[str, Any]) -> bool:
+def _is_significant(row: AdviceDocument) -> bool:
     if row["ask_cpu_milli"] is None:
         return False
     freed = _freed(row)
     return any(abs(freed[name]) > MIN_RELATIVE_CHANGE * row["tasks"] * row[name] for name in freed)
 
 
-def _freed(row: dict[str, Any]) -> dict[str, int]:
-    return {name: row["tasks"] * (row[name] - row[f"ask_{name}"]) for name in ("cpu_milli", "memory_bytes")}
+def _freed(row: AdviceDocument) -> dict[Literal["cpu_milli", "memory_bytes"], int]:
+    cpu_milli, memory_bytes = _recommended(row)
+    return {
+        "cpu_milli": row["tasks"] * (row["cpu_milli"] - cpu_milli),
+        "memory_bytes": row["tasks"] * (row["memory_bytes"] - memory_bytes),
+    }
 
 
-def _line(row: dict[str, Any]) -> str:
+def _recommended(row: AdviceDocument) -> tuple[int, int]:
+    """Return the recommended millicores and bytes of memory of a row that has a recommendation."""
+    assert row["ask_cpu_milli"] is not None
+    assert row["ask_memory_bytes"] is not None
+    return row["ask_cpu_milli"], row["ask_memory_bytes"]
+
+
+def _line(row: AdviceDocument) -> str:
     requested = _amounts(row["cpu_milli"], row["memory_bytes"])
     needs = _amounts(row["needs_cpu_milli"], row["needs_memory_bytes"])
-    recommended = _amounts(row["ask_cpu_milli"], row["ask_memory_bytes"])
+    recommended = _amounts(*_recommended(row))
     task_count_text = f" ({row['tasks']} tasks)" if row["tasks"] > 1 else ""
     return (
         f"{row['job']} {row['name']}{task_count_text}: requests {requested}, needs {needs}; recommended: {recommended}"
@@ -86,14 +98,15 @@ def _amounts(cpu_milli: int, memory_bytes: int) -> str:
     return f"{cores} core{'s' * (cores != '1')}" + (f" and {output.size(memory_bytes)}" if memory_bytes else "")
 
 
-def _apply(agents: Agents, rows: list[dict[str, Any]], out: TextIO) -> None:
+def _apply(agents: Agents, rows: list[AdviceDocument], out: TextIO) -> None:
     """Update each service once. If an update is rejected, report it and continue with the other services."""
     done = set()
     for row in rows:
-        limit = max(row["memory_limit_bytes"], row["ask_memory_bytes"])  # lowering the request does not lower the limit
+        cpu_milli, memory_bytes = _recommended(row)
+        limit = max(row["memory_limit_bytes"], memory_bytes)  # lowering the request does not lower the limit
         body = {
-            "cpu_milli": row["ask_cpu_milli"],
-            "memory_bytes": row["ask_memory_bytes"],
+            "cpu_milli": cpu_milli,
+            "memory_bytes": memory_bytes,
             "limit": {"memory_bytes": limit},
         }
         service = row["service"]

@@ -7,13 +7,17 @@ from typing import Any
 
 import click
 
+from fofoca.documents import ApplicationDocument
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
-APPLICATIONS = output.table(
-    APPLICATION="name", OPTIONS=lambda each: _options(each["options"]), IMAGE="image", ABOUT="about"
+APPLICATIONS = output.Table[ApplicationDocument](
+    APPLICATION=lambda application: application["name"],
+    OPTIONS=lambda application: _options(application["options"]),
+    IMAGE=lambda application: application["image"],
+    ABOUT=lambda application: application["about"],
 )
 
 
@@ -28,18 +32,18 @@ def app() -> None:
 @app.command("list", short_help="List applications.")
 @output.json_option(APPLICATIONS)
 @connect.connection_options
-def list_apps() -> Any:
+def list_apps() -> list[ApplicationDocument]:
     """List the applications and their options. The first value of each option is its default."""
-    return connect.agents().get("/v1/applications").json()
+    return connect.agents().list_applications().json()
 
 
 @app.command("show", short_help="Show an application.")
 @click.argument("name")
 @output.json_option(lambda application: _print_application(application))
 @connect.connection_options
-def show_app(name: str) -> Any:
+def show_app(name: str) -> ApplicationDocument:
     """Show an application's catalogue entry."""
-    applications = connect.agents().get("/v1/applications").json()
+    applications = connect.agents().list_applications().json()
     match = next((each for each in applications if each["name"] == name), None)
     if match is None:
         raise CommandError(
@@ -49,7 +53,7 @@ def show_app(name: str) -> Any:
     return match
 
 
-def _print_application(application: dict[str, Any]) -> None:
+def _print_application(application: ApplicationDocument) -> None:
     for field, value in application.items():
         if text := _text(field, value):
             print(f"{field + ':':<17}{printable(text)}")

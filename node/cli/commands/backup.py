@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from fofoca.routes import API
 from node.base.errors import InvalidValue
 from node.cli import output
 from node.cli.local_config import config_option, load_local_config
@@ -46,7 +47,7 @@ def backup(path: Path, as_json: bool) -> None:
 
     if _is_missing(path.parent):
         raise CommandError(f"Cannot write {path}: the directory {path.parent} does not exist. Create it first.")
-    chunks = connect.agents().get_stream("/v1/node/backup", BACKUP_TIMEOUT_S)
+    chunks = connect.agents().get_stream(API.get_node_backup(), BACKUP_TIMEOUT_S)
     new = path.with_name(f".{path.name}.new")
     try:
         output.write_atomically(new, with_progress(chunks, "Downloading the ledger: "), 0o600)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
+from fofoca.api import Request
+from fofoca.documents import InvitationDocument
 from fofoca.transport.agents import Agents, parse_address
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable
@@ -44,7 +46,7 @@ def cluster(context: click.Context, as_json: bool) -> None:
 def show(as_json: bool) -> None:
     """Show how many host failures the cluster tolerates, what their effect would be, and the cluster version."""
     agents = connect.agents()
-    status, copies = agents.get("/v1/cluster").json(), single_copies.fetch(agents)
+    status, copies = agents.get_cluster().json(), single_copies.fetch(agents)
     if as_json:
         output.print_json(status if copies is None else {**status, "single_copies": copies})
     else:
@@ -121,7 +123,7 @@ def remove(names: tuple[str, ...]) -> None:
     agents = connect.agents()
 
     def forget(name: str) -> None:
-        has_work = agents.delete(f"/v1/nodes/{name}").json().get("has_work")
+        has_work = agents.remove_node(name).json().get("has_work")
         handover = " A failover node manages its remaining jobs until they have finished." if has_work else ""
         print(f"{name} was removed from the cluster.{handover}")
 
@@ -141,7 +143,7 @@ def remove(names: tuple[str, ...]) -> None:
 )
 @output.json_option(lambda invitation: _print_invitation(invitation))
 @connect.connection_options
-def invite(hosts: int, valid: str) -> Any:
+def invite(hosts: int, valid: str) -> InvitationDocument:
     """Create a join token and print the command to run on the new hosts.
 
     Keep the token secret, because it gives access to the cluster key. It expires when all invited hosts have joined,
@@ -195,11 +197,11 @@ def join(
         output.print_json(result)
 
 
-def _invite(hosts: int, valid_s: float) -> Any:
-    return connect.agents().post("/v1/cluster/invitations", {"hosts": hosts, "valid_s": valid_s}).json()
+def _invite(hosts: int, valid_s: float) -> InvitationDocument:
+    return connect.agents().post_cluster_invitations({"hosts": hosts, "valid_s": valid_s}).json()
 
 
-def _print_invitation(response: Any) -> None:
+def _print_invitation(response: InvitationDocument) -> None:
     hosts = "one more host" if response["hosts"] == 1 else f"{response['hosts']} more hosts"
     click.echo(
         f"To add {hosts}, run this command there within {output.duration(response['until'] - time.time() + 1)}:\n"
@@ -212,7 +214,7 @@ def _request_join(agent_address: AgentAddress, invitation: Invitation, newcomer:
 
     agents = Agents([agent_address], None, connect.ca_file() if agent_address.tls else None)
     try:
-        response = agents.post_bytes(PATH, invitation.encrypt(newcomer))
+        response = agents.post_bytes(Request("POST", PATH), invitation.encrypt(newcomer))
     except AgentUnreachable as error:
         hint = "Use the API address and port that `fofoca cluster invite` printed."
         raise CommandError(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from fofoca.routes import API
 from node.cli import output
 from node.cli.commands import host_start
 from node.cli.commands.image_backup import save_images
@@ -65,8 +66,10 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, images: Path
     if len(passphrase) < PASSPHRASE_LENGTH_MIN:
         raise CommandError(f"The passphrase is too short. Use at least {PASSPHRASE_LENGTH_MIN} characters.")
     recipient = archive.new_recipient(passphrase)
-    request = {"public_key": recipient.public_key.hex(), "salt": recipient.salt.hex(), "partial": partial}
-    chunks = connect.agents().post_stream("/v1/cluster/backup", request, TIMEOUT_S)
+    request = API.post_cluster_backup(
+        {"public_key": recipient.public_key.hex(), "salt": recipient.salt.hex(), "partial": partial}
+    )
+    chunks = connect.agents().post_stream(request, TIMEOUT_S)
     content = b"".join(with_progress(chunks, "Downloading the backup: "))
     with _explain_failure("Cannot verify the downloaded backup."):  # before it replaces an older backup
         contents = archive.decrypt(content, passphrase)

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from fofoca.documents import VersionStatusDocument
 from node.cli import output
 from node.command_support import connect
 from scheduler.model.formatting import abbreviate_list
 
-PATH = "/v1/cluster/version"
 NAMES_MAX = 10
 _BLOCKER_ADVICE = {
     "not_upgraded": "Not upgraded yet: {}.",
@@ -23,7 +21,7 @@ _BLOCKER_ADVICE = {
 @click.option("--release", is_flag=True, help="Let the version rise once every host is upgraded.")
 @output.json_option(lambda version: click.echo("\n".join(describe(version))))
 @connect.connection_options
-def cluster_version(hold: bool, release: bool) -> Any:
+def cluster_version(hold: bool, release: bool) -> VersionStatusDocument:
     """Show the cluster version and what keeps it from rising.
 
     The version rises automatically when every host runs the new release. From then on, the new features are available,
@@ -33,11 +31,11 @@ def cluster_version(hold: bool, release: bool) -> Any:
         raise click.UsageError("Cannot specify both --hold and --release.", click.get_current_context())
     agents = connect.agents()
     if hold or release:
-        return agents.post(PATH, {"held": hold}).json()
-    return agents.get(PATH).json()
+        return agents.post_cluster_version({"held": hold}).json()
+    return agents.get_cluster_version().json()
 
 
-def describe(version: Any) -> list[str]:
+def describe(version: VersionStatusDocument | None) -> list[str]:
     """Describe the version and what keeps it from rising. `version` is None if the agent is not upgraded yet."""
     if version is None:
         return []
@@ -53,7 +51,7 @@ def describe(version: Any) -> list[str]:
     return lines
 
 
-def _summary(version: Any) -> str:
+def _summary(version: VersionStatusDocument) -> str:
     active, supported = version["active"], version["supported"]
     if active >= supported:
         return f"The cluster version is {active}."

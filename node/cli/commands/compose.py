@@ -10,6 +10,8 @@ from typing import Any
 
 import click
 
+from fofoca.documents import ProjectDocument, ServiceDocument
+from fofoca.routes import API
 from node.base.plain_text import printable
 from node.cli import interactive as session
 from node.cli import output
@@ -27,7 +29,6 @@ from node.cli.operating import operate, wait_for_service
 from node.cli.options.environment import variables
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.operations.program import API
 from node.operations.services import display_state
 from scheduler.services.projects import qualified_name
 
@@ -42,6 +43,12 @@ env_option = click.option("--env", "-e", multiple=True, metavar="NAME[=VALUE]", 
 user_option = click.option("--user", "-u", metavar="USER[:GROUP]", help="Run as this user of the image.")
 workdir_option = click.option("--workdir", "-w", metavar="DIR", help="Working directory.")
 no_tty_option = click.option("--no-tty", "--no-TTY", "-T", "no_tty", is_flag=True, help="Do not allocate a pseudo-TTY.")
+
+
+class ProjectMember(ServiceDocument):
+    """A service, with its short name in the project."""
+
+    service: str
 
 
 @click.group()
@@ -217,13 +224,19 @@ def rollback(version: int | None) -> None:
 @compose.command("ls", short_help="List projects.")
 @click.option("--owner", metavar="USER", help="List only this user's projects.")
 @connect.connection_options
-@output.json_option(output.table(
-    PROJECT="name", OWNER="owner", VERSION=lambda each: each["version"] or "-",
-    STORED=lambda each: " ".join(str(version["number"]) for version in each["versions"]),
-    READY=lambda each: "/".join(str(sum(one[key] for one in each["services"])) for key in ("ready", "replicas")),
-    SERVICES=lambda each: " ".join(one["name"] for one in each["services"]),
-))  # fmt: skip
-def list_projects(owner: str | None) -> Any:
+@output.json_option(
+    output.Table[ProjectDocument](
+        PROJECT=lambda project: project["name"],
+        OWNER=lambda project: project["owner"],
+        VERSION=lambda project: project["version"] or "-",
+        STORED=lambda project: " ".join(str(version["number"]) for version in project["versions"]),
+        READY=lambda project: "/".join(
+            str(sum(one[key] for one in project["services"])) for key in ("ready", "replicas")
+        ),
+        SERVICES=lambda project: " ".join(one["name"] for one in project["services"]),
+    )
+)
+def list_projects(owner: str | None) -> list[ProjectDocument]:
     """List your projects and their stored versions. Operators see the projects of all users."""
     return connect.agents().list_projects(owner=owner).json()
 
@@ -245,14 +258,19 @@ def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
 @click.option(
     "--all", "-a", is_flag=True, expose_value=False, help="As in Compose. Stopped services are always listed."
 )
-@output.json_option(output.table(
-    SERVICE="service", NAME="name", VERSION="version",
-    STATE=lambda each: display_state(each) if each["replicas"] else "stopped",
-    READY=lambda each: f"{each['ready']}/{each['replicas']}",
-    NODES=lambda each: " ".join(sorted({instance["node"] for instance in each["instances"]} - {""})),
-    IMAGE="image", PUBLISHED=lambda each: " ".join(each["publish"]),
-))  # fmt: skip
-def ps(services: tuple[str, ...]) -> Any:
+@output.json_option(
+    output.Table[ProjectMember](
+        SERVICE=lambda service: service["service"],
+        NAME=lambda service: service["name"],
+        VERSION=lambda service: service["version"],
+        STATE=lambda service: display_state(service) if service["replicas"] else "stopped",
+        READY=lambda service: f"{service['ready']}/{service['replicas']}",
+        NODES=lambda service: " ".join(sorted({instance["node"] for instance in service["instances"]} - {""})),
+        IMAGE=lambda service: service["image"],
+        PUBLISHED=lambda service: " ".join(service["publish"]),
+    )
+)
+def ps(services: tuple[str, ...]) -> list[ProjectMember]:
     """List the project's deployed services, with their states and nodes."""
     project, agents = Project.selected(), connect.agents()
     names = [each for each in project.select(services) if each in project.deployed] if services else project.deployed
@@ -379,7 +397,7 @@ def _job_body(project: Project, deployment: Deployment, command: tuple[str, ...]
 def _start_dependencies(project: Project, name: str, words: Sequence[str]) -> None:
     """Deploy the dependencies of a service that are not running. Their progress is printed to standard error."""
     needed = [each for each in project.file.with_dependencies([name]) if each != name]
-    stopped = [each for each in needed if not project.deployed.get(each, {}).get("replicas")]
+    stopped = [each for each in needed if each not in project.deployed or not project.deployed[each]["replicas"]]
     deployments = [project.deployment(each, [*words, f"--replicas={project.file.replicas(each)}"]) for each in stopped]
     if deployments:
         with redirect_stdout(sys.stderr):

@@ -10,6 +10,8 @@ from typing import Any
 
 import click
 
+from fofoca.documents import ContainerAction, ContainerDocument
+from fofoca.routes import API
 from node.base.errors import ApiProblem, InvalidValue
 from node.cli import job_body, output
 from node.cli.bulk import for_each
@@ -20,7 +22,7 @@ from node.cli.options import job
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.operations import containers
-from node.operations.program import API, Plan, Program
+from node.operations.program import Plan, Program
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
@@ -110,12 +112,19 @@ def attach(name: str, command: tuple[str, ...]) -> None:
 @container.command("ls", short_help="List containers.")
 @click.option("--owner", metavar="USER", help="List only this user's containers.")
 @connect.connection_options
-@output.json_option(output.table(
-    CONTAINER="name", OWNER="owner", STATE="state", NODE="node", ADDRESS="address", IMAGE="image",
-    SIZE=lambda each: "" if each["size_bytes"] is None else output.size(each["size_bytes"]),
-    SNAPSHOTS=lambda each: " ".join(each["snapshots"]),
-))  # fmt: skip
-def list_containers(owner: str | None) -> Any:
+@output.json_option(
+    output.Table[ContainerDocument](
+        CONTAINER=lambda container: container["name"],
+        OWNER=lambda container: container["owner"],
+        STATE=lambda container: container["state"],
+        NODE=lambda container: container["node"],
+        ADDRESS=lambda container: container["address"],
+        IMAGE=lambda container: container["image"],
+        SIZE=lambda container: "" if container["size_bytes"] is None else output.size(container["size_bytes"]),
+        SNAPSHOTS=lambda container: " ".join(container["snapshots"]),
+    )
+)
+def list_containers(owner: str | None) -> list[ContainerDocument]:
     """List your containers and their snapshots. Operators see the containers of all users."""
     return connect.agents().list_containers(owner=owner).json()
 
@@ -186,7 +195,7 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None, lost:
     for_each(names, delete)
 
 
-def _control(name: str, action: str, body: dict[str, Any], plan: Program[Plan] | None) -> None:
+def _control(name: str, action: ContainerAction, body: dict[str, Any], plan: Program[Plan] | None) -> None:
     with _refusals():
         operate(API.control_container(name, action, body), plan)
 

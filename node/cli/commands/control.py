@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import Any
 
 import click
 
+from fofoca.documents import JobAction, JobSummaryDocument, NodeAction, NodeDocument
+from fofoca.routes import API
 from fofoca.transport.agents import Agents
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
@@ -46,7 +47,7 @@ def release(ids: tuple[JobTasks, ...]) -> None:
     agents = connect.agents()
 
     def release_one(each: JobTasks) -> None:
-        (job,) = agents.list_jobs(ids=each.id, tasks="live").json() or [None]
+        job = next(iter(agents.list_jobs(ids=each.id, tasks="live").json()), None)
         agents.control_job(each.selector, "release")
         if job is not None and job["waits_for"] and not _is_held(job):
             explanation = agents.explain_job(each.selector).json()
@@ -56,7 +57,7 @@ def release(ids: tuple[JobTasks, ...]) -> None:
     for_each(ids, release_one)
 
 
-def _is_held(job: dict[str, Any]) -> bool:
+def _is_held(job: JobSummaryDocument) -> bool:
     """Return whether the job or any of its tasks is held."""
     return job["waits_for"] == "hold" or "held" in job["untried"] or any(t["reason"] == "held" for t in job["listed"])
 
@@ -85,7 +86,7 @@ def thaw(tasks: tuple[str, ...]) -> None:
     _send_task_action(tasks, "thaw")
 
 
-def _send_task_action(tasks: tuple[str, ...], action: str) -> None:
+def _send_task_action(tasks: tuple[str, ...], action: JobAction) -> None:
     agents = connect.agents()
     for job, index in [parse_task(text) for text in tasks]:
         agents.control_job(job, action, task=index)
@@ -131,7 +132,6 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     """
     from node.cli.operating import evaluate, operate  # slow to import, and the other commands here do not need it
     from node.operations import volumes
-    from node.operations.program import API
 
     agents, deadline_s = connect.agents(), None if deadline is None else parse_duration(deadline, "deadline")
     if move_volumes:
@@ -150,20 +150,23 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
         time.sleep(POLL_INTERVAL_S)
 
 
-def _send_node_action(agents: Agents, names: tuple[str, ...], action: str, **query: float | None) -> None:
+def _send_node_action(agents: Agents, names: tuple[str, ...], action: NodeAction, **query: float | None) -> None:
     """Send an action to each node, and print the warnings."""
 
     def send(name: str) -> None:
-        for warning in agents.post(f"/v1/nodes/{name}/{action}", {}, **query).json().get("warnings", ()):
+        if action != "drain":
+            agents.control_node(name, action, **query)
+            return
+        for warning in agents.drain_node(name, **query).json().get("warnings", ()):
             print(f"fofoca: {name}: {printable(warning)}", file=sys.stderr)
 
     for_each(names, send)
 
 
-def _is_still_busy(node: dict[str, Any], names: tuple[str, ...]) -> bool:
+def _is_still_busy(node: NodeDocument, names: tuple[str, ...]) -> bool:
     return node["name"] in names and node["containers"] > 0
 
 
-def _send_job_action(verb: str, ids: tuple[JobTasks, ...]) -> None:
+def _send_job_action(verb: JobAction, ids: tuple[JobTasks, ...]) -> None:
     agents = connect.agents()
     for_each(ids, lambda each: agents.control_job(each.selector, verb))

@@ -14,6 +14,7 @@ from typing import Any, cast
 
 import click
 
+from fofoca.documents import ExecBody
 from fofoca.tar.extraction import PathEscapeError, copy_into, decode_path, path_inside, rename_top
 from fofoca.tar.members import ArchiveMember, EntryKind, TarError, format_name
 from fofoca.tar.reader import TarReader
@@ -53,7 +54,7 @@ def cp(source: str, target: str) -> None:
             "Exactly one of SOURCE and TARGET must be a path in a task: ID:/PATH, ID.INDEX:/PATH or SERVICE:/PATH."
         )
     job, index, path = cast(tuple[int, int, str], remote_source or remote_target)
-    request = {"copy": "get" if remote_source else "put", "path": path, "task": index}
+    request: ExecBody = {"copy": "get" if remote_source else "put", "path": path, "task": index}
     if remote_target and source != "-" and not os.path.lexists(source):
         raise CommandError(f"Cannot copy {source}: no such file or directory.")
     session = ExecSession(agents, job, request)

@@ -11,7 +11,8 @@ from typing import Any
 
 import click
 
-from fofoca.api import EVENTS
+from fofoca.documents import EventDocument
+from fofoca.routes import API
 from fofoca.transport.agents import Agents, iter_lines
 from node.base.errors import AgentUnreachable
 from node.base.notation.task_ranges import parse_job
@@ -85,9 +86,9 @@ def _subject_filter(agents: Agents, about: str | None) -> dict[str, str | int]:
     return {"node" if about in nodes else "service": about}
 
 
-def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tuple[list[dict[str, Any]], str]:
+def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tuple[list[EventDocument], str]:
     """Return the most recent matching events and the cursor after them."""
-    newest: deque[dict[str, Any]] = deque(maxlen=limit)
+    newest: deque[EventDocument] = deque(maxlen=limit)
     after, missing = None, ""
     while True:
         size = PAGE_SIZE if "since" in filters else limit
@@ -106,12 +107,14 @@ def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tup
     return list(newest), after
 
 
-def _follow_events(agents: Agents, filters: Query, after: str) -> Iterator[dict[str, Any]]:
+def _follow_events(agents: Agents, filters: Query, after: str) -> Iterator[EventDocument]:
     """Yield new events, and fail over to another node if the connection is lost."""
     failures = 0
     while True:
         try:
-            for line in iter_lines(agents.get_stream(EVENTS, READ_TIMEOUT_S, follow=1, after=after, **filters)):
+            for line in iter_lines(
+                agents.get_stream(API.list_events(follow=1, after=after, **filters), READ_TIMEOUT_S)
+            ):
                 failures = 0
                 name, _, value = line.partition(": ")
                 if name == "id":
@@ -126,7 +129,7 @@ def _follow_events(agents: Agents, filters: Query, after: str) -> Iterator[dict[
         time.sleep(RETRY_S)
 
 
-def _print(event: dict[str, Any], *, as_json: bool) -> None:
+def _print(event: EventDocument, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(event))
         return
@@ -136,7 +139,7 @@ def _print(event: dict[str, Any], *, as_json: bool) -> None:
     print(f"{when}  {_subject(event):<14}  {printable(event['text'])}{by}{job_state}")
 
 
-def _subject(event: dict[str, Any]) -> str:
+def _subject(event: EventDocument) -> str:
     """Return the subject of an event, such as `1001`, `1001.0-24` or `n2`."""
     if "job" in event:
         tasks = event.get("tasks", "")

@@ -6,6 +6,7 @@ import shutil
 
 import click
 
+from fofoca.documents import ExecBody
 from node.base.errors import InvalidValue
 from node.cli.arguments import find_task
 from node.cli.names import TASK_OR_SERVICE
@@ -65,6 +66,8 @@ def exec(
     agents = connect.agents()
     job, index = find_task(agents, task)
     size = shutil.get_terminal_size()
-    request = {"argv": list(command), "tty": tty, "rows": size.lines, "columns": size.columns, "task": index}
-    session = ExecSession(agents, job, request | ({"user": user} if user else {}))
+    request: ExecBody = {"argv": list(command), "tty": tty, "rows": size.lines, "columns": size.columns, "task": index}
+    if user:
+        request["user"] = user
+    session = ExecSession(agents, job, request)
     raise click.exceptions.Exit(attach(session, interactive=interactive, tty=tty))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Any
 
 import click
 
 from fofoca import files as transfers
+from fofoca.documents import FileDocument
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_ID, READ_JOB_TASKS, JobTasks
@@ -56,7 +56,7 @@ def rerun(job: int, failed: bool, as_json: bool) -> None:
     The ID of any step of a workflow selects the whole workflow. With --failed, only its failed steps and the steps that
     depend on them run again.
     """
-    accepted = connect.agents().rerun_job(job, failed=failed, key=os.urandom(16).hex()).json()
+    accepted = connect.agents().rerun_job(job, {"failed": failed, "key": os.urandom(16).hex()}).json()
     output.print_warnings(accepted)
     ids = accepted["jobs"]
     output.print_json(ids) if as_json else print(*ids.values(), sep="\n")
@@ -70,17 +70,17 @@ def files() -> None:
 @files.command("ls")
 @OWNER
 @output.json_option(
-    output.table(
-        DIGEST=lambda each: each["digest"][SHORT_DIGEST],
-        SIZE=lambda each: output.size(each["size_bytes"]),
-        EXPIRES=lambda each: f"in {output.duration(max(0, each['expires_unix_s'] - time.time()))}",
-        NODES=lambda each: ",".join(each["nodes"]),
+    output.Table[FileDocument](
+        DIGEST=lambda file: file["digest"][SHORT_DIGEST],
+        SIZE=lambda file: output.size(file["size_bytes"]),
+        EXPIRES=lambda file: f"in {output.duration(max(0, file['expires_unix_s'] - time.time()))}",
+        NODES=lambda file: ",".join(file["nodes"]),
     )
 )
 @connect.connection_options
-def list_files(owner: str | None) -> Any:
+def list_files(owner: str | None) -> list[FileDocument]:
     """List the archives that hold your uploads and artifacts."""
-    return connect.agents().get("/v1/files", owner=owner).json()
+    return connect.agents().list_files(owner=owner).json()
 
 
 @files.command("rm")
@@ -94,11 +94,11 @@ def remove(digests: tuple[str, ...], force: bool, owner: str | None) -> None:
     The command warns about jobs, services and schedules that still need an archive, because they will fail to start.
     """
     agents, chosen = connect.agents(), []
-    known = [each["digest"] for each in agents.get("/v1/files", owner=owner).json()]
+    known = [each["digest"] for each in agents.list_files(owner=owner).json()]
     for prefix in digests:
         matches = [each for each in known if prefix and each.startswith(f"sha256:{prefix.removeprefix('sha256:')}")]
         if len(matches) != 1:
             raise CommandError(f"{prefix!r} matches {len(matches)} archives. Use a digest from `fofoca files ls`.")
         chosen += matches
     for digest in dict.fromkeys(chosen):
-        agents.delete(f"/v1/files/{digest}", owner=owner, force="yes" if force else None)
+        agents.remove_file(digest, owner=owner, force="yes" if force else None)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from typing import TYPE_CHECKING
 
 import click
 
+from fofoca.documents import NodeDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError
 from node.cli.sim.progress import check_writable, open_result
@@ -63,7 +63,7 @@ def _parse_day(option: str, text: str | None, default: float) -> float:
         raise CommandError(f"{option}: {text!r} is not valid. Use a date such as 2027-01-31.") from None
 
 
-def _processors(nodes: list[dict[str, Any]]) -> int:
+def _processors(nodes: list[NodeDocument]) -> int:
     """Return the total number of whole allocatable cores on live nodes."""
     return sum(node["allocatable"]["cpu_milli"] // 1000 for node in nodes if node["state"] == "alive")
 
@@ -78,11 +78,10 @@ def fetch_finished_tasks(
     decode = msgspec.json.Decoder(EndedPage).decode
     homes = list(nodes)
     for node in homes:
-        path = f"/v1/nodes/{quote(node, safe='')}/history"
         after: str | None = "0.0"
         try:
             while after is not None:
-                page = decode(agents.get(path, after=after, owner=owner).body)
+                page = decode(agents.get_node_history(node, after=after, owner=owner).body)
                 homes += (name for name in page.removed_hosts if name not in homes)
                 yield from page.tasks
                 after = f"{page.next[0]}.{page.next[1]}" if page.next else None

@@ -8,10 +8,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import click
 
+from fofoca.documents import BuildRequestBody, ImageCopyDocument, ImageDocument, PruneDocument
+from fofoca.routes import API
 from fofoca.transport.agents import Agents, iter_lines
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
@@ -38,7 +39,7 @@ def image() -> None:
 @click.argument("path", metavar="SOURCE", type=click.Path(path_type=Path))
 @show.json_option(lambda image: _print_stored(image))
 @connect.connection_options
-def import_image(name: str, path: Path) -> Any:
+def import_image(name: str, path: Path) -> ImageDocument:
     """Import an image, and print its name, digest and size.
 
     SOURCE is a root file system (a directory, or a tar from `docker export`), an OCI layout (a directory or a tar), or
@@ -51,32 +52,33 @@ def import_image(name: str, path: Path) -> Any:
     from node.images import upload
 
     chunks = upload.read(path)
-    target = f"/v1/images/{quote(name, safe=':')}"
-    return _print_notes(connect.agents().put_stream(target, with_progress(chunks), IMPORT_TIMEOUT_S).json())
+    return _print_notes(
+        connect.agents().put_stream(API.put_image(name), with_progress(chunks), IMPORT_TIMEOUT_S).json()
+    )
 
 
 @image.command("pull", short_help="Pull an image from a registry.")
 @click.argument("name", metavar="NAME[:TAG][@DIGEST]")
 @show.json_option(lambda image: _print_stored(image))
 @connect.connection_options
-def pull(name: str) -> Any:
+def pull(name: str) -> ImageDocument:
     """Pull an image from an allowed registry, and print its name, digest and size.
 
     Jobs and services pull their images automatically. Use this command to download one ahead of time.
     """
-    chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/pull", {}, PULL_TIMEOUT_S)
+    chunks = connect.agents().post_stream(API.pull_image(name), PULL_TIMEOUT_S)
     return _follow_steps(chunks, "pull", name)
 
 
 @image.command("busybox", short_help="Create a small image from this host's busybox.")
 @show.json_option(lambda image: _print_stored(image))
 @connect.connection_options
-def make_busybox() -> Any:
+def make_busybox() -> ImageDocument:
     """Create the image `busybox` from this host's static busybox. It contains a shell and basic tools in 3 MB."""
     return _print_notes(import_busybox(connect.agents()))
 
 
-def import_busybox(agents: Agents) -> dict[str, Any]:
+def import_busybox(agents: Agents) -> ImageDocument:
     """Import the host's static busybox as an image. Raises HostError if the host has none."""
     from tempfile import TemporaryDirectory
 
@@ -86,18 +88,18 @@ def import_busybox(agents: Agents) -> dict[str, Any]:
     with TemporaryDirectory(prefix="fofoca-busybox.") as directory:
         root = Path(directory) / "root"
         build_busybox_rootfs(root)
-        stored: dict[str, Any] = agents.put_stream("/v1/images/busybox", upload.read(root), IMPORT_TIMEOUT_S).json()
+        stored: ImageDocument = agents.put_stream(API.put_image("busybox"), upload.read(root), IMPORT_TIMEOUT_S).json()
         return stored
 
 
-def _print_notes(image: dict[str, Any]) -> dict[str, Any]:
+def _print_notes(image: ImageDocument) -> ImageDocument:
     """Print notes on stderr about anything that the import changed or skipped, and return `image`."""
     for note in image.get("notes", ()):
         print(f"note: {printable(note)}", file=sys.stderr)
     return image
 
 
-def _print_stored(image: dict[str, Any]) -> None:
+def _print_stored(image: ImageDocument) -> None:
     size = show.size(image["size_bytes"])
     print(f"{_reference(image)}  {image['digest']}  {size}", flush=True)
     if size.isdigit():  # scripts parse the line above, so it has no unit
@@ -118,7 +120,7 @@ def _print_stored(image: dict[str, Any]) -> None:
 )
 @show.json_option(_print_stored)
 @connect.connection_options
-def build(name: str, suite: str | None, include: tuple[str, ...], variant: str | None, **given: Any) -> Any:
+def build(name: str, suite: str | None, include: tuple[str, ...], variant: str | None, **given: Any) -> ImageDocument:
     """Build an image. Progress is printed on stderr.
 
     A Dockerfile is built by Buildah in a job, from the directory CONTEXT or the current one, and the image belongs to
@@ -138,17 +140,19 @@ def build(name: str, suite: str | None, include: tuple[str, ...], variant: str |
     context = given["context"] or Path()
     file, arguments = given["file"] or context / "Dockerfile", variables((), given["arguments"])
     run_build(Build(name, context, file, arguments, given["target"], not given["no_cache"]))
-    return connect.agents().get(f"/v1/images/{quote(name, safe=':')}").json()[0]
+    return connect.agents().get_image(name).json()[0]
 
 
-def _build_suite(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> Any:
+def _build_suite(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> ImageDocument:
     packages = [package for each in include for package in each.split(",") if package]
-    request = {"suite": suite, "include": packages, **({"variant": variant} if variant else {})}
-    chunks = connect.agents().post_stream(f"/v1/images/{quote(name, safe=':')}/build", request, IMPORT_TIMEOUT_S)
+    body: BuildRequestBody = {"suite": suite, "include": packages}
+    if variant:
+        body["variant"] = variant
+    chunks = connect.agents().post_stream(API.build_image(name, body), IMPORT_TIMEOUT_S)
     return _follow_steps(chunks, "build", name)
 
 
-def _follow_steps(chunks: Iterator[bytes], verb: str, name: str) -> Any:
+def _follow_steps(chunks: Iterator[bytes], verb: str, name: str) -> ImageDocument:
     """Print the progress of a build or a pull, and return the image."""
     for line in map(json.loads, iter_lines(chunks)):
         if "progress" in line:
@@ -160,26 +164,26 @@ def _follow_steps(chunks: Iterator[bytes], verb: str, name: str) -> Any:
     raise CommandError(f"Cannot {verb} {name}: the node closed the connection before the {verb} finished.", TASK_FAILED)
 
 
-def _reference(image: dict[str, Any]) -> str:
+def _reference(image: ImageDocument) -> str:
     return f"{image['name']}:{image['tag']}" if image["name"] else "(no name)"
 
 
-def _age(image: dict[str, Any]) -> str:
+def _age(image: ImageDocument) -> str:
     times = [copy["imported_unix_s"] for copy in image["copies"] if copy["percent"] == DONE_PERCENT]
     return show.age(min(times)) if times else "-"
 
 
-def _format_copy(copy: dict[str, Any]) -> str:
+def _format_copy(copy: ImageCopyDocument) -> str:
     return str(copy["node"]) if copy["percent"] == DONE_PERCENT else f"{copy['node']} (fetching {copy['percent']} %)"
 
 
-print_images = show.table(
+print_images = show.Table[ImageDocument](
     IMAGE=_reference,
-    DIGEST=lambda each: each["digest"][:DIGEST_SHOWN],
-    SIZE=lambda each: show.size(each["size_bytes"]),
+    DIGEST=lambda image: image["digest"][:DIGEST_SHOWN],
+    SIZE=lambda image: show.size(image["size_bytes"]),
     AGE=_age,
-    USES=lambda each: sum(copy["uses"] for copy in each["copies"]),
-    NODES=lambda each: ", ".join(map(_format_copy, each["copies"])),
+    USES=lambda image: sum(copy["uses"] for copy in image["copies"]),
+    NODES=lambda image: ", ".join(map(_format_copy, image["copies"])),
 )
 
 
@@ -187,12 +191,12 @@ print_images = show.table(
 @click.argument("name", type=IMAGE, metavar="NAME[:TAG]|DIGEST")
 @show.json_option(lambda images: _print_image(images))
 @connect.connection_options
-def show_image(name: str) -> Any:
+def show_image(name: str) -> list[ImageDocument]:
     """Show an image's size and run configuration, the nodes that have it, and the tasks that use it."""
-    return connect.agents().get(f"/v1/images/{quote(name, safe=':')}").json()
+    return connect.agents().get_image(name).json()
 
 
-def _print_image(images: list[dict[str, Any]]) -> None:
+def _print_image(images: list[ImageDocument]) -> None:
     for each in images:
         print(f"{_reference(each)}  {each['digest']}  {show.size(each['size_bytes'])}")
     for key, value in images[0]["config"].items():
@@ -202,7 +206,7 @@ def _print_image(images: list[dict[str, Any]]) -> None:
     )
 
 
-def _copy_row(copy: dict[str, Any]) -> list[str]:
+def _copy_row(copy: ImageCopyDocument) -> list[str]:
     if copy["percent"] < DONE_PERCENT:
         return [copy["node"], f"fetching {copy['percent']} %", "-", "-", ""]
     users = copy["used_by"][:USERS_SHOWN_MAX] + (["..."] if copy["uses"] > USERS_SHOWN_MAX else [])
@@ -224,9 +228,9 @@ def _format_config_value(value: Any) -> str:
 @image.command("ls", short_help="List the cluster's images.")
 @show.json_option(print_images)
 @connect.connection_options
-def list_images() -> Any:
+def list_images() -> list[ImageDocument]:
     """List the cluster's images and the nodes that have them."""
-    return connect.agents().get("/v1/images").json()
+    return connect.agents().list_images().json()
 
 
 @image.command("rm", short_help="Remove images from the cluster.")
@@ -236,7 +240,7 @@ def remove(names: tuple[str, ...]) -> None:
     """Remove images. Running tasks can use a removed image until they finish."""
     agents = connect.agents()
     for name in names:
-        agents.delete(f"/v1/images/{quote(name, safe=':')}")
+        agents.remove_image(name)
 
 
 @image.command("prune", short_help="Remove unused images.")
@@ -252,20 +256,20 @@ def remove(names: tuple[str, ...]) -> None:
 @click.option("--dry-run", is_flag=True, help="Show what would be removed, without removing it.")
 @show.json_option(lambda removed: _print_removed(removed))
 @connect.connection_options
-def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> Any:
+def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> PruneDocument:
     """Remove unused images from all nodes: images without a name, and copies that also exist on another node.
 
     With --keep-last, the older tags of each name are also removed, unless a task uses them.
     """
     unused_for_s = int(parse_duration(unused_for, "unused-for"))
     query = {"unused_for_s": unused_for_s, "keep_last": keep_last or 0}
-    removed = connect.agents().delete("/v1/images", **query, dry_run="yes" if dry_run else "no").json()
+    removed = connect.agents().prune_images(**query, dry_run="yes" if dry_run else "no").json()
     total = show.size(sum(copy["size_bytes"] for copy in removed["copies"]))
     print(f"{total} {'would be' if dry_run else 'was'} freed.", file=sys.stderr)
     return removed
 
 
-def _print_removed(removed: dict[str, Any]) -> None:
+def _print_removed(removed: PruneDocument) -> None:
     for name in removed["names"]:
         print(name)
     for copy in removed["copies"]:
@@ -284,7 +288,7 @@ def export(name: str, output: Path | None, docker: bool) -> None:
     if output is None and sys.stdout.isatty():
         raise CommandError("Cannot write an archive to a terminal. Use --output FILE or a pipe.")
     chunks = connect.agents().get_stream(
-        f"/v1/images/{quote(name, safe=':')}/export{'?format=docker' * docker}", IMPORT_TIMEOUT_S
+        API.get_image_export(name, format="docker" if docker else None), IMPORT_TIMEOUT_S
     )
     if output is None:
         for chunk in with_progress(chunks):

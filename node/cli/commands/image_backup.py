@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Collection
 from pathlib import Path
-from urllib.parse import quote
 
 import click
 
+from fofoca.routes import API
 from node.cli import output
 from node.cli.bulk import for_each
 from node.cli.progress import with_progress
@@ -27,7 +27,7 @@ def _archive(directory: Path, digest: str) -> Path:
 def save_images(directory: Path, imported: Collection[str]) -> None:
     """Export the imported images and those without a name, except those that `directory` already has."""
     agents, digests = connect.agents(), {}
-    for each in agents.get("/v1/images").json():
+    for each in agents.list_images().json():
         if not each["name"]:  # Earlier versions of services can need it.
             digests[f"restored:{each['digest'].removeprefix('sha256:')[:12]}"] = each["digest"]
         elif (name := f"{each['name']}:{each['tag']}") in imported:
@@ -38,7 +38,7 @@ def save_images(directory: Path, imported: Collection[str]) -> None:
         )
     directory.mkdir(mode=0o700, exist_ok=True)
     for digest in (each for each in dict.fromkeys(digests.values()) if not _archive(directory, each).exists()):
-        chunks = agents.get_stream(f"/v1/images/{digest}/export", TIMEOUT_S)
+        chunks = agents.get_stream(API.get_image_export(digest), TIMEOUT_S)
         output.write_atomically(_archive(directory, digest), with_progress(chunks), 0o600)
     output.write_atomically(directory / INDEX, [json.dumps(digests, indent=1).encode()], 0o600)
 
@@ -55,7 +55,7 @@ def restore(directory: Path) -> None:
     except (OSError, ValueError, AttributeError) as error:
         raise CommandError(f"Cannot read {directory / INDEX}: {error}. Name the directory of --images.") from None
     agents = connect.agents()
-    existing = {f"{each['name']}:{each['tag']}": each["digest"] for each in agents.get("/v1/images").json()}
+    existing = {f"{each['name']}:{each['tag']}": each["digest"] for each in agents.list_images().json()}
 
     def restore_one(name: str) -> None:
         # A new cluster can have made its own image of that name, and the workloads refer to the digest.
@@ -65,7 +65,7 @@ def restore(directory: Path) -> None:
             is None
         ):
             chunks = with_progress(upload.read(_archive(directory, digest)))
-            if agents.put_stream(f"/v1/images/{quote(target, safe=':')}", chunks, TIMEOUT_S).json()["digest"] != digest:
+            if agents.put_stream(API.put_image(target), chunks, TIMEOUT_S).json()["digest"] != digest:
                 raise CommandError(
                     f"The archive of {name} is damaged. Remove the image with `fofoca image rm {target}`."
                 )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import IO, Any
+from typing import IO
 
 import click
 
-from fofoca.api import quoted
+from fofoca.documents import HostNameDocument, IngressBody, IngressDocument
 from node.cli import output
 from node.cli.field_errors import errors_named
 from node.command_support import connect
@@ -26,7 +26,7 @@ def ingress() -> None:
     """
 
 
-def _target(route: dict[str, Any]) -> str:
+def _target(route: HostNameDocument) -> str:
     remark = " (shadowed by an older service)" if route["shadowed"] else ""
     if route.get("problem"):
         remark = f" (not served: {route['problem']})"
@@ -34,11 +34,11 @@ def _target(route: dict[str, Any]) -> str:
     return f"{route['service'] or 'unused'}{port}{remark}"
 
 
-def _expiry(route: dict[str, Any]) -> str:
+def _expiry(route: HostNameDocument) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(route["expires_unix_s"])) if route["expires_unix_s"] else ""
 
 
-def _print_status(status: dict[str, Any]) -> None:
+def _print_status(status: IngressDocument) -> None:
     settings = status["settings"]
     print(
         f"Nodes: {', '.join(settings['nodes']) or 'none. An operator can run `fofoca ingress set --nodes NODE,...`.'}"
@@ -49,7 +49,7 @@ def _print_status(status: dict[str, Any]) -> None:
     _warn_about_nodes(status)
 
 
-def _warn_about_nodes(status: dict[str, Any]) -> None:
+def _warn_about_nodes(status: IngressDocument) -> None:
     for node, problem in status["problems"].items():
         print(f"fofoca: warning: The ingress on {node} has a problem: {problem}.", file=sys.stderr)
 
@@ -67,22 +67,28 @@ def _names(text: str) -> list[str]:
 @ingress.command("ls", short_help="List host names, targets and certificates.")
 @click.option("--owner", metavar="NAME", help="List only this user's host names.")
 @connect.connection_options
-@output.json_option(output.table(
-    HOST=lambda each: each["host"] + each["path"], OWNER="owner", TARGET=_target, CERTIFICATE="certificate",
-    ISSUER="issuer", EXPIRES=_expiry,
-))  # fmt: skip
-def list_(owner: str | None) -> Any:
+@output.json_option(
+    output.Table[HostNameDocument](
+        HOST=lambda route: route["host"] + route["path"],
+        OWNER=lambda route: route["owner"],
+        TARGET=_target,
+        CERTIFICATE=lambda route: route["certificate"],
+        ISSUER=lambda route: route["issuer"],
+        EXPIRES=_expiry,
+    )
+)
+def list_(owner: str | None) -> list[HostNameDocument]:
     """List your host names, their targets, and the state of their certificates. Operators see those of all users."""
-    _warn_about_nodes(connect.agents().get("/v1/ingress").json())
-    return connect.agents().get("/v1/host-names", owner=owner).json()
+    _warn_about_nodes(connect.agents().get_ingress().json())
+    return connect.agents().list_host_names(owner=owner).json()
 
 
 @ingress.command("show", short_help="Show the settings of the ingress.")
 @connect.connection_options
 @output.json_option(_print_status)
-def show() -> Any:
+def show() -> IngressDocument:
     """Show the ingress nodes and their problems, the source of certificates, and the allowed domains."""
-    return connect.agents().get("/v1/ingress").json()
+    return connect.agents().get_ingress().json()
 
 
 @ingress.command("set", short_help="Choose the nodes, the ACME server and users' domains.")
@@ -100,12 +106,12 @@ def show() -> Any:
 @output.json_option(_print_status)
 def set_(
     nodes: str | None, acme: str | None, email: str | None, acme_root: IO[bytes] | None, domains: tuple[str, ...]
-) -> Any:
+) -> IngressDocument:
     """Change the given settings (operators only). Without an ACME server, an internal CA issues the certificates."""
     if invalid := [each for each in domains if "=" not in each]:
         raise click.BadParameter(f"{invalid[0]!r} does not have the form USER=DOMAIN,...", param_hint="--domains")
     pairs = (each.split("=", 1) for each in domains)
-    body = {
+    body: IngressBody = {
         "nodes": None if nodes is None else _names(nodes),
         "acme_url": "" if acme == "none" else acme,
         "acme_email": email,
@@ -113,7 +119,7 @@ def set_(
         "domains": {user: None if names == "any" else _names(names) for user, names in pairs},
     }
     with errors_named({"acme_url": "--acme", "acme_email": "--email", "acme_root": "--acme-root"}):
-        return connect.agents().patch("/v1/ingress", body).json()
+        return connect.agents().update_ingress(body).json()
 
 
 @ingress.command("create", short_help="Serve sites under host names.")
@@ -122,7 +128,7 @@ def set_(
 def create_site_routes(hosts: tuple[str, ...]) -> None:
     """Send the requests for each HOST to the site that has this name (operators only). Services use --ingress."""
     for host in hosts:
-        connect.agents().put(f"/v1/host-names/{quoted(host)}", None)
+        connect.agents().put_host_name(host)
 
 
 @ingress.command("rm", short_help="Release host names.")
@@ -130,9 +136,9 @@ def create_site_routes(hosts: tuple[str, ...]) -> None:
 @connect.connection_options
 def remove(hosts: tuple[str, ...]) -> None:
     """Release host names, so that other users can use them. A name stays yours after its service is removed."""
-    routes = connect.agents().get("/v1/host-names").json()
+    routes = connect.agents().list_host_names().json()
     for host in hosts:
-        connect.agents().delete(f"/v1/host-names/{quoted(host)}")
+        connect.agents().remove_host_name(host)
         own = [each for each in routes if each["host"] == host]
         effects = [
             f"{each['owner']}'s {each['service']} no longer gets its requests" for each in own if each["service"]
@@ -153,9 +159,7 @@ def certificate() -> None:
 @connect.connection_options
 def create(host: str, chain: IO[bytes], key: IO[bytes]) -> None:
     """Serve HOST with the PEM files CHAIN and KEY (operators only). Repeat the command to renew the certificate."""
-    connect.agents().put(
-        f"/v1/host-names/{quoted(host)}/certificate", {"chain": _read_pem(chain), "key": _read_pem(key)}
-    )
+    connect.agents().put_host_name_certificate(host, {"chain": _read_pem(chain), "key": _read_pem(key)})
 
 
 @certificate.command("rm", short_help="Delete an uploaded certificate.")
@@ -163,13 +167,13 @@ def create(host: str, chain: IO[bytes], key: IO[bytes]) -> None:
 @connect.connection_options
 def remove_certificate(host: str) -> None:
     """Delete the uploaded certificate of HOST (operators only). The cluster then obtains one."""
-    connect.agents().delete(f"/v1/host-names/{quoted(host)}/certificate")
+    connect.agents().remove_host_name_certificate(host)
 
 
 @certificate.command("show", short_help="Print the root certificate of the internal CA.")
 @connect.connection_options
 def show_root() -> None:
     """Print the root certificate of the internal CA, which clients must trust."""
-    if not (root := connect.agents().get("/v1/ingress").json()["root_certificate"]):
+    if not (root := connect.agents().get_ingress().json()["root_certificate"]):
         raise CommandError("The internal CA is not in use, or has issued no certificate yet. Run `fofoca ingress ls`.")
     print(root, end="")

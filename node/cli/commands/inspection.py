@@ -3,31 +3,44 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import TypeVar, cast
 
 import click
 
+from fofoca.api import Request
+from fofoca.routes import API
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from scheduler.model.formatting import did_you_mean
 
+Item = TypeVar("Item", bound=Mapping[str, object])
 
-def _print_fields(item: dict[str, Any]) -> None:
+
+def _print_fields(item: Mapping[str, object]) -> None:
     for name, value in item.items():
         print(printable(f"{name}: {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"))
 
 
-def _show_command(noun: str, path: str, key: str = "name", *, is_owned: bool = True) -> click.Command:
+def _show_command(
+    noun: str,
+    listing: Request[list[Item]],
+    name_of: Callable[[Item], str],
+    metavar: str = "NAME",
+    *,
+    is_owned: bool = True,
+) -> click.Command:
     @click.command("show", help=f"Show all fields of a {noun}.")
-    @click.argument("name", metavar=key.upper())
+    @click.argument("name", metavar=metavar)
     @output.json_option(_print_fields)
     @connect.connection_options
-    def show(name: str, owner: str | None = None) -> Any:
+    def show(name: str, owner: str | None = None) -> Item:
         agents = connect.agents()
         owner = (owner or agents.get_identity().json()["user"]) if is_owned else None
-        items = {each[key]: each for each in agents.get(path, owner=owner).json()}
+        listed = cast("list[Item]", agents.get(listing.target, owner=owner).json())
+        items = {name_of(item): item for item in listed}
         if name not in items:
             raise CommandError(f"There is no {noun} {name!r}.{did_you_mean(name, items)} Run `fofoca {noun} ls`.")
         return items[name]
@@ -37,9 +50,9 @@ def _show_command(noun: str, path: str, key: str = "name", *, is_owned: bool = T
     return show
 
 
-container = _show_command("container", "/v1/containers")
-volume = _show_command("volume", "/v1/volumes")
-secret = _show_command("secret", "/v1/secrets")
-file = _show_command("file", "/v1/files", "digest")
-registry = _show_command("registry", "/v1/registries", "host", is_owned=False)
-token = _show_command("token", "/v1/tokens", "id", is_owned=False)
+container = _show_command("container", API.list_containers(), lambda container: container["name"])
+volume = _show_command("volume", API.list_volumes(), lambda volume: volume["name"])
+secret = _show_command("secret", API.list_secrets(), lambda secret: secret["name"])
+file = _show_command("file", API.list_files(), lambda file: file["digest"], "DIGEST")
+registry = _show_command("registry", API.list_registries(), lambda registry: registry["host"], "HOST", is_owned=False)
+token = _show_command("token", API.list_tokens(), lambda token: token["id"], "ID", is_owned=False)

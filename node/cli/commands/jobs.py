@@ -7,10 +7,10 @@ import sys
 from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 import click
 
+from fofoca.documents import AskedDocument, ExplanationDocument, FailureDocument, JobDocument, TaskDocument
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
@@ -32,7 +32,6 @@ NOT_FOUND = 404
 TASKS_SHOWN_MAX = 1000
 TASKS_EXPLAINED_MAX = 20
 FAILED_STATES = ("failed", "lost")
-AMOUNTS = (("cpu", "cpu_milli"), ("memory", "memory_bytes"))
 ESTIMATE_BASIS = (
     "based on the time limits of running tasks (tasks without a limit count as `scheduler.estimate_s`, one hour by "
     "default)"
@@ -80,7 +79,7 @@ def job(job: JobTasks, as_json: bool) -> None:
     output.print_warnings(response)
 
 
-def _failed_tasks(agents: Agents, job: JobTasks, response: dict[str, Any]) -> list[dict[str, Any]]:
+def _failed_tasks(agents: Agents, job: JobTasks, response: JobDocument) -> list[TaskDocument]:
     """Return the failed and lost tasks. Further pages are fetched only until all of them are found."""
     tasks, counts = response["tasks"], response["counts"]
     if job.tasks:
@@ -90,7 +89,7 @@ def _failed_tasks(agents: Agents, job: JobTasks, response: dict[str, Any]) -> li
     return list(islice(failed, sum(counts.get(state, 0) for state in FAILED_STATES)))
 
 
-def _describe_request(request: dict[str, Any]) -> str:
+def _describe_request(request: AskedDocument) -> str:
     """Describe the job's command, image and resource request per task."""
     from scheduler.model.resources import format_amount  # slow import that job listings do not need
     from scheduler.model.spec.user import HOST_IMAGE
@@ -101,7 +100,10 @@ def _describe_request(request: dict[str, Any]) -> str:
     runs = printable(shlex.join(request.get("command", ())) or default_command)
     image = request.get("image", "")
     where = " on the host file system" if image == HOST_IMAGE else f". Image: {printable(image)}" if image else ""
-    amounts = [format_amount(name, request.get(field, 0)) for name, field in AMOUNTS]
+    amounts = [
+        format_amount("cpu", request.get("cpu_milli", 0)),
+        format_amount("memory", request.get("memory_bytes", 0)),
+    ]
     extra_resources = [f"{count} {name}" for name, count in request.get("extra", {}).items()]
     return f"Command: {runs}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
 
@@ -128,7 +130,7 @@ def jobs(owner: str | None, state: str | None, name: str | None, last: int | Non
 @click.argument("job", type=READ_JOB_TASKS, metavar="ID[.TASKS]")
 @output.json_option(lambda response: _print_explanation(response))
 @connect.connection_options
-def explain(job: JobTasks) -> Any:
+def explain(job: JobTasks) -> ExplanationDocument:
     """Explain why a job is pending: which resource is insufficient on how many nodes, and the job's queue position.
 
     If an attempt has failed, the output starts with the time, cause and last output lines of the latest failure.
@@ -136,8 +138,9 @@ def explain(job: JobTasks) -> Any:
     return connect.agents().explain_job(job.selector).json()
 
 
-def _print_explanation(response: dict[str, Any]) -> None:
-    failure = failure_lines(response["last_failure"]) if response.get("last_failure") else []
+def _print_explanation(response: ExplanationDocument) -> None:
+    last_failure = response.get("last_failure")
+    failure = failure_lines(last_failure) if last_failure else []
     summary = response["summary"].replace(f"the job has finished: {response['state']}", "the job has finished", 1)
     causes = cause_lines(response) if response.get("pending_tasks", 1) else [printable(summary)]
     first, *others = [*failure, *causes] or [""]
@@ -150,8 +153,9 @@ def _print_explanation(response: dict[str, Any]) -> None:
         print(f"  task {task['index']}: {printable(task['reason'])}")
     if len(tasks) > TASKS_EXPLAINED_MAX:
         print(f"  ... and more tasks (`fofoca job {response['id']}` shows them)")
-    if response.get("start_in_s") is not None:
-        print(f"  expected to start in about {output.duration(response['start_in_s'])}, {ESTIMATE_BASIS}")
+    start_in_s = response.get("start_in_s")
+    if start_in_s is not None:
+        print(f"  expected to start in about {output.duration(start_in_s)}, {ESTIMATE_BASIS}")
 
 
 @click.command(short_help="Cancel jobs and stop their running tasks.")
@@ -182,7 +186,7 @@ def _stop_orphans(agents: Agents, job: int) -> bool:
     for node in agents.list_nodes().json():
         if node.get("orphans"):
             with suppress(ApiProblem):  # its orphans belong to other jobs
-                agents.delete(f"/v1/nodes/{quote(node['name'], safe='')}/tasks/{job}")
+                agents.remove_node_task(node["name"], job)
                 print(
                     f"fofoca: The record of job {job} is lost. Stopping its tasks on {node['name']}.", file=sys.stderr
                 )
@@ -190,7 +194,7 @@ def _stop_orphans(agents: Agents, job: int) -> bool:
     return ended
 
 
-def failure_lines(failure: dict[str, Any]) -> list[str]:
+def failure_lines(failure: FailureDocument) -> list[str]:
     """Return a line that describes a failed attempt, followed by the attempt's last output lines."""
     task = f" of task {failure['task']}" if failure["task"] else ""
     when = f" {output.age(failure['unix_s'])} ago" if failure["unix_s"] else ""
@@ -198,9 +202,9 @@ def failure_lines(failure: dict[str, Any]) -> list[str]:
     return [printable(summary), *(f"  {printable(line)}" for line in failure["last_lines"].splitlines())]
 
 
-def _task_table(tasks: list[dict[str, Any]]) -> tuple[list[str], list[list[Any]]]:
+def _task_table(tasks: list[TaskDocument]) -> tuple[list[str], list[list[Any]]]:
     """Return the header and rows of the task table. The HEALTH and PEAK columns are omitted if they are empty."""
-    columns = {
+    columns: dict[str, list[object]] = {
         "TASK": [task["index"] for task in tasks],
         "STATE": ["frozen" if task.get("frozen") else task["state"] for task in tasks],
         "HEALTH": [task.get("health") or "" for task in tasks],
@@ -216,17 +220,18 @@ def _task_table(tasks: list[dict[str, Any]]) -> tuple[list[str], list[list[Any]]
     return head, [list(row) for row in zip(*(columns[name] for name in head), strict=True)]
 
 
-def _peak(task: dict[str, Any]) -> str:
+def _peak(task: TaskDocument) -> str:
     """Format the task's peak memory usage, or return "" if the task is unfinished or was not measured."""
-    peak_bytes = (task.get("result") or {}).get("memory_peak_bytes") or 0
+    result = task.get("result")
+    peak_bytes = result.get("memory_peak_bytes") if result else 0
     return output.size(peak_bytes) if peak_bytes else ""
 
 
-def _ports(task: dict[str, Any]) -> str:
+def _ports(task: TaskDocument) -> str:
     return " ".join(f"{each['host_port']}->{each['port']}/{each['protocol']}" for each in task.get("ports", ()))
 
 
-def _reason(task: dict[str, Any]) -> str:
+def _reason(task: TaskDocument) -> str:
     """Return the message of the task's last failed health check, or else the reason for its state."""
     if task.get("health_reason"):
         return f"{task['health']}: {task['health_reason']}"

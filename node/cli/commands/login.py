@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
 
 import click
 
+from fofoca.documents import VersionDocument
 from fofoca.logins import read_logins
 from node.cli import output
 from node.command_support import connect
@@ -41,8 +41,16 @@ def logout(name: str | None) -> None:
     print(log_out(name))
 
 
-def _print_identity(identity: dict[str, Any]) -> None:
-    print("{user} ({role}) in the cluster {cluster}, through node {node}".format_map(identity))
+class Identity(VersionDocument):
+    """The caller, with the names of the stored logins."""
+
+    logins: list[str]
+
+
+def _print_identity(identity: Identity) -> None:
+    print(
+        f"{identity['user']} ({identity['role']}) in the cluster {identity['cluster']}, through node {identity['node']}"
+    )
     if identity["logins"]:
         print(f"Stored logins: {', '.join(identity['logins'])}")
 
@@ -50,6 +58,6 @@ def _print_identity(identity: dict[str, Any]) -> None:
 @click.command()
 @output.json_option(_print_identity)
 @connect.connection_options
-def whoami() -> dict[str, Any]:
+def whoami() -> Identity:
     """Show your user and role in the selected cluster, the node that responds, and the stored logins."""
     return {**connect.agents().get_identity().json(), "logins": sorted(read_logins().clusters)}

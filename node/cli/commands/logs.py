@@ -9,12 +9,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
-from typing import Any
-from urllib.parse import quote
+from typing import Any, NamedTuple
 
 import click
 from click.shell_completion import CompletionItem
 
+from fofoca.documents import ServiceDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges
@@ -148,6 +148,21 @@ class LogOptions:
         return [make(name=name, since_unix_s=self.since_unix_s, lines_max=self.tail) for name in self.outputs]
 
 
+class Instances(NamedTuple):
+    """The current instances of a service or a site."""
+
+    owner: str
+    jobs: list[int]
+    waiting_reasons: list[str]
+    """The reason of each instance that has no node yet."""
+
+    @classmethod
+    def of(cls, service: ServiceDocument) -> Instances:
+        jobs = [instance["job"] for instance in service["instances"]]
+        reasons = [instance["reason"] for instance in service["instances"] if instance.get("node") == ""]
+        return cls(service["owner"], jobs, reasons)
+
+
 @dataclass
 class ServiceTasks(Iterable[TimedStream]):
     """The output streams of a service's instances.
@@ -161,28 +176,29 @@ class ServiceTasks(Iterable[TimedStream]):
     owner: str | None
     prefix: str = ""
     """The text before the job ID in each line's label."""
-    status: dict[str, Any] | None = None
+    status: ServiceDocument | None = None
     """The service, if the caller has just fetched it."""
     _seen_jobs: set[int] = field(default_factory=set)
     _last_response_at: float | None = None
 
     def __iter__(self) -> Iterator[TimedStream]:
-        service, self.status = self.status or self._fetch_status(), None
+        instances = Instances.of(self.status) if self.status else self._fetch_instances()
+        self.status = None
         self._last_response_at = time.monotonic()
-        jobs = {each["job"] for each in service["instances"]}
-        waiting = [each for each in service["instances"] if each.get("node") == ""]
-        is_down = len(waiting) == len(service["instances"]) and not self.options.follow
+        jobs = set(instances.jobs)
+        waiting = instances.waiting_reasons
+        is_down = len(waiting) == len(instances.jobs) and not self.options.follow
         if waiting and is_down:
-            reason = printable(waiting[0]["reason"]) or "its instances are waiting for a node"
+            reason = printable(waiting[0]) or "its instances are waiting for a node"
             print(f"fofoca: {self.name} is not running: {reason}", file=sys.stderr)
         if self.options.since_unix_s is not None or not jobs or is_down:
-            jobs |= set(self._past_job_ids(service["owner"]))
+            jobs |= set(self._past_job_ids(instances.owner))
         yield from self._new_streams(jobs)
 
     def poll_new_streams(self) -> list[TimedStream] | None:
         """Return the streams of new instances, or None if the service has been removed."""
         try:
-            return list(self._new_streams({each["job"] for each in self._fetch_status()["instances"]}))
+            return list(self._new_streams(set(self._fetch_instances().jobs)))
         except (AgentUnreachable, ApiProblem) as error:
             if isinstance(error, ApiProblem) and error.status == 404:
                 return None
@@ -190,10 +206,10 @@ class ServiceTasks(Iterable[TimedStream]):
                 raise
             return []
 
-    def _fetch_status(self) -> dict[str, Any]:
-        service: dict[str, Any] = self.options.agents.get_service(self.name, owner=self.owner).json()
+    def _fetch_instances(self) -> Instances:
+        service = self.options.agents.get_service(self.name, owner=self.owner).json()
         self._last_response_at = time.monotonic()
-        return service
+        return Instances.of(service)
 
     def _past_job_ids(self, owner: str) -> Iterator[int]:
         since = self.options.since_unix_s
@@ -230,10 +246,10 @@ class ProjectTasks(Iterable[TimedStream]):
 class SiteTasks(ServiceTasks):
     """The output streams of a site, which has one container at a time, or none while it is asleep."""
 
-    def _fetch_status(self) -> dict[str, Any]:
-        site = self.options.agents.get(f"/v1/sites/{quote(self.name, safe=':')}").json()
+    def _fetch_instances(self) -> Instances:
+        site = self.options.agents.get_site(self.name).json()
         self._last_response_at = time.monotonic()
-        return {"owner": site["owner"], "instances": [{"job": site["job"]}] if site["job"] else []}
+        return Instances(site["owner"], [site["job"]] if site["job"] else [], [])
 
     def _job_filter(self) -> dict[str, str]:
         return {"name": "-".join(("site", *self.name.split(":")[2:]))}

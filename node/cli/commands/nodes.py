@@ -6,13 +6,12 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from operator import itemgetter
 from typing import Any
-from urllib.parse import quote
 
 import click
 
+from fofoca.documents import AmountsDocument, MemberDocument, NodeDocument, NodeReservationDocument, PartialNodeDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError
 from node.base.terminal.streams import verbatim
@@ -42,14 +41,13 @@ TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: bool, as_json: bool) -> None:
     """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks."""
     agents = connect.agents()
-    fetch = partial(agents.get_node, name) if name else agents.list_nodes
     if as_json:
-        output.print_json(fetch().json())
+        output.print_json(agents.get_node(name).json() if name else agents.list_nodes().json())
         return
 
     def show() -> None:
-        response = fetch().json()
-        listed, width = [response] if name else response, table_width(wide)
+        listed = [agents.get_node(name).json()] if name else agents.list_nodes().json()
+        width = table_width(wide)
         if labels or overcommit:
             (print_labels if labels else print_overcommit)(listed)
             return
@@ -70,9 +68,9 @@ def members(watch: bool, as_json: bool) -> None:
     """Show gossip membership from the view of the node that you connect to."""
     agents = connect.agents()
     if as_json:
-        output.print_json(agents.get("/v1/members").json())
+        output.print_json(agents.list_members().json())
         return
-    _print_or_watch(watch, lambda: print_members(sorted(agents.get("/v1/members").json(), key=itemgetter("name"))))
+    _print_or_watch(watch, lambda: print_members(sorted(agents.list_members().json(), key=itemgetter("name"))))
 
 
 def fault_tolerance_note(agents: Agents) -> str:
@@ -81,13 +79,13 @@ def fault_tolerance_note(agents: Agents) -> str:
     Returns "" if the cluster is not highly available or its status is unavailable.
     """
     with suppress(ClientError):
-        status = agents.get("/v1/cluster").json()
+        status = agents.get_cluster().json()
         if status["protected"]:
             return describe_fault_tolerance(status)
     return ""
 
 
-def print_nodes(nodes: list[dict[str, Any]], width: int | None = None) -> None:
+def print_nodes(nodes: list[NodeDocument], width: int | None = None) -> None:
     """Print one row per node. See `table_width` for `width`."""
     head = ["NODE", "STATE", "CPU", "", "USED", "MEMORY", "", "USED", "TASKS", "NOTE"]
     if width is None:
@@ -96,7 +94,7 @@ def print_nodes(nodes: list[dict[str, Any]], width: int | None = None) -> None:
         print_compact(head, map(_current_node_row, nodes), width, NODE_REDUCTIONS)
 
 
-def _current_node_row(node: dict[str, Any]) -> list[Any]:
+def _current_node_row(node: NodeDocument) -> list[Any]:
     """Return a node's row without the amounts of an unreachable node, which are out of date."""
     row = _node_row(node)
     return row if node["state"] in ("alive", "suspect") else [*row[:2], "-", "", "-", "-", "", "-", "-", row[-1]]
@@ -124,7 +122,7 @@ def print_tasks(agents: Agents, node: str, width: int | None) -> None:
 def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
     """Return rows for tasks whose home node is unreachable. Only the executing node can report these tasks."""
     try:
-        tasks = agents.get(f"/v1/nodes/{quote(node, safe='')}/tasks").json()
+        tasks = agents.list_node_tasks(node).json()
     except ApiProblem as problem:  # the node is unreachable
         print(f"fofoca: Tasks on {node} whose home node is unreachable are not listed: {problem}", file=sys.stderr)
         return []
@@ -138,7 +136,7 @@ def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
     ]  # fmt: skip
 
 
-def print_overcommit(nodes: list[dict[str, Any]]) -> None:
+def print_overcommit(nodes: list[NodeDocument]) -> None:
     """Print the table for `fofoca nodes --overcommit`, with one row per resource for each node and for all live nodes
     combined.
     """
@@ -149,10 +147,16 @@ def print_overcommit(nodes: list[dict[str, Any]]) -> None:
     alive = [node for node in nodes if node["state"] == "alive"]
     rows = []
     for node in [*nodes, *([_aggregate_nodes(alive)] if len(alive) > 1 else [])]:
-        for name, field, text in (("cpu", "cpu_milli", _rough_cores), ("memory", "memory_bytes", _rough_size)):
+        for name in ("cpu", "memory"):
+            text = _rough_cores if name == "cpu" else _rough_size
             allocatable, peak = node["allocatable"], node.get("peak")
             ratio, learns = node["permitted"][name], name in (node.get("learns") or ())
-            permits = text({field: round(allocatable[field] * ratio)})
+            permits = text(
+                {
+                    "cpu_milli": round(allocatable["cpu_milli"] * ratio),
+                    "memory_bytes": round(allocatable["memory_bytes"] * ratio),
+                }
+            )
             rows.append([
                 node["name"], name, text(allocatable), f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
                 text(node["committed"]), text(node["used"]), text(peak) if peak else "",
@@ -161,25 +165,36 @@ def print_overcommit(nodes: list[dict[str, Any]]) -> None:
     output.print_table(head, rows)
 
 
-def _aggregate_nodes(nodes: list[dict[str, Any]]) -> dict[str, Any]:
+def _aggregate_nodes(nodes: list[NodeDocument]) -> PartialNodeDocument:
     """Aggregate nodes into one record, with summed amounts, the lowest confidence and the highest pressure."""
-    fields = {"cpu": "cpu_milli", "memory": "memory_bytes"}
-    summed_fields = ["allocatable", "committed", "used", *(["peak"] if all(node.get("peak") for node in nodes) else [])]
-    sums = {
-        part: {field: sum(node[part][field] for node in nodes) for field in fields.values()} for part in summed_fields
+    allocatable = _total([node["allocatable"] for node in nodes])
+    permitted_cpu = sum(node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"] for node in nodes)
+    permitted_memory = sum(node["allocatable"]["memory_bytes"] * node["permitted"]["memory"] for node in nodes)
+    peaks = [node.get("peak") for node in nodes]
+    return {
+        "name": "(all)",
+        "allocatable": allocatable,
+        "committed": _total([node["committed"] for node in nodes]),
+        "used": _total([node["used"] for node in nodes]),
+        "peak": _total([peak for peak in peaks if peak]) if all(peaks) else None,
+        "permitted": {
+            "cpu": permitted_cpu / (allocatable["cpu_milli"] or 1),
+            "memory": permitted_memory / (allocatable["memory_bytes"] or 1),
+        },
+        "learns": [name for node in nodes for name in node.get("learns") or ()],
+        "pressure": {name: max(node.get("pressure", {}).get(name, 0) for node in nodes) for name in ("cpu", "memory")},
+        "sure": min(node.get("sure", 0) for node in nodes),
     }
-    permitted = {
-        name: sum(node["allocatable"][field] * node["permitted"][name] for node in nodes)
-        / (sums["allocatable"][field] or 1)
-        for name, field in fields.items()
-    }
-    pressure = {name: max((node.get("pressure") or {}).get(name, 0) for node in nodes) for name in fields}
-    confidence = min(node.get("sure", 0) for node in nodes)
-    learns = [name for node in nodes for name in node.get("learns") or ()]
-    return {"name": "(all)", **sums, "permitted": permitted, "learns": learns, "pressure": pressure, "sure": confidence}
 
 
-def print_labels(nodes: list[dict[str, Any]]) -> None:
+def _total(parts: list[AmountsDocument]) -> AmountsDocument:
+    return {
+        "cpu_milli": sum(part["cpu_milli"] for part in parts),
+        "memory_bytes": sum(part["memory_bytes"] for part in parts),
+    }
+
+
+def print_labels(nodes: list[NodeDocument]) -> None:
     """Print the table for `fofoca nodes --labels`. Nodes with the same label value share a row."""
     nodes_by_label: dict[tuple[str, str], list[str]] = {}
     for node in nodes:
@@ -189,13 +204,13 @@ def print_labels(nodes: list[dict[str, Any]]) -> None:
     output.print_table(["LABEL", "VALUE", "NODES"], rows)
 
 
-print_members = output.table(
-    NODE="name",
+print_members = output.Table[MemberDocument](
+    NODE=lambda member: member["name"],
     ADDRESS=lambda member: f"{member['host']}:{member['port']}",
-    STATE="state",
+    STATE=lambda member: member["state"],
     FOR=lambda member: output.duration(member["since_s"]),
-    INCARNATION="incarnation",
-    BOOT="boot_epoch",
+    INCARNATION=lambda member: member["incarnation"],
+    BOOT=lambda member: member["boot_epoch"],
 )
 
 
@@ -207,7 +222,7 @@ def _label_notes(labels: dict[str, str]) -> list[str]:
     ]
 
 
-def _lost_host_row(node: dict[str, Any]) -> list[Any]:
+def _lost_host_row(node: NodeDocument) -> list[Any]:
     """Return the row for a failed host.
 
     Its amounts, work state and version are omitted, because they are those of its failover node.
@@ -220,11 +235,13 @@ def _lost_host_row(node: dict[str, Any]) -> list[Any]:
     return [node["name"], node["state"], "-", "", "-", "-", "", "-", "-", ", ".join(notes)]
 
 
-def _node_row(node: dict[str, Any]) -> list[Any]:
+def _node_row(node: NodeDocument) -> list[Any]:
     labels = node.get("labels") or {}
     if FAILOVER_LABEL in labels:
         return _lost_host_row(node)
-    committed, allocatable, used = node.get("committed") or {}, node.get("allocatable") or {}, node.get("used") or {}
+    committed = node["committed"]
+    allocatable = node["allocatable"]
+    used = node["used"]
     notes = []
     if node.get("leader"):
         notes.append("queue leader")
@@ -257,19 +274,19 @@ def _node_row(node: dict[str, Any]) -> list[Any]:
     ]
 
 
-def _format_reservation(window: dict[str, Any]) -> str:
+def _format_reservation(window: NodeReservationDocument) -> str:
     begins, ends = format_time(window["start_unix_s"]), format_time(window["end_unix_s"])
     begun = window["start_unix_s"] <= time.time()
     return f"reserved as {window['name']} {f'until {ends}' if begun else f'from {begins} to {ends}'}"
 
 
-def _rough_cores(amounts: dict[str, int]) -> str:
+def _rough_cores(amounts: AmountsDocument) -> str:
     """Format measured CPU usage, rounded so that the digits do not change constantly."""
     milli = amounts.get("cpu_milli", 0)
     return output.cores(round(milli, -2) if milli > 1000 else milli)
 
 
-def _rough_size(amounts: dict[str, int]) -> str:
+def _rough_size(amounts: AmountsDocument) -> str:
     """Format memory in at most four characters."""
     text = output.size(amounts.get("memory_bytes", 0))
     number, unit = (text[:-1], text[-1]) if text[-1:].isalpha() else (text, "")

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 import msgspec
 
 from cluster.operations import Line
+from fofoca.documents import OperationDocument
 from node.base.plain_text import printable
 from node.cli import operating, output
 from node.cli.bulk import for_each
 from node.command_support import connect
 
 id_argument = click.argument("id_", metavar="ID")
-print_operations = output.table(
-    OPERATION="id", OWNER="owner", KIND="kind", SUBJECT="subject", STATE="state",
-    STEP=lambda each: f"{each['step']}/{each['steps']}",
-    AGE=lambda each: output.age(each["created_unix_s"]),
-    DETAILS=lambda each: each["doing"] or (each["error"] or {}).get("detail", ""),
-)  # fmt: skip
+print_operations = output.Table[OperationDocument](
+    OPERATION=lambda operation: operation["id"],
+    OWNER=lambda operation: operation["owner"],
+    KIND=lambda operation: operation["kind"],
+    SUBJECT=lambda operation: operation["subject"],
+    STATE=lambda operation: operation["state"],
+    STEP=lambda operation: f"{operation['step']}/{operation['steps']}",
+    AGE=lambda operation: output.age(operation["created_unix_s"]),
+    DETAILS=lambda operation: operation["doing"] or (operation["error"] or {}).get("detail", ""),
+)
 
 
 @click.group()
@@ -34,7 +37,7 @@ def operation() -> None:
 @click.option("--owner", metavar="USER", help="List only this user's operations.")
 @connect.connection_options
 @output.json_option(print_operations)
-def list_operations(owner: str | None) -> Any:
+def list_operations(owner: str | None) -> list[OperationDocument]:
     """List your running and recent operations. Operators see those of all users."""
     return connect.agents().list_operations(owner=owner).json()
 
@@ -43,7 +46,7 @@ def list_operations(owner: str | None) -> Any:
 @id_argument
 @connect.connection_options
 @output.json_option(lambda shown: print_operations([shown]))
-def show(id_: str) -> Any:
+def show(id_: str) -> OperationDocument:
     """Show an operation's state and current step."""
     return connect.agents().get_operation(id_).json()
 

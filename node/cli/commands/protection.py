@@ -6,10 +6,11 @@ import time
 from collections.abc import Sized
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 import click
 
+from fofoca.documents import ClusterDocument
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import ApiProblem, ClientError, Conflict
 from node.cli import output
@@ -28,7 +29,7 @@ ATTEMPTS, RETRY_INTERVAL_S = 3, 2.0
 @click.option("--off", is_flag=True, help="Turn replication off, so that each host stores only its own jobs.")
 @output.json_option(lambda status: click.echo(short_summary(status)))
 @connect.connection_options
-def protect(hosts: tuple[str, ...], off: bool) -> Any:
+def protect(hosts: tuple[str, ...], off: bool) -> ClusterDocument:
     """Make the cluster highly available, so that jobs survive the loss of their home node (the node that accepted
     them).
 
@@ -55,7 +56,7 @@ def protect(hosts: tuple[str, ...], off: bool) -> Any:
 )
 @output.json_option(lambda status: click.echo(summary(status)))
 @connect.connection_options
-def recover(yes: bool, config: Path | None) -> Any:
+def recover(yes: bool, config: Path | None) -> ClusterDocument:
     """Recover after a majority of the etcd members has been lost permanently.
 
     The cluster continues with the job records of one surviving member, and new hosts then replace the lost members. A
@@ -69,12 +70,12 @@ def recover(yes: bool, config: Path | None) -> Any:
     agents = connect.agents()
     if not yes:
         click.confirm(_recovery_question(agents), abort=True, err=True)
-    return agents.post("/v1/cluster/recovery", {}).json()
+    return agents.post_cluster_recovery().json()
 
 
 def _recovery_question(agents: Agents) -> str:
     try:
-        lost = agents.get("/v1/cluster/recovery").json()["lost"]
+        lost = agents.get_cluster_recovery().json()["lost"]
     except ApiProblem as problem:
         if problem.type.endswith("starting"):
             return f"{problem}\nAre the unreachable hosts permanently gone?"
@@ -82,7 +83,7 @@ def _recovery_question(agents: Agents) -> str:
     return f"Are these hosts permanently gone: {', '.join(lost) or '(none)'}?"
 
 
-def _recover_here(path: Path, yes: bool) -> Any:
+def _recover_here(path: Path, yes: bool) -> ClusterDocument:
     import trio
 
     from node.base.config import agent
@@ -102,8 +103,15 @@ def _recover_here(path: Path, yes: bool) -> Any:
         click.confirm(f"Are these hosts permanently gone: {others}?", abort=True, err=True)
     trio.run(local_member.recover)
     member = {"node": config.node_name, "well": True, "away": False}
-    return {"name": config.cluster.name, "protected": True, "hosts_that_may_be_lost": 0, "members": [member],
-            "unprotected": [], "own_etcd": []}  # fmt: skip
+    status = {
+        "name": config.cluster.name,
+        "protected": True,
+        "hosts_that_may_be_lost": 0,
+        "members": [member],
+        "unprotected": [],
+        "own_etcd": [],
+    }
+    return cast("ClusterDocument", status)  # The other fields are unknown while the agent is stopped.
 
 
 def enable_ha_if_undecided(agents: Agents) -> str:
@@ -111,9 +119,9 @@ def enable_ha_if_undecided(agents: Agents) -> str:
 
     Returns a message for the user, or "" if there was nothing to do.
     """
-    status: dict[str, Any] = {}
+    status = None
     with suppress(ClientError):  # the node may still be starting
-        status = agents.get("/v1/cluster").json()
+        status = agents.get_cluster().json()
     if not status or status["decided"] or len(agents.list_nodes().json()) < HOSTS_MIN:
         return ""
     for attempt in range(ATTEMPTS):
@@ -128,7 +136,7 @@ def enable_ha_if_undecided(agents: Agents) -> str:
     )
 
 
-def short_summary(status: Any) -> str:
+def short_summary(status: ClusterDocument) -> str:
     """Describe in one line whether the cluster is highly available and which hosts store the job records."""
     if not status["protected"]:
         return "Each host stores only its own jobs. Run `fofoca cluster` for details."
@@ -140,12 +148,12 @@ def short_summary(status: Any) -> str:
     return f"Jobs survive the loss of any {count} host{'s' * (count != 1)}. Job records are stored on {member_names}."
 
 
-def summary(status: Any) -> str:
+def summary(status: ClusterDocument) -> str:
     """Describe in a few lines which failures the cluster tolerates and what their effect would be."""
     return "\n".join(_ha_summary(status) if status["protected"] else _non_ha_summary(status))
 
 
-def _summary_prefix(status: Any) -> str:
+def _summary_prefix(status: ClusterDocument) -> str:
     """Return the start of the summary, with the cluster name and the unreachable hosts."""
     unreachable = status.get("away") or ()
     return (
@@ -158,11 +166,11 @@ def _are(names: Sized) -> str:
     return "is" if len(names) == 1 else "are"
 
 
-def _is_majority_well(status: Any) -> bool:
+def _is_majority_well(status: ClusterDocument) -> bool:
     return 2 * sum(bool(member["well"]) for member in status["members"]) > len(status["members"])
 
 
-def _has_leader(status: Any) -> bool:
+def _has_leader(status: ClusterDocument) -> bool:
     """Return whether any etcd member reports a leader, which implies a quorum.
 
     Counting healthy members is not enough. A member whose agent is stopped keeps running, but is not reported.
@@ -170,7 +178,7 @@ def _has_leader(status: Any) -> bool:
     return any(member["well"] for member in status["members"])
 
 
-def describe_fault_tolerance(status: Any) -> str:
+def describe_fault_tolerance(status: ClusterDocument) -> str:
     """Describe how many more host failures a highly available cluster tolerates."""
     count = status["hosts_that_may_be_lost"]
     if not _has_leader(status):
@@ -182,7 +190,7 @@ def describe_fault_tolerance(status: Any) -> str:
     return f"{count or 'no'} more host{'s' * (count != 1)} can fail without losing a job"
 
 
-def _ha_summary(status: Any) -> list[str]:
+def _ha_summary(status: ClusterDocument) -> list[str]:
     members = status["members"]
     member_names = ", ".join(member["node"] for member in members)
     unreachable = ", ".join(member["node"] for member in members if member["away"])
@@ -250,7 +258,7 @@ def _ha_summary(status: Any) -> list[str]:
     return lines
 
 
-def _member_problems(status: Any) -> list[str]:
+def _member_problems(status: ClusterDocument) -> list[str]:
     return [
         f"{member['node']} {member['problem']}. See etcd/log in its data directory."
         for member in status["members"]
@@ -258,7 +266,7 @@ def _member_problems(status: Any) -> list[str]:
     ]
 
 
-def _non_ha_summary(status: Any) -> list[str]:
+def _non_ha_summary(status: ClusterDocument) -> list[str]:
     if status["own_etcd"] and not status["unprotected"]:
         return [
             f"{_summary_prefix(status)}job records are stored in the external etcd from the nodes' configuration.",

@@ -5,10 +5,11 @@ from __future__ import annotations
 import csv
 import sys
 from collections import defaultdict
-from typing import Any
+from typing import Any, Final, Literal
 
 import click
 
+from fofoca.documents import QueueDocument, UsageDocument, WaitingDocument
 from fofoca.transport.agents import Agents
 from node.cli import output
 from node.cli.commands.nodes import print_nodes
@@ -26,8 +27,9 @@ QUEUE_REDUCTIONS = (
 UNQUEUED_REASONS = {"hold": "held", "dependency": "dependency", "begin": "start time"}
 UNQUEUED_SEARCHED = 1000
 UNQUEUED_SHOWN = 4
-KEYS = {"day": "day", "user": "user", "account": "account", "job": "job"}
-COUNTERS = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charged_ms", "cpu_ms")
+UsageKey = Literal["day", "user", "account", "job"]
+KEYS: dict[str, UsageKey] = {"day": "day", "user": "user", "account": "account", "job": "job"}
+COUNTERS: Final = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charged_ms", "cpu_ms")
 
 
 @click.command(short_help="List pending jobs in scheduling order.")
@@ -44,7 +46,7 @@ def queue(wide: bool, as_json: bool) -> None:
     below the table names them.
     """
     agents = connect.agents()
-    response = agents.get("/v1/queue", asked=1).json()
+    response = agents.get_queue(asked=1).json()
     if as_json:
         output.print_json(response)
         return
@@ -63,7 +65,7 @@ def _print_unqueued(agents: Agents, queued: set[int]) -> None:
             print(f"Not in the queue ({reason}): {', '.join(ids[:UNQUEUED_SHOWN])}{more}", file=sys.stderr)
 
 
-def print_queue(response: dict[str, Any], count: int, width: int | None) -> None:
+def print_queue(response: QueueDocument, count: int, width: int | None) -> None:
     """Print the first `count` jobs of the queue. See `table_width` for `width`."""
     jobs = response["jobs"][:count]
     if width is None:
@@ -77,7 +79,7 @@ def print_queue(response: dict[str, Any], count: int, width: int | None) -> None
         print(truncate(f"... and {left} more in the queue of leader {response['leader']}", width or UNLIMITED))
 
 
-def _compact_queue_row(row: dict[str, Any], *, whole: bool) -> list[Any]:
+def _compact_queue_row(row: WaitingDocument, *, whole: bool) -> list[Any]:
     position, job, owner, account, priority, age, tasks, starts, note, *_ = _queue_row(row)
     if not whole:
         note = note.replace("unschedulable: the job requests", "unschedulable: needs")
@@ -89,7 +91,7 @@ def _compact_queue_row(row: dict[str, Any], *, whole: bool) -> list[Any]:
     return [position, job, row.get("name"), owner, account, priority, age, tasks, starts, reason, *request]
 
 
-def _queue_row(row: dict[str, Any]) -> list[Any]:
+def _queue_row(row: WaitingDocument) -> list[Any]:
     position = row["position"] if row["position"] is not None else "-"
     age = output.duration(row["waiting_s"])
     when = [age, row["wanted"], starts_in(row.get("start_in_s"))]
@@ -110,7 +112,7 @@ def starts_in(start_in_s: float | None) -> str:
     return "-" if start_in_s is None else f"in {output.duration(start_in_s)}"
 
 
-def _note(row: dict[str, Any]) -> str:
+def _note(row: WaitingDocument) -> str:
     if row.get("unschedulable"):
         return f"unschedulable: {row['unschedulable']}"
     if row["quota"]:
@@ -140,7 +142,7 @@ def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     """Print the three tables of `top`. If `lines` is given, they share that many lines."""
     nodes, response = agents.list_nodes().json(), agents.list_jobs(state=",".join(ACTIVE_STATES))
     jobs = active_first([each for each in response.json() if each["state"] in ACTIVE_STATES])
-    waiting = agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json()
+    waiting = agents.get_queue(asked=1, count=SHOWN_IN_TOP).json()
     node_count, queue_count, job_count = len(nodes), SHOWN_IN_TOP, SHOWN_IN_TOP
     if lines is not None:
         rows = max(3, lines - TOP_FRAME_LINES - bool(response.missing))
@@ -163,7 +165,7 @@ def _print_top(agents: Agents, width: int, lines: int | None) -> None:
 def _print_top_for_pipe(agents: Agents) -> None:
     print_nodes(agents.list_nodes().json())
     print()
-    print_queue(agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP, None)
+    print_queue(agents.get_queue(asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP, None)
     print()
     response = agents.list_jobs()
     jobs = [each for each in response.json() if each["state"] in ("running", "pending")]
@@ -213,7 +215,7 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
             f"--by: {unknown!r} is not valid. Use one or more of {', '.join(KEYS)}.", click.get_current_context()
         )
     by = "job" if "job" in chosen else "day"
-    response = connect.agents().get("/v1/usage", by=by, first=wanted["first"], last=wanted["last"])
+    response = connect.agents().list_usage(by=by, first=wanted["first"], last=wanted["last"])
     rows = [row for row in response.json() if all(wanted[key] in (None, row[key]) for key in ("user", "account"))]
     sums = sum_by_keys(rows, chosen)
     if as_json:
@@ -226,13 +228,13 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
         print(f"fofoca: No response from {missing}. Jobs submitted there are not included.", file=sys.stderr)
 
 
-def sum_by_keys(rows: list[dict[str, Any]], keys: list[str]) -> list[dict[str, Any]]:
+def sum_by_keys(rows: list[UsageDocument], keys: list[str]) -> list[dict[str, Any]]:
     """Sum the counters of rows with the same keys. Nothing is rounded, so every grouping has the same total."""
     extras = sorted({name for row in rows for name in row.get("extra_ms", ()) if f"{name}_ms" not in COUNTERS})
     counters = (*COUNTERS, *(f"{name}_ms" for name in extras))
     sums: defaultdict[tuple[Any, ...], dict[str, int]] = defaultdict(lambda: dict.fromkeys(counters, 0))
     for row in rows:
-        totals = sums[tuple(row[key] for key in keys)]
+        totals = sums[tuple(row[KEYS[key]] for key in keys)]
         for counter in COUNTERS:
             totals[counter] += row[counter]
         for name in extras:

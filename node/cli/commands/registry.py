@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import click
 
+from fofoca.documents import RegistryDocument, RegistryOrderBody
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -92,41 +92,50 @@ def login(host: str, user: str | None, password: str | None, password_stdin: boo
 
 def _request_body(
     beside: tuple[str, ...], mirror: tuple[str, ...], registry_ca: Path | None, plain_http: bool | None
-) -> dict[str, Any]:
-    body: dict[str, Any] = {"beside": beside or None, "mirrors": mirror or None, "plain_http": plain_http}
+) -> RegistryOrderBody:
+    body: RegistryOrderBody = {}
+    if beside:
+        body["beside"] = beside
+    if mirror:
+        body["mirrors"] = mirror
+    if plain_http is not None:
+        body["plain_http"] = plain_http
     if registry_ca is not None:
         try:
             body["authorities"] = registry_ca.read_text(errors="replace")
         except OSError as error:
             raise CommandError(f"--registry-ca: Cannot read the certificate file {registry_ca}: {error}.") from None
-    return {key: value for key, value in body.items() if value is not None}
+    return body
 
 
-def _put(host: str, body: dict[str, Any]) -> None:
-    agents, path = connect.agents(), _path(host)
+def _put(host: str, body: RegistryOrderBody) -> None:
+    agents = connect.agents()
+    name = _checked_host(host)
     if "beside" in body:  # append, because a registry reveals its redirect hosts one at a time and needs all of them
-        known = (each for each in agents.get("/v1/registries").json() if each["host"] == registry_host(host))
-        body["beside"] = list(dict.fromkeys([*next(known, {"beside": []})["beside"], *body["beside"]]))
-    agents.put(path, body)
+        known = (each["beside"] for each in agents.list_registries().json() if each["host"] == registry_host(host))
+        body["beside"] = list(dict.fromkeys([*next(known, []), *(body["beside"] or ())]))
+    agents.put_registry(name, body)
 
 
-def _path(host: str) -> str:
+def _checked_host(host: str) -> str:
     name = registry_host(host)
     if "/" in name:
         raise CommandError(f"registry: {host!r} is not valid. Use HOST or HOST:PORT, as at the start of an image name.")
-    return f"/v1/registries/{quote(name, safe=':')}"
+    return name
 
 
 @registry.command("ls", short_help="List the allowed registries.")
 @output.json_option(
-    output.table(
-        REGISTRY="host", USER=lambda each: each["user"] or "-", MIRRORS=lambda each: " ".join(each["mirrors"]) or "-"
+    output.Table[RegistryDocument](
+        REGISTRY=lambda registry: registry["host"],
+        USER=lambda registry: registry["user"] or "-",
+        MIRRORS=lambda registry: " ".join(registry["mirrors"]) or "-",
     )
 )
 @connect.connection_options
-def list_registries() -> Any:
+def list_registries() -> list[RegistryDocument]:
     """List the registries that nodes may pull images from."""
-    return connect.agents().get("/v1/registries").json()
+    return connect.agents().list_registries().json()
 
 
 @registry.command("rm", short_help="Remove registries from the allowed list.")
@@ -136,4 +145,4 @@ def remove(hosts: tuple[str, ...]) -> None:
     """Remove registries from the allowed list and delete their credentials. Images that were already pulled remain."""
     agents = connect.agents()
     for host in hosts:
-        agents.delete(_path(host))
+        agents.remove_registry(_checked_host(host))

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 import click
 
+from fofoca.documents import JobDocument, SubmittedDocument, TaskDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.job_syntax import job_name
@@ -82,12 +83,12 @@ def run(
     raise click.exceptions.Exit(code)
 
 
-def follow_job(accepted: dict[str, Any], *, quiet: bool) -> NoReturn:
+def follow_job(accepted: SubmittedDocument, *, quiet: bool) -> NoReturn:
     """Stream the output of a job that was submitted with `attached`, and exit with its exit code."""
     raise click.exceptions.Exit(follow_output(accepted, quiet=quiet))
 
 
-def follow_output(accepted: dict[str, Any], *, quiet: bool, stdout_fd: int = 1) -> int:
+def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 1) -> int:
     """Stream the output of a job that was submitted with `attached`, and return its exit code."""
     if not quiet:
         print_warnings(accepted)
@@ -126,33 +127,32 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
     raise click.exceptions.Exit(session.run(agents, accepted["id"], command, interactive=interactive, tty=tty))
 
 
-def job_exit_code(finished_job: dict[str, Any]) -> int:
+def job_exit_code(finished_job: JobDocument) -> int:
     """Return the exit code for a finished job."""
     codes = [_task_exit_code(task) for task in finished_job["tasks"]]
     return max(codes, default=TASK_FAILED) or (0 if finished_job["state"] == "succeeded" else TASK_FAILED)
 
 
-def _task_exit_code(task: dict[str, Any]) -> int:
+def _task_exit_code(task: TaskDocument) -> int:
     if task["state"] == "succeeded":
         return 0
     if task["state"] == "cancelled":  # its own exit status may not be known yet
         return TASK_FAILED
-    if task.get("signal"):
-        return 128 + int(task["signal"])
     code = int(task.get("exit_code") or 0)
     return code if 0 < code <= CODE_MAX else TASK_FAILED
 
 
-def _wait(agents: Agents, job_id: int, quiet: bool) -> dict[str, Any]:
+def _wait(agents: Agents, job_id: int, quiet: bool) -> JobDocument:
     finished_job = wait_for(agents, job_id, time.monotonic() + EXPLAIN_AFTER_S, known=True)
     if finished_job is None and not quiet:
         with contextlib.suppress(AgentUnreachable, ApiProblem):  # an agent may be restarting
             finished_job = _print_pending_reason(agents, job_id)
-    finished_job = finished_job or wait_for(agents, job_id, None, known=True) or {"tasks": []}
+    finished_job = finished_job or wait_for(agents, job_id, None, known=True)
+    assert finished_job is not None  # There is no deadline.
     return with_all_tasks(finished_job, lambda first: agents.get_job(job_id, first=first).json())
 
 
-def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
+def _print_pending_reason(agents: Agents, job_id: int) -> JobDocument | None:
     """Print once why the job is pending. On a terminal, also show image download progress.
 
     Returns the job if it finishes in the meantime, and otherwise None.

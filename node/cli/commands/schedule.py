@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import Any
-from urllib.parse import quote
+from typing import Any, Literal
 
 import click
 
+from fofoca.documents import RunDocument, ScheduleDocument
 from node.base.notation.timezone import local_timezone
 from node.base.plain_text import printable
 from node.cli import job_body, output
@@ -32,14 +32,14 @@ def schedule() -> None:
     """
 
 
-_print_schedules = output.table(
-    SCHEDULE="name",
-    OWNER="owner",
-    EVERY="every",
-    TIME_ZONE="timezone",
-    NEXT=lambda each: "paused" if each["paused"] else format_local_time(each["next_unix_s"]),
-    LAST=lambda each: each["runs"][-1]["state"] if each["runs"] else "",
-    **{"": lambda each: each["doing"] or (each["runs"][-1]["reason"] if each["runs"] else "")},
+_print_schedules = output.Table[ScheduleDocument](
+    SCHEDULE=lambda schedule: schedule["name"],
+    OWNER=lambda schedule: schedule["owner"],
+    EVERY=lambda schedule: schedule["every"],
+    TIME_ZONE=lambda schedule: schedule["timezone"],
+    NEXT=lambda schedule: "paused" if schedule["paused"] else format_local_time(schedule["next_unix_s"]),
+    LAST=lambda schedule: schedule["runs"][-1]["state"] if schedule["runs"] else "",
+    **{"": lambda schedule: schedule["doing"] or (schedule["runs"][-1]["reason"] if schedule["runs"] else "")},
 )
 
 
@@ -47,15 +47,20 @@ _print_schedules = output.table(
 @click.option("--owner", metavar="USER", help="List only this user's schedules.")
 @output.json_option(_print_schedules, "Print JSON, including recent runs.")
 @connect.connection_options
-def list_schedules(owner: str | None) -> Any:
+def list_schedules(owner: str | None) -> list[ScheduleDocument]:
     """List your schedules. Operators see the schedules of all users."""
-    return connect.agents().get("/v1/schedules", owner=owner).json()
+    return connect.agents().list_schedules(owner=owner).json()
 
 
-_print_runs = output.table(FOR=lambda run: format_local_time(run["unix_s"]), JOB="job", STATE="state", **{"": "reason"})
+_print_runs = output.Table[RunDocument](
+    FOR=lambda run: format_local_time(run["unix_s"]),
+    JOB=lambda run: run["job"],
+    STATE=lambda run: run["state"],
+    **{"": lambda run: run["reason"]},
+)
 
 
-def _print_schedule(status: dict[str, Any]) -> None:
+def _print_schedule(status: ScheduleDocument) -> None:
     print(summary(status))
     _print_runs(status["runs"])
 
@@ -69,7 +74,7 @@ def print_logs(name: str, follow: bool, owner: str | None) -> None:
     """Print the output of a schedule's latest run. `fofoca schedule show` lists the jobs of earlier runs."""
     from node.cli.commands.logs import logs  # slow to import, and the other commands here do not need it
 
-    runs = connect.agents().get(f"/v1/schedules/{quote(name, safe='')}", owner=owner).json()["runs"]
+    runs = connect.agents().get_schedule(name, owner=owner).json()["runs"]
     if not (jobs := [each["job"] for each in runs if each["job"]]):
         raise CommandError(f"The schedule {name} has not started a job yet. Run `fofoca schedule show {name}`.")
     click.get_current_context().invoke(logs, source=JobTasks(jobs[-1]), follow=follow)
@@ -80,12 +85,12 @@ def print_logs(name: str, follow: bool, owner: str | None) -> None:
 @owner_option
 @output.json_option(_print_schedule)
 @connect.connection_options
-def show(name: str, owner: str | None) -> Any:
+def show(name: str, owner: str | None) -> ScheduleDocument:
     """Show when a schedule runs, and the results of its last ten runs."""
-    return connect.agents().get(_path(name), owner=owner).json()
+    return connect.agents().get_schedule(name, owner=owner).json()
 
 
-def _add_action_command(name: str, text: str, help_text: str) -> None:
+def _add_action_command(name: Literal["pause", "resume", "run", "rm"], text: str, help_text: str) -> None:
     """Register a subcommand that applies the action `name` to each given schedule."""
 
     @schedule.command(name, short_help=text, help=help_text)
@@ -97,9 +102,9 @@ def _add_action_command(name: str, text: str, help_text: str) -> None:
 
         def apply_action(each: str) -> None:
             if name == "rm":
-                agents.delete(_path(each), owner=owner)
+                agents.remove_schedule(each, owner=owner)
                 return
-            status = agents.post(f"{_path(each)}/{name}", {}, owner=owner).json()
+            status = agents.control_schedule(each, name, owner=owner).json()
             print(status["runs"][-1]["job"] if name == "run" else summary(status))
 
         for_each(names, apply_action)
@@ -119,7 +124,7 @@ _add_action_command("rm", "Remove schedules.", "Remove schedules. Running jobs c
 
 def create(
     command: tuple[str, ...], options: dict[str, Any], times: dict[str, str | None], *, test: bool
-) -> dict[str, Any]:
+) -> ScheduleDocument:
     """Create or update a schedule, or only validate it if `test` is true.
 
     Without --name, an existing schedule for the same command is never changed.
@@ -129,12 +134,12 @@ def create(
     flags = {"new": not options["name"], "strict": options["strict"], "test": test}
     query = {name: 1 for name, enabled in flags.items() if enabled}
     with job_body.errors_with_option_names():
-        status: dict[str, Any] = connect.agents().put(_path(body.get("name", "job")), body, **query).json()
+        status: ScheduleDocument = connect.agents().put_schedule(body.get("name", "job"), body, **query).json()
     output.print_warnings(status)
     return status
 
 
-def summary(status: dict[str, Any], *, dry_run: bool = False) -> str:
+def summary(status: ScheduleDocument, *, dry_run: bool = False) -> str:
     """Return a one-line summary of a schedule."""
     next_run = "paused" if status["paused"] else f"next at {format_local_time(status['next_unix_s'])}"
     activity = f"; {printable(status['doing'])}" if status["doing"] else ""
@@ -145,7 +150,3 @@ def summary(status: dict[str, Any], *, dry_run: bool = False) -> str:
 def format_local_time(unix_s: float | None) -> str:
     """Format a timestamp in the local time zone."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s)) if unix_s else "never"
-
-
-def _path(name: str) -> str:
-    return f"/v1/schedules/{quote(name, safe='')}"

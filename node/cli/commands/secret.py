@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import base64
 import time
-from typing import Any, BinaryIO
-from urllib.parse import quote
+from typing import BinaryIO
 
 import click
 
+from fofoca.documents import SecretDocument, SecretRequestBody
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -37,20 +37,23 @@ def create(name: str, file: BinaryIO, replace: bool, owner: str | None) -> None:
     """Store the content of FILE as a secret. Use - for standard input."""
     if len(content := file.read(SECRET_BYTES_MAX + 1)) > SECRET_BYTES_MAX:
         raise CommandError(f"Cannot store {name}: a secret has at most {SECRET_BYTES_MAX:,} bytes.")
-    body = {"content": base64.b64encode(content).decode()}
-    connect.agents().put(_path(name), body, owner=owner, replace="yes" if replace else None)
+    body: SecretRequestBody = {"content": base64.b64encode(content).decode()}
+    connect.agents().put_secret(name, body, owner=owner, replace="yes" if replace else None)
 
 
 @secret.command("ls", short_help="List stored secrets.")
 @click.option("--owner", metavar="USER", help="List only this user's secrets.")
 @connect.connection_options
-@output.json_option(output.table(
-    NAME="name", OWNER="owner",
-    CHANGED=lambda each: time.strftime("%Y-%m-%d %H:%M", time.localtime(each["changed_unix_s"])),
-))  # fmt: skip
-def list_secrets(owner: str | None) -> Any:
+@output.json_option(
+    output.Table[SecretDocument](
+        NAME=lambda secret: secret["name"],
+        OWNER=lambda secret: secret["owner"],
+        CHANGED=lambda secret: time.strftime("%Y-%m-%d %H:%M", time.localtime(secret["changed_unix_s"])),
+    )
+)
+def list_secrets(owner: str | None) -> list[SecretDocument]:
     """List your secrets. Operators see the secrets of all users. No command prints a secret's content."""
-    return connect.agents().get("/v1/secrets", owner=owner).json()
+    return connect.agents().list_secrets(owner=owner).json()
 
 
 @secret.command("rm", short_help="Delete stored secrets.")
@@ -60,8 +63,4 @@ def list_secrets(owner: str | None) -> Any:
 def remove(names: tuple[str, ...], owner: str | None) -> None:
     """Delete secrets. Existing jobs, services and schedules retain their copies."""
     for name in names:
-        connect.agents().delete(_path(name), owner=owner)
-
-
-def _path(name: str) -> str:
-    return f"/v1/secrets/{quote(name, safe='')}"
+        connect.agents().remove_secret(name, owner=owner)

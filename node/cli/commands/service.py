@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from fofoca.documents import InstanceDocument, ServiceDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
@@ -329,7 +330,7 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
         print_compact(head, rows, width, LIST_REDUCTIONS)
 
 
-def _describe_problem(agents: Agents, service: dict[str, Any]) -> str:
+def _describe_problem(agents: Agents, service: ServiceDocument) -> str:
     """Return a description of the service's problem, or "".
 
     The details come from the service's controller, because a service can have a problem while all its instances are
@@ -342,7 +343,7 @@ def _describe_problem(agents: Agents, service: dict[str, Any]) -> str:
     return next(filter(None, (_describe_failed_deployment(service), *reasons, activity)), "")
 
 
-def _describe_failed_deployment(service: dict[str, Any]) -> str:
+def _describe_failed_deployment(service: ServiceDocument) -> str:
     version = service["failed_version"]
     return f"deployment of version {version} failed: {service['failed_reason']}" if version else ""
 
@@ -352,23 +353,23 @@ def _describe_failed_deployment(service: dict[str, Any]) -> str:
 @owner_option
 @output.json_option(lambda status: _print_service(status))
 @connect.connection_options
-def show(name: str, owner: str | None) -> Any:
+def show(name: str, owner: str | None) -> ServiceDocument:
     """Show a service's state, its current activity, and the nodes that run its instances."""
     return connect.agents().get_service(name, owner=owner).json()
 
 
-_print_instances = output.table(
-    TASK=lambda each: f"{each['job']}.{each['index']}",
-    NODE="node",
-    VERSION="version",
-    STATE="state",
-    READY=lambda each: "yes" if each["ready"] else "no",
-    ADDRESS=lambda each: next(iter(each["addresses"]), ""),
-    **{"": "reason"},
+_print_instances = output.Table[InstanceDocument](
+    TASK=lambda instance: f"{instance['job']}.{instance['index']}",
+    NODE=lambda instance: instance["node"],
+    VERSION=lambda instance: instance["version"],
+    STATE=lambda instance: instance["state"],
+    READY=lambda instance: "yes" if instance["ready"] else "no",
+    ADDRESS=lambda instance: next(iter(instance["addresses"]), ""),
+    **{"": lambda instance: instance["reason"]},
 )
 
 
-def _print_service(status: dict[str, Any]) -> None:
+def _print_service(status: ServiceDocument) -> None:
     print(printable(summary(status)))
     if status.get("address"):
         print(f"address: {status['address']} (reachable only from the cluster's containers and nodes)")
@@ -397,7 +398,9 @@ class ScaleCommand(click.Command):
 def scale(name: str, replicas: int, shared_volumes: bool, detach: bool, as_json: bool, owner: str | None) -> None:
     """Set the number of instances of a service. The remaining instances are not restarted."""
     agents = connect.agents()
-    status = agents.scale_service(name, replicas, owner=owner, shared=1 if shared_volumes else None).json()
+    status = agents.scale_service(
+        name, {"replicas": replicas}, owner=owner, shared=1 if shared_volumes else None
+    ).json()
     output.print_warnings(status)
     wait_for_service(status, owner, detach=detach, as_json=as_json)
 
@@ -463,7 +466,9 @@ def rollback(
 ) -> None:
     """Roll a service back to its previous version, with the same rolling update as for a new version."""
     agents = connect.agents()
-    status = agents.roll_back_service(name, version or 0, owner=owner, shared=1 if shared_volumes else None).json()
+    status = agents.roll_back_service(
+        name, {"version": version or 0}, owner=owner, shared=1 if shared_volumes else None
+    ).json()
     output.print_warnings(status)
     wait_for_service(status, owner, detach=detach, as_json=as_json)
 

@@ -7,11 +7,12 @@ import re
 import shlex
 import sys
 import time
+from collections.abc import Mapping
 from typing import Any
-from urllib.parse import quote
 
 import click
 
+from fofoca.documents import SettingDocument
 from fofoca.transport.agents import Agents
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.timestamps import parse_timestamp
@@ -95,19 +96,21 @@ def settings() -> None:
 @settings.command("show", short_help="Show settings.")
 @click.argument("name", type=SETTING, required=False, metavar="[KIND[/NAME]]")
 @output.json_option(
-    output.table(SETTING=lambda each: f"{each['kind']}/{each['name']}", FIELDS=lambda each: format_fields(each))
+    output.Table[SettingDocument](
+        SETTING=lambda setting: f"{setting['kind']}/{setting['name']}", FIELDS=lambda setting: format_fields(setting)
+    )
 )
 @connect.connection_options
-def show_settings(name: str | None) -> Any:
+def show_settings(name: str | None) -> list[SettingDocument]:
     """Show all settings of the cluster, those of one kind, or one setting."""
-    known = connect.agents().get("/v1/settings").json()
+    known = connect.agents().list_settings().json()
     selected = [each for each in known if name in (None, each["kind"], f"{each['kind']}/{each['name']}")]
     if name is not None and not selected:
         raise CommandError(f"There is no setting {name!r}. Run `fofoca settings ls` to list the settings.")
     return selected
 
 
-def format_fields(setting: dict[str, Any]) -> str:
+def format_fields(setting: Mapping[str, object]) -> str:
     return " ".join(_format_field(*each) for each in _fields_of(setting).items() if _has_effect(*each))
 
 
@@ -121,14 +124,15 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
 
     Write amounts in the usual notation: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
     """
-    path, values = f"/v1/settings/{_path(name)}", dict(_parse_field(each) for each in fields)
+    key = _kind_and_name(name)
+    values = dict(_parse_field(each) for each in fields)
     if name.startswith("partition/") and values.get("qos"):  # Other kinds have a list.
         values["qos"] = ",".join(values["qos"])
     agents = connect.agents()
     if not replace:
-        agents.patch(path, values)
+        agents.update_setting(*key, values)
         return
-    agents.put(path, {field: value for field, value in values.items() if value is not None})
+    agents.put_setting(*key, {field: value for field, value in values.items() if value is not None})
 
 
 @settings.command("load", short_help="Apply the settings in a JSON file.")
@@ -151,7 +155,7 @@ def load_settings(file: Any) -> None:
         settings_writer.checked(kind, name, fields)
     agents = connect.agents()
     for kind, name in settings_writer.in_order(named):
-        agents.put(f"/v1/settings/{_path(f'{kind}/{name}')}", named[kind, name])
+        agents.put_setting(*_kind_and_name(f"{kind}/{name}"), named[kind, name])
 
 
 @settings.command("remove", short_help="Remove a setting.")
@@ -159,7 +163,7 @@ def load_settings(file: Any) -> None:
 @connect.connection_options
 def remove_setting(name: str) -> None:
     """Remove a setting. Jobs that were already accepted are not affected."""
-    connect.agents().delete(f"/v1/settings/{_path(name)}")
+    connect.agents().remove_setting(*_kind_and_name(name))
 
 
 @click.command()
@@ -199,7 +203,7 @@ def reserve(
         "end_unix_s": start_unix_s + parse_duration(duration, "for"),
     }
     agents = connect.agents()
-    agents.put(f"/v1/settings/reservation/{name}", body)
+    agents.put_setting("reservation", name, body)
     begins, ends = format_time(start_unix_s), format_time(body["end_unix_s"])
     print(f"{name}: {', '.join(body['nodes'])} reserved for {', '.join((*users, *accounts))} from {begins} to {ends}")
     if start_unix_s <= time.time():
@@ -215,13 +219,14 @@ def _warn_about_running_tasks(agents: Agents, nodes: list[str]) -> None:
             print(f"fofoca: {run}. {advice}", file=sys.stderr)
 
 
-def _path(name: str) -> str:
+def _kind_and_name(name: str) -> tuple[str, str]:
     if name.count("/") != 1:
         raise CommandError(f"{name!r} is not valid. Use KIND/NAME, such as licence/matlab.")
-    return quote(name, safe="/*:")
+    kind, _, short_name = name.partition("/")
+    return kind, short_name
 
 
-def _fields_of(setting: dict[str, Any]) -> dict[str, Any]:
+def _fields_of(setting: Mapping[str, object]) -> dict[str, Any]:
     return {field: value for field, value in setting.items() if field not in ("kind", "name")}
 
 

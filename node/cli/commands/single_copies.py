@@ -19,7 +19,7 @@ def fetch(agents: Agents) -> list[Any] | None:
     An agent cannot list them while it is starting.
     """
     try:
-        return list(agents.get("/v1/cluster/single-copies").json())
+        return list(agents.list_cluster_single_copies().json())
     except ApiProblem:
         return None
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from typing import TYPE_CHECKING
 
 import click
 
+from fofoca.documents import SiteDocument
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.names import SITE
@@ -42,7 +42,7 @@ def site() -> None:
 @connect.connection_options
 def list_sites(owner: str | None, as_json: bool) -> None:
     """List your sites. Operators see the sites of all users."""
-    response = connect.agents().get("/v1/sites", owner=owner)
+    response = connect.agents().list_sites(owner=owner)
     if as_json:
         output.print_json(response.json())
     else:
@@ -57,12 +57,12 @@ def list_sites(owner: str | None, as_json: bool) -> None:
 @click.argument("key", type=SITE, metavar=KEY)
 @output.json_option(lambda status: _print_site(status))
 @connect.connection_options
-def show_site(key: str) -> Any:
+def show_site(key: str) -> SiteDocument:
     """Show a site's address, or the reason why it is not serving requests."""
-    return connect.agents().get(_path(key)).json()
+    return connect.agents().get_site(key).json()
 
 
-def _print_site(status: dict[str, Any]) -> None:
+def _print_site(status: SiteDocument) -> None:
     texts = {name: ", ".join(value) if isinstance(value, list) else value for name, value in status.items()}
     shown = {name: text for name, text in texts.items() if text not in ("", None, 0.0) or name == "open"}
     for name, text in shown.items():
@@ -78,7 +78,7 @@ def wake(keys: tuple[str, ...], wait_s: float) -> None:
     """Start or thaw sites, and print their addresses."""
     agents = connect.agents()
     for key in keys:
-        status = agents.post(f"{_path(key)}/wake", {}, wait_s=f"{wait_s:g}").json()
+        status = agents.wake_site(key, wait_s=f"{wait_s:g}").json()
         if status["phase"] != "awake":
             reason = f": {status['reason']}" if status["reason"] else ""
             raise CommandError(f"Site {key} is {status['phase']}{reason.rstrip('.')}.", TASK_FAILED)
@@ -92,7 +92,7 @@ def sleep(keys: tuple[str, ...]) -> None:
     """Stop the containers of sites now. The next request starts them again."""
     agents = connect.agents()
     for key in keys:
-        agents.post(f"{_path(key)}/sleep", {})
+        agents.sleep_site(key)
 
 
 @site.command("restart", short_help="Replace site containers, a few at a time.")
@@ -112,14 +112,14 @@ def restart(keys: tuple[str, ...], application: str | None, owner: str | None, a
     if bool(keys) == bool(application):
         raise CommandError("Specify either site keys or --application.")
     agents = connect.agents()
-    sites = agents.get("/v1/sites", owner=owner).json()
+    sites = agents.list_sites(owner=owner).json()
     if unknown := sorted(set(keys) - {each["key"] for each in sites}):
         raise CommandError(f"Site {unknown[0]} not found. Run `fofoca site ls` to list the sites.")
     chosen = [each for each in sites if each["key"] in keys or each["application"].partition(";")[0] == application]
     for start in range(0, len(chosen), at_once):
         batch = chosen[start : start + at_once]
         for each in batch:
-            agents.post(f"{_path(each['key'])}/restart", {})
+            agents.restart_site(each["key"])
         for each in batch:
             if reason := _wait_for_restart(agents, each):
                 remaining = len(chosen) - start - at_once
@@ -131,7 +131,7 @@ def restart(keys: tuple[str, ...], application: str | None, owner: str | None, a
             print(each["key"])
 
 
-def _wait_for_restart(agents: Agents, before: dict[str, Any]) -> str:
+def _wait_for_restart(agents: Agents, before: SiteDocument) -> str:
     """Wait until the site's container has been replaced or stopped.
 
     Return "" on success, or the reason for the failure.
@@ -140,7 +140,7 @@ def _wait_for_restart(agents: Agents, before: dict[str, Any]) -> str:
     while before["job"] is not None:
         if time.monotonic() > deadline_s:
             return f"no new container started within {RESTART_S:.0f} s"
-        current = agents.get(_path(before["key"])).json()
+        current = agents.get_site(before["key"]).json()
         if current["job"] != before["job"]:
             return ""
         if current.get("update_failed"):
@@ -156,26 +156,22 @@ def remove(keys: tuple[str, ...]) -> None:
     """Stop the containers of sites and remove the sites. A site is created again if a reverse proxy requests it."""
     agents = connect.agents()
     for key in keys:
-        agents.delete(_path(key))
+        agents.remove_site(key)
 
 
-def _path(key: str) -> str:
-    return f"/v1/sites/{quote(key, safe=':')}"
-
-
-def _application(site: dict[str, Any]) -> str:
+def _application(site: SiteDocument) -> str:
     next_application = site.get("next_application")
     return f"{site['application']} (next: {next_application})" if next_application else str(site["application"])
 
 
-_print_sites = output.table(
-    SITE="key",
-    OWNER="owner",
-    PHASE="phase",
+_print_sites = output.Table[SiteDocument](
+    SITE=lambda site: site["key"],
+    OWNER=lambda site: site["owner"],
+    PHASE=lambda site: site["phase"],
     APPLICATION=_application,
-    NODE="node",
-    ADDRESS=lambda each: f"{each['address']}:{each['port']}" if each["address"] else "",
-    OPEN="open",
-    IDLE=lambda each: output.duration(each["idle_for_s"]),
-    HOSTS=lambda each: ", ".join(each["hosts"]),
+    NODE=lambda site: site["node"],
+    ADDRESS=lambda site: f"{site['address']}:{site['port']}" if site["address"] else "",
+    OPEN=lambda site: site["open"],
+    IDLE=lambda site: output.duration(site["idle_for_s"]),
+    HOSTS=lambda site: ", ".join(site["hosts"]),
 )

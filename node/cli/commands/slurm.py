@@ -63,14 +63,14 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     from node.slurm.associations import AccountTree
 
     agents = connect.agents()
-    tree = AccountTree(agents.get("/v1/settings").json())
+    tree = AccountTree(agents.list_settings().json())
     settings, skipped = site_settings(conf, dump, qos, tree)
     changes = list(settings_writer.changes(settings, tree.settings))
     for each in skipped:
         print(printable(f"not imported: {each}"), file=sys.stderr)
     for key, fields in changes:
         if not plan:
-            settings_writer.write(agents.put, key, fields)
+            agents.put_setting(*key, fields)
         reopened = " (it was closed)" * (fields.get("open") is True and tree.fields(*key).get("open") is False)
         verb = "change" if tree.has(*key) else "create"
         print(printable(f"{verb} {'/'.join(key)} {format_fields(fields)}{reopened}"))

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from fofoca.documents import ForecastDocument
 from node.cli import job_body, output
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.options import job
@@ -94,7 +95,7 @@ def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, A
     output.print_json(accepted["jobs"]) if as_json else print(*accepted["jobs"].values(), sep="\n")
 
 
-def forecast_text(forecast: dict[str, Any]) -> str:
+def forecast_text(forecast: ForecastDocument) -> str:
     """Describe where and when a job would start. The conclusion is on the first line, and the causes follow it."""
     if forecast["places"]:
         return "would start now on " + ", ".join(f"{node} ({count})" for node, count in forecast["places"].items())

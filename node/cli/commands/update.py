@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from fofoca.documents import TasksChangedDocument
 from node.base.errors import InvalidValue
 from node.cli import job_body, output
 from node.cli.arguments import JOB_TASKS, JobTasks
@@ -24,7 +25,7 @@ from scheduler.model.ranges import size
 @click.option("--no-health", is_flag=True, help="Remove the health check.")
 @output.json_option(lambda response: _print_changed(response))
 @connect.connection_options
-def update(job: JobTasks, **options: Any) -> Any:
+def update(job: JobTasks, **options: Any) -> TasksChangedDocument:
     """Change the limits of a pending or running job without restarting it.
 
     Settings that you omit keep their values. The change applies to all current and future tasks, or only to the
@@ -53,7 +54,7 @@ def update(job: JobTasks, **options: Any) -> Any:
         return connect.agents().update_job(selector, body, task=single_task).json()
 
 
-def _print_changed(response: dict[str, Any]) -> None:
+def _print_changed(response: TasksChangedDocument) -> None:
     count = response["tasks"]
     output.print_warnings(response)
     print(f"{response['id']}: updated" + (f", {count} running task{'s' * (count != 1)}" if count else ""))

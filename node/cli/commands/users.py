@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Mapping
-from typing import Any
-from urllib.parse import quote
+from typing import Literal
 
 import click
 
+from fofoca.documents import UserStatusDocument, WorkloadsDocument
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
@@ -24,48 +23,46 @@ def user() -> None:
     """
 
 
-def describe_workloads(workloads: Mapping[str, Any]) -> list[str]:
+def describe_workloads(workloads: WorkloadsDocument) -> list[str]:
     """Return one indented line for each kind of workload that a user has."""
     lines = []
     for kind in ("schedules", "services", "sites", "jobs"):
         if names := workloads.get(kind):
-            more = " and more" if workloads.get(f"more_{kind}") else ""
+            more = " and more" if kind == "jobs" and workloads.get("more_jobs") else ""
             lines.append(printable(f"  {kind}: {', '.join(map(str, names))}{more}"))
     return lines
 
 
-def _since(document: Mapping[str, Any]) -> str:
+def _since(document: UserStatusDocument) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(document["suspended_unix_s"]))
 
 
-def _print_user(document: Mapping[str, Any]) -> None:
+def _print_user(document: UserStatusDocument) -> None:
     state = f"suspended by {document['suspended_by']} since {_since(document)}" if document["suspended"] else "active"
     print(f"user {document['name']} is {state}")
     print("\n".join(describe_workloads(document["workloads"])) or "  no schedules, services, sites or unfinished jobs")
-
-
-def _path(name: str) -> str:
-    return f"/v1/users/{quote(name, safe='')}"
 
 
 @user.command("show", short_help="Show a user's state and workloads.")
 @click.argument("name")
 @output.json_option(_print_user)
 @connect.connection_options
-def show(name: str) -> Any:
+def show(name: str) -> UserStatusDocument:
     """Show whether a user is suspended, and list the user's schedules, services, sites and unfinished jobs."""
-    answer = connect.agents().get(_path(name))
+    answer = connect.agents().get_user(name)
     if answer.missing:
         print(f"fofoca: {answer.missing} did not respond, so the list may be incomplete", file=sys.stderr)
     return answer.json()
 
 
 @user.command("suspended", short_help="List the suspended users.")
-@output.json_option(output.table(USER="name", BY="suspended_by", SINCE=_since))
+@output.json_option(
+    output.Table[UserStatusDocument](USER=lambda user: user["name"], BY=lambda user: user["suspended_by"], SINCE=_since)
+)
 @connect.connection_options
-def list_suspended() -> Any:
+def list_suspended() -> list[UserStatusDocument]:
     """List the suspended users."""
-    return connect.agents().get("/v1/suspensions").json()
+    return connect.agents().list_suspensions().json()
 
 
 @user.command("suspend", short_help="Lock a user out and stop their workloads.")
@@ -95,8 +92,8 @@ def resume(name: str, as_json: bool) -> None:
     _change(name, "resume", as_json=as_json)
 
 
-def _change(name: str, action: str, *, as_json: bool) -> Any:
-    answer = connect.agents().post(f"{_path(name)}/{action}", {})
+def _change(name: str, action: Literal["suspend", "resume"], *, as_json: bool) -> UserStatusDocument:
+    answer = connect.agents().control_user(name, action)
     (output.print_json if as_json else _print_user)(answer.json())
     if answer.missing:
         raise CommandError(

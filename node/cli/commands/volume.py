@@ -7,10 +7,10 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 
+from fofoca.documents import VolumeDocument
 from node.cli import output, volume_transfer
 from node.cli.archive_input import read_archive
 from node.cli.commands import volume_backup
@@ -39,9 +39,10 @@ volume.add_command(volume_backup.backup)
 volume.add_command(volume_backup.restore)
 
 
-def _note(listed: dict[str, Any]) -> str:
-    if listed.get("backup_unix_s") and volumes.is_unavailable(listed):
-        age = output.age(listed["backup_unix_s"])
+def _note(listed: VolumeDocument) -> str:
+    backup_unix_s = listed.get("backup_unix_s")
+    if backup_unix_s and volumes.is_unavailable(listed):
+        age = output.age(backup_unix_s)
         return f"unavailable on {listed['node']}; `fofoca volume restore {listed['name']}` restores data {age} old"
     if listed.get("missing"):
         return f"missing on {listed['node']}; restore it, or run `fofoca volume rm --lost {listed['name']}`"
@@ -55,14 +56,18 @@ def _note(listed: dict[str, Any]) -> str:
 @volume.command("ls", short_help="List your volumes.")
 @click.option("--owner", metavar="NAME", help="List only this user's volumes.")
 @connect.connection_options
-@output.json_option(output.table(
-    VOLUME="name", OWNER="owner", NODE="node",
-    SIZE=lambda each: "" if each["size_bytes"] is None else output.size(each["size_bytes"]),
-    USED_BY=lambda each: " ".join(each["used_by"]),
-    ID=lambda each: each.get("id", ""),
-    NOTE=_note,
-))  # fmt: skip
-def list_volumes(owner: str | None) -> Any:
+@output.json_option(
+    output.Table[VolumeDocument](
+        VOLUME=lambda volume: volume["name"],
+        OWNER=lambda volume: volume["owner"],
+        NODE=lambda volume: volume["node"],
+        SIZE=lambda volume: "" if volume["size_bytes"] is None else output.size(volume["size_bytes"]),
+        USED_BY=lambda volume: " ".join(volume["used_by"]),
+        ID=lambda volume: volume.get("id", ""),
+        NOTE=_note,
+    )
+)
+def list_volumes(owner: str | None) -> list[VolumeDocument]:
     """List your volumes and the node that stores each one. Operators see the volumes of all users."""
     agents = connect.agents()
     listed = agents.list_volumes(owner=owner).json()
@@ -246,7 +251,7 @@ def copy_into_volume(name: str, source: Path, node: str, *, is_new: bool) -> Non
 def wait_for_stopping_tasks(name: str, owner: str | None) -> str:
     """Wait until no task that uses a volume is shutting down. Then describe the remaining tasks, if any."""
     listed = evaluate(volumes.await_release(name, owner))
-    return volumes.describe_tasks(listed, listed.get("used_by", []))
+    return volumes.describe_tasks(listed, listed.get("used_by", [])) if listed else ""
 
 
 def caller() -> str:
@@ -259,7 +264,7 @@ def volume_nodes(owner: str | None = None) -> dict[str, str]:
     return {name: each["node"] for name, each in volumes_by_name(owner).items()}
 
 
-def volumes_by_name(owner: str | None) -> dict[str, dict[str, Any]]:
+def volumes_by_name(owner: str | None) -> dict[str, VolumeDocument]:
     """Return the volumes that a user has. The default user is the caller."""
     return evaluate(volumes.volumes_of(owner))
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Any
 
 import click
 
-from fofoca.api import quoted
+from fofoca.documents import BackupDocument, BackupPolicyBody, BackupPolicyDocument, VolumeRestoreBody
 from fofoca.quantities import parse_duration
+from fofoca.routes import API
 from fofoca.timestamps import parse_since
 from node.base.notation.client_parsers import adapted
 from node.cli import output
@@ -18,29 +18,28 @@ from node.cli.names import NODE
 from node.cli.operating import evaluate, operate
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.operations.program import API
 from node.operations.volumes import run_transfer
 from scheduler.model.formatting import format_duration
 
 OWNER = click.option("--owner", metavar="NAME", help="Owner of the volume (operators only).")
 _OPTIONS = {"every_s": "--every", "keep": "--keep", "before": "--before", "auto_restore_s": "--auto-restore"}
-_print_backups = output.table(
-    BACKUP="id",
-    TIME=lambda each: time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(int(each["unix_s"]) + 1)),
-    AGE=lambda each: output.age(each["unix_s"]),
-    PAUSE=lambda each: f"{each['pause_s']:.2f}s",
+_print_backups = output.Table[BackupDocument](
+    BACKUP=lambda backup: backup["id"],
+    TIME=lambda backup: time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(int(backup["unix_s"]) + 1)),
+    AGE=lambda backup: output.age(backup["unix_s"]),
+    PAUSE=lambda backup: f"{backup['pause_s']:.2f}s",
 )  # The time is rounded up, so that `--at` with the printed time selects this backup.
-_print_policies = output.table(
-    VOLUME="name", OWNER="owner", STATE="state",
-    EVERY=lambda each: format_duration(each["every_s"]) if each["every_s"] else "on request", KEEP="keep",
-    LATEST=lambda each: each["latest"] and output.age(each["latest"]["unix_s"]),
-    PAUSE=lambda each: each["latest"] and f"{each['latest']['pause_s']:.2f}s",
-    REPOSITORY="repository", NOTE="note",
-)  # fmt: skip
-
-
-def _path(name: str) -> str:
-    return f"/v1/volumes/{quoted(name)}/backups"
+_print_policies = output.Table[BackupPolicyDocument](
+    VOLUME=lambda policy: policy["name"],
+    OWNER=lambda policy: policy["owner"],
+    STATE=lambda policy: policy["state"],
+    EVERY=lambda policy: format_duration(policy["every_s"]) if policy["every_s"] else "on request",
+    KEEP=lambda policy: policy["keep"],
+    LATEST=lambda policy: policy["latest"] and output.age(policy["latest"]["unix_s"]),
+    PAUSE=lambda policy: policy["latest"] and f"{policy['latest']['pause_s']:.2f}s",
+    REPOSITORY=lambda policy: policy["repository"],
+    NOTE=lambda policy: policy["note"],
+)
 
 
 def _seconds(text: str | None, option: str) -> float | None:
@@ -66,11 +65,16 @@ def backup() -> None:
 @output.json_option(lambda policy: _print_policies([policy]))
 def set_(
     name: str, every: str | None, keep: str | None, before: str | None, auto_restore: str | None, owner: str | None
-) -> Any:
+) -> BackupPolicyDocument:
     """Schedule the backups of a volume, or change the given options. The first backup starts at once."""
-    times = {"every_s": _seconds(every, "--every"), "auto_restore_s": _seconds(auto_restore, "--auto-restore")}
+    body: BackupPolicyBody = {
+        "keep": keep,
+        "before": before,
+        "every_s": _seconds(every, "--every"),
+        "auto_restore_s": _seconds(auto_restore, "--auto-restore"),
+    }
     with errors_named(_OPTIONS):
-        policy = connect.agents().patch(_path(name), {"keep": keep, "before": before, **times}, owner=owner).json()
+        policy = connect.agents().update_volume_backups(name, body, owner=owner).json()
     if keep and "h" not in keep:
         advice = f"To retain the recent backups too, use --keep 24h,{keep}."
         click.echo(f"fofoca: warning: Each backup now deletes the earlier ones of the same day. {advice}", err=True)
@@ -84,8 +88,13 @@ def set_(
 @connect.connection_options
 def list_(name: str | None, owner: str | None, as_json: bool) -> None:
     """List the backups of the volume NAME. Without NAME, list the state of each volume that has backups."""
-    listed = connect.agents().get(_path(name) if name else "/v1/volume-backups", owner=owner).json()
-    (output.print_json if as_json else _print_backups if name else _print_policies)(listed)
+    agents = connect.agents()
+    if name:
+        backups = agents.list_volume_backups(name, owner=owner).json()
+        (output.print_json if as_json else _print_backups)(backups)
+    else:
+        policies = agents.list_backup_policies(owner=owner).json()
+        (output.print_json if as_json else _print_policies)(policies)
 
 
 @backup.command("create", short_help="Back up a volume now.")
@@ -93,10 +102,10 @@ def list_(name: str | None, owner: str | None, as_json: bool) -> None:
 @OWNER
 @connect.connection_options
 @output.json_option(lambda created: _print_backups([created]))
-def create(name: str, owner: str | None) -> Any:
+def create(name: str, owner: str | None) -> BackupDocument:
     """Back up a volume now, and wait for the result. Run `fofoca volume backup set` first."""
     evaluate(run_transfer(name, owner, {"kind": "backup"}, {}))
-    return connect.agents().get(_path(name), owner=owner).json()[-1]
+    return connect.agents().list_volume_backups(name, owner=owner).json()[-1]
 
 
 @backup.command("rm", short_help="Delete all backups of a volume.")
@@ -111,7 +120,7 @@ def remove(name: str, force: bool, owner: str | None) -> None:
             f"This would delete all backups of {name}. Add --force to confirm. To only stop the schedule, run "
             f"`fofoca volume backup set {name} --every never`."
         )
-    policy = connect.agents().delete(_path(name), owner=owner).json()
+    policy = connect.agents().remove_volume_backups(name, owner=owner).json()
     if "://" in policy["repository"]:
         print(f"The backups are now unreadable. Delete the files at {policy['repository']}/{policy['repository_id']}.")
 
@@ -124,10 +133,13 @@ def storage(url: str) -> None:
 
     The bucket's keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Existing repositories do not move.
     """
-    keys = {each: os.environ.get(f"AWS_{each.upper()}", "") for each in ("access_key_id", "secret_access_key")}
-    if url != "nodes" and not all(keys.values()):
+    key_id = os.environ.get("AWS_ACCESS_KEY_ID", "")
+    secret_key = os.environ.get("AWS_SECRET_ACCESS_KEY", "")
+    if url != "nodes" and not (key_id and secret_key):
         raise CommandError("The bucket's keys are missing. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
-    connect.agents().put("/v1/backup-storage", {} if url == "nodes" else {"s3_url": url, **keys})
+    connect.agents().put_backup_storage(
+        {} if url == "nodes" else {"s3_url": url, "access_key_id": key_id, "secret_access_key": secret_key}
+    )
 
 
 @click.command("restore", short_help="Restore volumes from their backups.")
@@ -145,5 +157,5 @@ def restore(names: tuple[str, ...], lost_host: str, at: str | None, node: str, o
     if bool(names) == bool(lost_host):
         raise click.UsageError("Specify either the names of volumes or --lost-host.")
     at_unix_s = None if at is None else adapted(parse_since)(at, time.time(), "--at")
-    body = {"volumes": names, "lost_host": lost_host, "at_unix_s": at_unix_s, "node": node}
-    operate(API.post("/v1/volume-restores", body, owner=owner))
+    body: VolumeRestoreBody = {"volumes": names, "lost_host": lost_host, "at_unix_s": at_unix_s, "node": node}
+    operate(API.post_volume_restores(body, owner=owner))

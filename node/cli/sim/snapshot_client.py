@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import time
 from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 from node.base.errors import ApiProblem, ClientError
 from node.command_support import connect
@@ -33,7 +32,7 @@ def fetch_snapshot() -> Live:
         after: int | None = 0
         try:
             while after is not None and len(pages) < PAGES_MAX:
-                response = agents.get(f"/v1/nodes/{quote(name, safe='')}/snapshot", after=after)
+                response = agents.get_node_snapshot(name, after=after)
                 pages.append(decode_page(response.body))
                 after = pages[-1].next
         except ApiProblem as error:

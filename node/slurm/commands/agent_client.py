@@ -14,9 +14,11 @@ from _socket import AF_UNIX, SOCK_STREAM, socket  # importing `socket` takes lon
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from time import monotonic, sleep, time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from fofoca.api import Api, target
+from fofoca.api import JobSelector, QueryValue, Request, target
+from fofoca.documents import JobDocument, TaskDocument
+from fofoca.routes import API, DocumentApi
 from fofoca.transport.http_connection import BadResponse, Connection
 from fofoca.transport.json_body import encode_body
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError
@@ -24,6 +26,7 @@ from node.command_support.task_pages import TASKS_PER_PAGE, tasks_from
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import ApiResponse as HttpAnswer
+    from node.slurm.jobs import ListedJob
 
 Result = TypeVar("Result")
 USERS_SOCKET = "/run/fofoca/api.sock"
@@ -43,10 +46,10 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 def current_user() -> str:
     """Return the caller's user name in the cluster. With a token, it can differ from the local account's name."""
-    return str(AgentClient().get("/v1/version")["user"])
+    return str(AgentClient().get_identity()["user"])
 
 
-def unknown_users(names: Iterable[str], jobs: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+def unknown_users(names: Iterable[str], jobs: Iterable[ListedJob]) -> Iterator[str]:
     """Yield the names that are neither a local account nor the owner of one of `jobs`."""
     import pwd
 
@@ -92,7 +95,7 @@ def _warn(text: str) -> None:
     print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
 
 
-class AgentClient(Api[Any]):
+class AgentClient(DocumentApi):
     def __init__(self) -> None:
         self._choose_socket()
         self.missing = ""
@@ -116,7 +119,7 @@ class AgentClient(Api[Any]):
 
         return connect.lab_runtime()
 
-    def jobs(self, **query: object) -> list[dict[str, Any]]:
+    def jobs(self, **query: QueryValue) -> list[ListedJob]:
         """Return jobs with all their tasks in `listed`, fetching further pages where necessary.
 
         Slurm's clients assume that an unlisted job has finished, so this requests either a complete list or an error.
@@ -126,8 +129,7 @@ class AgentClient(Api[Any]):
         if missing:
             _warn(missing_jobs_warning(missing))
         if any(job["asked"].get("whole_node") for job in listed):
-            sizes = self._node_sizes()
-            listed = [{**job, **sizes} if job["asked"].get("whole_node") else job for job in listed]
+            self._add_node_sizes(listed)
         failed: set[str] = set()  # each of them has already cost all retries
         for job in (each for each in listed if len(each["listed"]) >= TASKS_PER_PAGE):
             try:
@@ -142,18 +144,21 @@ class AgentClient(Api[Any]):
         self.missing = ",".join(sorted({*filter(None, missing.split(",")), *failed}))
         return listed
 
-    def _further_tasks(self, job: Mapping[str, Any], final_states: Iterable[str]) -> list[dict[str, Any]]:
+    def _further_tasks(self, job: ListedJob, final_states: Iterable[str]) -> list[TaskDocument]:
         """Return the tasks after a job's first page that have had an attempt, and are unfinished or in these states."""
         last, states = job["listed"][-1]["index"], (*UNFINISHED, *final_states)
         others = tasks_from(TASKS_PER_PAGE, partial(self._job_from, job["id"]))
         return [task for task in others if task["index"] > last and task["attempt"] and task["state"] in states]
 
-    def _list_whole(self, query: Mapping[str, object]) -> list[dict[str, Any]]:
+    def _list_whole(self, query: Mapping[str, QueryValue]) -> list[ListedJob]:
         """Return the jobs that match a query. A long list of `ids` takes several requests."""
         ids = list(dict.fromkeys(str(query.get("ids", "")).split(",")))
         if len(ids) <= IDS_PER_REQUEST:
-            return list(self.list_jobs(**{"whole": 1, **query, **({"ids": ",".join(ids)} if "ids" in query else {})}))
-        jobs: dict[int, dict[str, Any]] = {}
+            whole: dict[str, QueryValue] = {"whole": 1, **query}
+            if "ids" in query:
+                whole["ids"] = ",".join(ids)
+            return cast("list[ListedJob]", list(self.list_jobs(**whole)))
+        jobs: dict[int, ListedJob] = {}
         missing: set[str] = set()
         for start in range(0, len(ids), IDS_PER_REQUEST):
             part = self._list_whole({**query, "ids": ",".join(ids[start : start + IDS_PER_REQUEST])})
@@ -162,38 +167,42 @@ class AgentClient(Api[Any]):
         self.missing = ",".join(sorted(missing))
         return sorted(jobs.values(), key=lambda job: (job["submitted_unix_s"], job["id"]))
 
-    def add_expected_starts(self, jobs: Iterable[dict[str, Any]]) -> None:
+    def add_expected_starts(self, jobs: Iterable[ListedJob]) -> None:
         """Add the queue leader's estimated start times to pending jobs, where available."""
         if not (waiting := {job["id"]: job for job in jobs if job["waits_for"]}):
             return
         try:
-            queue = self.get_once("/v1/queue")
+            queue = self.get_once(API.get_queue())
         except (ApiProblem, AgentUnreachable):  # the estimates are optional
             return
         for row in queue["jobs"]:
             if row["job"] in waiting and row["start_in_s"] is not None:
                 waiting[row["job"]]["expected_start_unix_s"] = time() + row["start_in_s"]
 
-    def _node_sizes(self) -> dict[str, Any]:
-        """Return the job fields with each node's cores, memory and GPUs, which are what an exclusive job receives."""
-        offered = {node["name"]: node["allocatable"] for node in self.list_nodes()}
-        return {
-            "node_sizes": {node: (each["cpu_milli"] // 1000, each["memory_bytes"]) for node, each in offered.items()},
-            "node_gpus": {
-                node: {name: count for name, count in each.get("extra", {}).items() if name.partition("/")[0] == "gpu"}
-                for node, each in offered.items()
-            },
-        }
+    def _add_node_sizes(self, jobs: Iterable[ListedJob]) -> None:
+        """Add each node's cores, memory and GPUs to the exclusive jobs, which receive all of them."""
+        sizes = {}
+        gpus = {}
+        for node in self.list_nodes():
+            offered = node["allocatable"]
+            extra = offered.get("extra", {})
+            sizes[node["name"]] = (offered["cpu_milli"] // 1000, offered["memory_bytes"])
+            gpus[node["name"]] = {name: count for name, count in extra.items() if name.partition("/")[0] == "gpu"}
+        for job in jobs:
+            if job["asked"].get("whole_node"):
+                job["node_sizes"] = sizes
+                job["node_gpus"] = gpus
 
-    def _job_from(self, job: int, first: int) -> Any:
+    def _job_from(self, job: int, first: int) -> JobDocument:
         return self.get_job(job, first=first)
 
-    def get_once(self, path: str) -> Any:
+    def get_once(self, request: Request[Result]) -> Result:
         """Send a GET request without retries and return its JSON. Raises ApiProblem or AgentUnreachable."""
-        return json.loads(self._request_once("GET", path, None))
+        document: Result = json.loads(self._request_once("GET", request.target, None))
+        return document
 
-    def text(self, path: str) -> str:
-        return self._request_bytes("GET", path, None).decode("utf-8", "replace")
+    def script(self, job: JobSelector) -> str:
+        return self._request_bytes("GET", API.get_job_script(job).target, None).decode("utf-8", "replace")
 
     def request(self, method: str, path: str, body: Any = None) -> Any:
         """Send a request and return its JSON. Raises ApiProblem if it is rejected, or AgentUnreachable if there is no

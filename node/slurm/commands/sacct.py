@@ -6,11 +6,13 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from math import inf
-from typing import Any
 
+from fofoca.api import QueryValue
+from fofoca.documents import TaskStepsDocument
+from fofoca.routes import API
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import parse_job
 from node.base.notation.timestamps import parse_timestamp
@@ -28,7 +30,7 @@ from node.slurm.job_selection import (
     one_row_per_element,
     resolve_element_ids,
 )
-from node.slurm.jobs import JobRow, read_states
+from node.slurm.jobs import JobRow, ListedJob, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges
@@ -92,13 +94,13 @@ def _print_scripts(jobs: Iterable[int]) -> int:
     """Print the scripts of jobs (`-B`)."""
     for job in sorted(jobs):
         title = f"Batch Script for {job}"
-        print_file(f"{title}\n{'-' * 80}\n{AgentClient().text(f'/v1/jobs/{job}/script')}\n")
+        print_file(f"{title}\n{'-' * 80}\n{AgentClient().script(job)}\n")
     return 0
 
 
 def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
     wanted = [_parse_selector(word) for word in parsed.each("jobs")]
-    query: dict[str, object] = {"tasks": "all"}
+    query: dict[str, QueryValue] = {"tasks": "all"}
     if wanted:
         query["ids"] = ",".join(str(job) for job, _, _ in wanted)
     now_s = time.time()
@@ -170,13 +172,13 @@ def step_fetcher(agent: AgentClient) -> Steps:
     """Return a function that fetches a job's steps, for at most `STEP_QUERIES_MAX` jobs."""
     remaining = STEP_QUERIES_MAX
 
-    def steps_of(job: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+    def steps_of(job: ListedJob) -> Sequence[TaskStepsDocument]:
         nonlocal remaining
         if not remaining or not job["asked"].get("directory") or not job.get("started_unix_s"):
             return ()
         remaining -= 1
         try:
-            steps: Sequence[Mapping[str, Any]] = agent.get_once(f"/v1/jobs/{job['id']}/steps")
+            steps: Sequence[TaskStepsDocument] = agent.get_once(API.list_job_steps(job["id"]))
         except ApiProblem as problem:
             if problem.status != 404:
                 print(f"sacct: cannot fetch the steps of job {job['id']}: {problem}", file=sys.stderr)

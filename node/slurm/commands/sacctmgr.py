@@ -138,7 +138,7 @@ def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
         extras = {name for node in AgentClient().list_nodes() for name in node["allocatable"].get("extra", {})}
         names = (tres_name(each).partition("/") for each in ("cpu", "memory", "nodes", "billing", *sorted(extras)))
         return [{"type": type_, "name": name} for type_, _, name in names]
-    tree = AccountTree(AgentClient().get("/v1/settings"))
+    tree = AccountTree(AgentClient().list_settings())
     if kind == "qos":
         return [
             {**_values({"priority": 0, "usage_factor": 1.0} | tree.fields("qos", name)), "qos": name, "name": name}

@@ -9,7 +9,6 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
-from urllib.parse import quote
 
 from node.base.errors import ApiProblem, InvalidValue
 from node.slurm.associations import ROOT, AccountTree
@@ -99,7 +98,7 @@ def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
     if kind not in ("account", "user", "qos", "coordinator"):
         raise OptionError(f"error: Cannot change {kind} entries. Use account, user, coordinator or qos.")
     agent = AgentClient()
-    command = Command(verb, kind, words, AccountTree(agent.get("/v1/settings")))
+    command = Command(verb, kind, words, AccountTree(agent.list_settings()))
     if not command.names and not (command.accounts and verb != "add"):
         raise OptionError(f"error: Specify the name of the {kind} to {verb}.")
     try:
@@ -153,12 +152,11 @@ def _changed_fields(old: Fields, new: Fields) -> Fields:
 
 def _send(agent: AgentClient, each: Change, tree: AccountTree) -> bool:
     """Make a change, and return whether it was made."""
-    path = f"/v1/settings/{each.kind}/{quote(each.name, safe=':*')}"
     try:
         if each.fields is None:
-            agent.request("DELETE", path)
+            agent.remove_setting(each.kind, each.name)
         else:
-            agent.request("PATCH", path, _changed_fields(tree.fields(each.kind, each.name), each.fields))
+            agent.update_setting(each.kind, each.name, _changed_fields(tree.fields(each.kind, each.name), each.fields))
     except ApiProblem as problem:
         if not each.is_optional or problem.code not in ("not-permitted", "version-too-low", "invalid-value"):
             raise

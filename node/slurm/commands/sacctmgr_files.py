@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
 from node.base.errors import InvalidValue
@@ -37,7 +36,7 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
     if len(paths := [*filter(None, [path]), *plain]) != 1:
         raise OptionError("error: Specify one file, as in `sacctmgr load file=cluster.cfg`.")
     agent = AgentClient()
-    tree = AccountTree(agent.get("/v1/settings"))
+    tree = AccountTree(agent.list_settings())
     try:
         with open(paths[0], "rb") as file:
             if len(content := file.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
@@ -51,7 +50,7 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
     for each in skipped:
         print(f"sacctmgr: not imported: {each}", file=sys.stderr)
     for key, fields in changes:
-        settings_writer.write(partial(agent.request, "PUT"), key, fields)
+        agent.put_setting(*key, fields)
         if not quiet:
             print(f" {'Modify' if tree.has(*key) else 'Add'} {key[0]} {key[1]}")
     if not changes and not quiet:
@@ -66,7 +65,7 @@ def dump(words: Sequence[str]) -> int:
     path, plain = _arguments(words)
     name = plain[0] if plain else cluster_name()
     path = path or f"{name}.cfg"
-    tree = AccountTree(AgentClient().get("/v1/settings"))
+    tree = AccountTree(AgentClient().list_settings())
     lines = format_dump(name, tree)
     for each in omitted_from_dump(tree):
         print(f"sacctmgr: not in the dump: {each}", file=sys.stderr)

@@ -17,7 +17,7 @@ def event_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
     """Return one row for each period in which a node was unavailable."""
     rows: list[dict[str, str]] = []
     ongoing: dict[tuple[str, str], dict[str, str]] = {}
-    for event in agent.get("/v1/events", kind="node", limit=EVENTS_MAX):
+    for event in agent.list_events(kind="node", limit=EVENTS_MAX):
         node, when, kind = event.get("node", ""), format_timestamp(event["unix_s"]), event["kind"].partition(".")[2]
         if (state := _BEGINS.get(kind)) and (node, state) not in ongoing:
             row = {"cluster": cluster_name(), "nodename": node, "timestart": when, "timeend": "Unknown", "state": state}
@@ -28,7 +28,7 @@ def event_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
 
 
 def transaction_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
-    for event in agent.get("/v1/events", kind="setting", limit=EVENTS_MAX):
+    for event in agent.list_events(kind="setting", limit=EVENTS_MAX):
         name, _, info = event["text"].partition(" ")
         action = "Remove" if event["kind"] == "setting.removed" else "Modify"
         when = format_timestamp(event["unix_s"])

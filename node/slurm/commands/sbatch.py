@@ -149,7 +149,8 @@ def _submit(body: dict[str, Any], options: Mapping[str, str], may_wait_for_nodes
     from node.command_support import connect
     from node.command_support.waiting import wait_for
 
-    now = wait_for(connect.agents(), job, None, known=True) or {}
+    now = wait_for(connect.agents(), job, None, known=True)
+    assert now is not None  # There is no deadline.
     if now["state"] == "succeeded":
         return 0
     now = with_all_tasks(now, lambda first: agent.get_job(job, first=first))

@@ -7,8 +7,8 @@ import re
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any
 
+from fofoca.documents import SignalBody
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.slurm.commands.agent_client import AgentClient, current_user, unknown_users
@@ -118,8 +118,10 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges =
     selector = str(job) + (f".{format_ranges(tasks)}" if tasks else "")
     try:
         if name and name.upper().removeprefix("SIG") not in ("KILL", "9"):
-            whom = "all" if "full" in parsed else "script" if "batch" in parsed else "steps"
-            body: dict[str, Any] = {"signal": name, "whom": whom}
+            body: SignalBody = {
+                "signal": name,
+                "whom": "all" if "full" in parsed else "script" if "batch" in parsed else "steps",
+            }
             _signal(agent, job, selector, body)
         else:
             agent.cancel_job(selector)
@@ -130,12 +132,12 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges =
     return 0
 
 
-def _signal(agent: AgentClient, job: int, selector: str, body: dict[str, Any]) -> None:
+def _signal(agent: AgentClient, job: int, selector: str, body: SignalBody) -> None:
     """Signal a job. As in Slurm, a job that is starting receives the signal once it runs."""
     until_s = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
-            agent.control_job(selector, "signal", body)
+            agent.signal_job(selector, body)
         except ApiProblem as problem:
             if problem.status != 409 or time.monotonic() > until_s or not _is_starting(agent, job):
                 raise

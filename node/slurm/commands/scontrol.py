@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 
+from fofoca.documents import JobAction, NodeAction
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges, parse_job
@@ -100,7 +101,7 @@ def _split_job_list(words: Sequence[str]) -> list[str]:
     return re.findall(r"(?:[^, \[]|\[[^\]]*\]?)+", " ".join(words))
 
 
-def _each_job(words: Sequence[str], action: str) -> int:
+def _each_job(words: Sequence[str], action: JobAction) -> int:
     """Apply an action to each named job. `requeue` returns before the job stops, because a job may requeue itself."""
     code = 0
     for word in _split_job_list(words):
@@ -140,12 +141,12 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
         selected = [line for each in jobs for line in lines(each) if matches_selector(line, job, ranges)]
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
-        created = agent.rerun_job(job, tasks=format_ranges(ranges))["jobs"]
+        created = agent.rerun_job(job, {"tasks": format_ranges(ranges)})["jobs"]
         ids = ", ".join(map(str, created.values()))
         print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
 
 
-def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: str) -> None:
+def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:
     """Freeze or thaw the running tasks of a job or of the selected elements. Raises ApiProblem on failure."""
     jobs = agent.jobs(ids=job, tasks="live")
     ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
@@ -254,7 +255,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
 def _update_node(names: str, given: dict[str, str]) -> int:
     given = _expand_names(given, NODE_FIELDS)
     state, reason = given.get("State", "").lower(), given.get("Reason", "")
-    actions = {
+    actions: dict[str, NodeAction] = {
         "drain": "drain",
         "down": "cordon",
         "fail": "drain",
@@ -265,7 +266,7 @@ def _update_node(names: str, given: dict[str, str]) -> int:
     if state not in actions:
         raise OptionError(f"error: Invalid input: State={given.get('State', '')}; use DRAIN, DOWN or RESUME")
     for name in expand_hosts(names):
-        AgentClient().post(f"/v1/nodes/{name}/{actions[state]}", None, reason=reason or None)
+        AgentClient().control_node(name, actions[state], reason=reason or None)
     return 0
 
 
@@ -273,7 +274,7 @@ def _update_partition(name: str, given: dict[str, str]) -> int:
     given = {field.lower(): value for field, value in _expand_names(given, ("State", "MaxTime", "Default")).items()}
     agent = AgentClient()
     current = next(
-        (each for each in agent.get("/v1/settings") if (each["kind"], each["name"]) == ("partition", name)), None
+        (each for each in agent.list_settings() if (each["kind"], each["name"]) == ("partition", name)), None
     )
     if current is None:
         print("Invalid partition name specified", file=sys.stderr)
@@ -285,7 +286,7 @@ def _update_partition(name: str, given: dict[str, str]) -> int:
         body["time_limit_max_s"] = parse_time(given["maxtime"])
     if "default" in given:
         body["default"] = given["default"].upper() == "YES"
-    agent.request("PATCH", f"/v1/settings/partition/{name}", body)
+    agent.update_setting("partition", name, body)
     return 0
 
 
@@ -305,7 +306,7 @@ def _write(words: Sequence[str]) -> int:
     """Run `write batch_script JOB [FILE|-]`."""
     if len(words) < 2 or words[0] != "batch_script":
         raise OptionError("error: use `write batch_script JOB [FILE]`")
-    text = AgentClient().text(f"/v1/jobs/{parse_job(words[1])[0]}/script")
+    text = AgentClient().script(parse_job(words[1])[0])
     target = words[2] if len(words) > 2 else f"slurm-{words[1]}.sh"
     if target == "-":
         print_file(text)

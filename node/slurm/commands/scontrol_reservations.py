@@ -6,7 +6,6 @@ import time
 from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any
-from urllib.parse import quote
 
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.timestamps import parse_timestamp
@@ -34,7 +33,7 @@ def create(words: Sequence[str]) -> int:
     name = fields.get("ReservationName") or next(each for each in generated if each not in existing)
     if name in existing:
         raise OptionError(f"error: Duplicate reservation name {name}. Delete that reservation first.")
-    agent.request("PUT", f"/v1/settings/reservation/{quote(name, safe='')}", body)
+    agent.put_setting("reservation", name, body)
     print(f"Reservation created: {name}")
     return 0
 
@@ -44,7 +43,7 @@ def delete(words: Sequence[str]) -> int:
     name, agent = _fields(["=".join(words)]).get("ReservationName", ""), AgentClient()
     if name not in _existing_names(agent):
         raise OptionError(f"error: There is no reservation {name!r}. Use `scontrol delete ReservationName=NAME`.")
-    agent.request("DELETE", f"/v1/settings/reservation/{quote(name, safe='')}")
+    agent.remove_setting("reservation", name)
     return 0
 
 
@@ -84,4 +83,4 @@ def _fields(words: Sequence[str]) -> dict[str, str]:
 
 
 def _existing_names(agent: AgentClient) -> set[str]:
-    return {each["name"] for each in agent.get("/v1/settings") if each["kind"] == "reservation"}
+    return {each["name"] for each in agent.list_settings() if each["kind"] == "reservation"}

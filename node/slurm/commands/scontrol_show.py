@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from fofoca.api import QueryValue
+from fofoca.documents import LicenceDocument
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
 from node.base.notation.task_ranges import parse_job
@@ -60,7 +62,7 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
 
 def _config(_: str) -> str:
     values = {**CONFIG, "ClusterName": cluster_name(), "SlurmctldHost[0]": socket.gethostname()}
-    settings = AgentClient().get("/v1/settings")
+    settings = AgentClient().list_settings()
     mode = partitions([], settings)[0].preempt_mode
     grace_s = next((each.get("stop_grace_max_s") for each in settings if each["kind"] == "policy"), None)
     values |= {} if grace_s is None else {"KillWait": f"{min(grace_s, KILL_WAIT_S):g} sec"}
@@ -97,26 +99,38 @@ _PLAIN: Mapping[str, Callable[[str], str]] = {
 }
 
 
+def _with_use(agent: AgentClient, licences: Sequence[LicenceDocument]) -> list[entries.UsedLicence]:
+    if not licences:
+        return []
+    used = {quota["quota"]: int(quota["used"]) for quota in agent.get_shares()["quotas"]}
+    return [{**licence, "used": used.get(f"licence/{licence['name']}", 0)} for licence in licences]
+
+
 def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
     """Show nodes, partitions, reservations or licences."""
     agent = AgentClient()
-    settings = agent.get("/v1/settings")
-    if kind in ("reservation", "license"):
-        name = "licence" if kind == "license" else kind
-        chosen = [each for each in settings if each["kind"] == name and value in ("", each["name"])]
-        if kind == "license" and chosen:
-            used = {each["quota"]: int(each["used"]) for each in agent.get("/v1/shares")["quotas"]}
-            chosen = [each | {"used": used.get(f"licence/{each['name']}", 0)} for each in chosen]
-        shown: list[Any] = list(map(entries.licence_entry if kind == "license" else entries.reservation_entry, chosen))
+    settings = agent.list_settings()
+    named = [setting for setting in settings if value in ("", setting["name"])]
+    chosen: Sequence[object]
+    if kind == "reservation":
+        reservations = [setting for setting in named if setting["kind"] == "reservation"]
+        chosen = reservations
+        shown = list(map(entries.reservation_entry, reservations))
+    elif kind == "license":
+        licences = _with_use(agent, [setting for setting in named if setting["kind"] == "licence"])
+        chosen = licences
+        shown = list(map(entries.licence_entry, licences))
     else:
         nodes = agent.list_nodes()
         all_partitions, names = partitions(nodes, settings), set(expand_hosts(value))
         if kind == "partition":
-            chosen = [each for each in all_partitions if value in ("", each.name)]
-            shown = list(map(entries.partition_entry, chosen))
+            named_partitions = [each for each in all_partitions if value in ("", each.name)]
+            chosen = named_partitions
+            shown = list(map(entries.partition_entry, named_partitions))
         else:
-            chosen = [node for node in nodes if not names or node["name"] in names]
-            shown = [entries.node_entry(node, all_partitions) for node in chosen]
+            named_nodes = [node for node in nodes if not names or node["name"] in names]
+            chosen = named_nodes
+            shown = [entries.node_entry(node, all_partitions) for node in named_nodes]
     if not as_json:
         return _print(shown, one_line, kind, value)
     from node.slurm import node_documents as of
@@ -150,7 +164,7 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     except InvalidValue:
         print("scontrol_print_job error: Invalid job id specified", file=sys.stderr)
         return 1
-    query: dict[str, object] = {"ids": job} if job else {"active_since": int(time.time() - 300)}
+    query: dict[str, QueryValue] = {"ids": job} if job else {"active_since": int(time.time() - 300)}
     agent = AgentClient()
     jobs = agent.jobs(tasks="all", **query)
     agent.add_expected_starts(jobs)

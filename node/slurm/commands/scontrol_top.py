@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from node.base.notation.task_ranges import parse_job
 from node.slurm.associations import AccountTree
 from node.slurm.commands.agent_client import AgentClient
+from node.slurm.jobs import ListedJob
 from node.slurm.option_parser import OptionError
 
 QUEUED_MAX = 10_000
@@ -23,10 +23,10 @@ def top(words: Sequence[str]) -> int:
     if not wanted:
         raise OptionError("error: too few arguments for keyword:top")
     agent = AgentClient()
-    point_s = AccountTree(agent.get("/v1/settings")).fields("ranking", "default").get("priority_s", 3600.0)
+    point_s = AccountTree(agent.list_settings()).fields("ranking", "default").get("priority_s", 3600.0)
     if not point_s:
         raise OptionError("error: Cannot reorder jobs: the cluster's ranking ignores priorities.")
-    queue = {each["job"]: each for each in agent.get("/v1/queue", count=QUEUED_MAX)["jobs"]}
+    queue = {each["job"]: each for each in agent.get_queue(count=QUEUED_MAX)["jobs"]}
     jobs = {job["id"]: job for job in agent.jobs(state="pending,running", tasks="live") if job["id"] in queue}
     if missing := [job for job in wanted if job not in jobs]:
         print(f"Job is no longer pending execution, or is not eligible yet, for job {missing[0]}", file=sys.stderr)
@@ -47,5 +47,6 @@ def top(words: Sequence[str]) -> int:
     return 0
 
 
-def _group(job: Mapping[str, Any]) -> tuple[object, ...]:
-    return job["owner"], *map(job["asked"].get, ("account", "partition", "qos"))
+def _group(job: ListedJob) -> tuple[object, ...]:
+    asked = job["asked"]
+    return job["owner"], asked.get("account"), asked.get("partition"), asked.get("qos")

@@ -9,8 +9,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
+from fofoca.documents import ScheduleDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.host.login_environment import login_environment
 from node.base.notation.timezone import local_timezone
@@ -34,7 +34,7 @@ def main(arguments: Sequence[str]) -> int:
     """Install, edit, list or remove the user's crontab. Operators can list and remove other users' crontabs."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     agent, user = AgentClient(), parsed.get("user") or current_user()
-    owner_query = f"?owner={quote(user, safe='')}" if "user" in parsed else ""
+    owner = user if "user" in parsed else None
     installed = _installed(agent, user)
     if "list" in parsed:
         if not installed:
@@ -42,8 +42,8 @@ def main(arguments: Sequence[str]) -> int:
             return 1
         print_file("".join(each["source"] for each in installed))
     elif "remove" in parsed:
-        _remove(agent, installed, owner_query)
-    elif owner_query:
+        _remove(agent, installed, owner)
+    elif owner:
         raise OptionError(
             "error: Another user's crontab can only be listed or removed, because jobs run as the submitting user."
         )
@@ -55,15 +55,15 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _installed(agent: AgentClient, user: str) -> list[dict[str, Any]]:
+def _installed(agent: AgentClient, user: str) -> list[ScheduleDocument]:
     """Return the schedules of the user's crontab, in entry order."""
-    entries = [each for each in agent.get("/v1/schedules", owner=user) if each["name"].startswith(PREFIX)]
+    entries = [each for each in agent.list_schedules(owner=user) if each["name"].startswith(PREFIX)]
     return sorted(entries, key=lambda each: int(each["name"].removeprefix(PREFIX)))
 
 
-def _remove(agent: AgentClient, installed: Sequence[dict[str, Any]], owner_query: str = "") -> None:
+def _remove(agent: AgentClient, installed: Sequence[ScheduleDocument], owner: str | None = None) -> None:
     for each in installed:
-        agent.request("DELETE", f"/v1/schedules/{each['name']}{owner_query}")
+        agent.remove_schedule(each["name"], owner=owner)
 
 
 def _read(path: str) -> str:
@@ -75,13 +75,13 @@ def _read(path: str) -> str:
         raise OptionError(f"error: {path} is not valid UTF-8") from None
 
 
-def _install(agent: AgentClient, text: str, installed: Sequence[dict[str, Any]]) -> None:
+def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument]) -> None:
     """Replace the installed entries with those in `text`. If any entry is invalid, nothing changes."""
     bodies = [(entry, _body(entry)) for entry in entries(text)]
-    for test in ("?test=1", ""):
+    for test in (1, None):
         for number, (entry, body) in enumerate(bodies, 1):
             try:
-                agent.request("PUT", f"/v1/schedules/{PREFIX}{number}{test}", body)
+                agent.put_schedule(f"{PREFIX}{number}", body, test=test)
             except ApiProblem as problem:
                 raise OptionError(f"error: line {entry.line}: {problem}") from None
     _remove(agent, [each for each in installed if int(each["name"].removeprefix(PREFIX)) > len(bodies)])
@@ -104,7 +104,7 @@ def _body(entry: CrontabEntry) -> dict[str, Any]:
     return {**body, "every": entry.every, "timezone": timezone, "source": entry.source}
 
 
-def _edit(agent: AgentClient, installed: Sequence[dict[str, Any]]) -> int:
+def _edit(agent: AgentClient, installed: Sequence[ScheduleDocument]) -> int:
     """Open the crontab in the user's editor, repeating until it is valid or the user gives up."""
     editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
     with tempfile.NamedTemporaryFile("w+", prefix="scrontab-") as file:

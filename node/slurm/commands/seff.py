@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from node.agent.notify.advice import JobUsage, advice, summarize_usage
 from node.base.errors import InvalidValue
@@ -13,7 +12,7 @@ from node.base.notation.task_ranges import parse_job
 from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.job_selection import matches_selector, resolve_element_ids
-from node.slurm.jobs import UNFINISHED, JobRow, lines
+from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
 from node.slurm.option_parser import OptionError, table_of
 from scheduler.model.ranges import Ranges, ranges_contain
 
@@ -48,7 +47,7 @@ def main(arguments: Sequence[str]) -> int:
     return code
 
 
-def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
+def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     from node.slurm.job_columns import group_name
 
     shown = [each for each in lines(job) if matches_selector(each, job["id"], ranges)]

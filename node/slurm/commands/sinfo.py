@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
 
+from fofoca.documents import NodeDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.base.notation.quantities import format_elapsed
 from node.base.terminal.streams import verbatim
@@ -61,10 +61,10 @@ def main(arguments: Sequence[str]) -> int:
 def _show(parsed: ParsedOptions) -> None:
     agent = AgentClient()
     if "reservation" in parsed:
-        _show_reservations(agent.get("/v1/settings"), header="noheader" not in parsed)
+        _show_reservations(agent.list_settings(), header="noheader" not in parsed)
         return
     nodes = [node for node in agent.list_nodes() if _passes_filters(parsed, node)]
-    shown = partitions(nodes, agent.get("/v1/settings"))
+    shown = partitions(nodes, agent.list_settings())
     if "partition" in parsed:
         shown = [each for each in shown if each.name in parsed.each("partition")]
     if "json" in parsed:
@@ -83,23 +83,23 @@ def _show(parsed: ParsedOptions) -> None:
         print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
 
 
-def _show_reservations(settings: Iterable[Mapping[str, Any]], *, header: bool) -> None:
+def _show_reservations(settings: Iterable[SettingDocument], *, header: bool) -> None:
     """Print the reservations with their nodes and times (`-T`)."""
     form = "{:<12}  {:>8}  {:>19}  {:>19}  {:>11}  {}"
-    settings = [each for each in settings if each["kind"] == "reservation"]
-    if not settings:
+    reservations = [each for each in settings if each["kind"] == "reservation"]
+    if not reservations:
         print("No reservations in the system")
         return
     if header:
         print(form.format("RESV_NAME", "STATE", "START_TIME", "END_TIME", "DURATION", "NODELIST"))
-    for each in settings:
+    for each in reservations:
         start_s, end_s = each["start_unix_s"], each["end_unix_s"]
         state = "ACTIVE" if start_s <= time.time() < end_s else "INACTIVE"
         span = (format_timestamp(start_s), format_timestamp(end_s), format_elapsed(end_s - start_s))
         print(form.format(each["name"], state, *span, compress_hosts(each["nodes"])))
 
 
-def _passes_filters(parsed: ParsedOptions, node: dict[str, str]) -> bool:
+def _passes_filters(parsed: ParsedOptions, node: NodeDocument) -> bool:
     wanted, state = parsed.each("states"), state_of(node)
     alive = node["state"] in ("alive", "suspect")
     try:

@@ -8,8 +8,10 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from fofoca.api import QueryValue
+from fofoca.documents import WaitingDocument
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
 from node.slurm.associations import AccountTree
@@ -75,14 +77,15 @@ def _weights(tree: AccountTree) -> dict[str, float]:
     return {"A": AGE_MAX_S, "F": ranking.get("share_s", 86_400.0), "N": point_s, **highest}
 
 
-def _factors(line: JobRow, queued: Mapping[str, Any], tree: AccountTree, weights: Mapping[str, float]) -> Factors:
+def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, weights: Mapping[str, float]) -> Factors:
     """Split the priority of a job. `queued` is its row in the leader's queue, and is empty if it is not eligible."""
     partition, qos = (
         tree.fields(*each).get("priority", 0) for each in (("partition", line.partition), ("qos", line.qos))
     )
     points = {"P": partition, "Q": qos, "N": partition - line.asked.get("priority", 0)}
-    age_s = queued.get("waiting_s", max(0.0, time.time() - float(line.job["submitted_unix_s"])))
-    parts = {"A": age_s, "F": queued.get("share_s", 0.0), **{each: n * weights["N"] for each, n in points.items()}}
+    age_s = queued["waiting_s"] if queued else max(0.0, time.time() - line.job["submitted_unix_s"])
+    share_s = queued.get("share_s", 0.0) if queued else 0.0
+    parts = {"A": age_s, "F": share_s, **{each: n * weights["N"] for each, n in points.items()}}
     return Factors(line, parts, weights)
 
 
@@ -93,7 +96,7 @@ def main(arguments: Sequence[str]) -> int:
     default_format = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
     fields = by_letters(parsed.get("format") or default_format, COLUMNS)
     agent = AgentClient()
-    tree = AccountTree(agent.get("/v1/settings"))
+    tree = AccountTree(agent.list_settings())
     weights = _weights(tree)
     if "weights" in parsed:
         known = {id(COLUMNS[each]): str(round(weights[each.upper()])) for each in "AFPQafpq"}
@@ -101,7 +104,7 @@ def main(arguments: Sequence[str]) -> int:
         print("".join(each.text(each.column.header) for each in fields))
         print("".join(each.text(text) for each, text in zip(fields, texts, strict=True)))
         return 0
-    query: dict[str, object] = {"ids": ",".join(map(str, wanted))} if wanted else {}
+    query: dict[str, QueryValue] = {"ids": ",".join(map(str, wanted))} if wanted else {}
     jobs = agent.jobs(tasks="live", state="pending,running", **query)
     waiting = [
         line
@@ -115,9 +118,10 @@ def main(arguments: Sequence[str]) -> int:
     if wanted and not waiting:  # as in Slurm, this is not an error
         print("Unable to find jobs matching user/id(s) specified")
         return 0
-    queue = {each["job"]: each for each in agent.get("/v1/queue", count=10_000)["jobs"]} if waiting else {}
-    rows = [_factors(line, queue.get(line.job["id"], {}), tree, weights) for line in waiting]
-    rows.sort(key=lambda row: (-queue.get(row.line.job["id"], {}).get("tier", 0), -row.value("Y")))
+    queue = {each["job"]: each for each in agent.get_queue(count=10_000)["jobs"]} if waiting else {}
+    rows = [_factors(line, queue.get(line.job["id"]), tree, weights) for line in waiting]
+    tiers = {job: queued.get("tier", 0) for job, queued in queue.items()}
+    rows.sort(key=lambda row: (-tiers.get(row.line.job["id"], 0), -row.value("Y")))
     if "sort" in parsed:
         keys = {each: partial(Factors.value, letter=each) for each in "YAFPQNyafpq"}
         rows = sort_items(rows, parsed.get("sort"), COLUMNS, keys)

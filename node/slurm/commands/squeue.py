@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
@@ -138,10 +139,10 @@ def states(parsed: ParsedOptions) -> frozenset[str]:
         raise OptionError(f"error: Invalid job state specified: {error}\nerror: {known}") from None
 
 
-def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, object]:
+def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, QueryValue]:
     """Build the API query. Like slurmctld, it includes finished jobs only from the last few minutes."""
     unfinished = states(parsed) <= frozenset(UNFINISHED)
-    query: dict[str, object] = {"tasks": "live" if unfinished else "all"}
+    query: dict[str, QueryValue] = {"tasks": "live" if unfinished else "all"}
     if unfinished:
         query["state"] = "pending,running"
     elif not wanted:

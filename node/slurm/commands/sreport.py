@@ -5,11 +5,12 @@ from __future__ import annotations
 import calendar
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple
 
+from fofoca.documents import UsageDocument
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
 from node.slurm.associations import ROOT, AccountTree
@@ -26,7 +27,11 @@ OPTIONS = table_of(
 DAY_S = 86_400
 UNITS = {"seconds": 1, "minutes": 60, "hours": 3600}
 TOP = 10
-_COUNTERS = {"cpu": ("core_ms", 1000), "memory": ("memory_mib_s", 1), "billing": ("charged_ms", 1000)}
+_COUNTERS: dict[str, tuple[Literal["core_ms", "memory_mib_s", "charged_ms"], int]] = {
+    "cpu": ("core_ms", 1000),
+    "memory": ("memory_mib_s", 1),
+    "billing": ("charged_ms", 1000),
+}
 """The usage counter of each built-in resource, and its units per second."""
 
 
@@ -107,8 +112,8 @@ def main(arguments: Sequence[str]) -> int:
     if not unit:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
     agent = AgentClient()
-    usage = agent.get("/v1/usage", first=_day(start_s), last=_day(end_s - 1))
-    tree = AccountTree([*_former_accounts(usage), *agent.get("/v1/settings")])
+    usage = agent.list_usage(first=_day(start_s), last=_day(end_s - 1))
+    tree = AccountTree([*_former_accounts(usage), *agent.list_settings()])
     used = {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
     rows = _totals(agent, used, min(end_s, now_s) - start_s) if is_total else _rows(report, tree, used)
     default_format = report.columns.replace("used,energy", "tresname,used") if "tres" in parsed else report.columns
@@ -126,7 +131,7 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _former_accounts(usage: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, str]]:
+def _former_accounts(usage: Iterable[UsageDocument]) -> Iterator[dict[str, str]]:
     """Yield the accounts as the usage has recorded them, so that deleted ones stay in their parents' totals."""
     for row in usage:
         for name, parent in pairwise((row["account"], *row.get("parents", ()))):
@@ -161,7 +166,7 @@ def _day(unix_s: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(unix_s))
 
 
-def _resources(tres: Sequence[str], usage: Iterable[Mapping[str, Any]]) -> list[str]:
+def _resources(tres: Sequence[str], usage: Iterable[UsageDocument]) -> list[str]:
     """Return the resources that `--tres` selects."""
     if [each.lower() for each in tres] == ["all"]:
         return [*_COUNTERS, *sorted({name for row in usage for name in row.get("extra_ms", ())})]
@@ -175,11 +180,11 @@ def _resources(tres: Sequence[str], usage: Iterable[Mapping[str, Any]]) -> list[
 
 
 def _used(
-    usage: Iterable[Mapping[str, Any]], given: Mapping[str, str], resource: str, tree: AccountTree
+    usage: Iterable[UsageDocument], given: Mapping[str, str], resource: str, tree: AccountTree
 ) -> Counter[tuple[str, str]]:
     """Sum the daily usage of a resource in unit-seconds, applying the `accounts` and `users` filters."""
     accounts, users = (set(filter(None, given.get(f"{e}s", given.get(e, "")).split(","))) for e in ("account", "user"))
-    counter, per_s = _COUNTERS.get(resource, ("", 1000))
+    counter, per_s = _COUNTERS.get(resource, (None, 1000))
     used: Counter[tuple[str, str]] = Counter()
     for row in usage:
         if (not users or row["user"] in users) and (not accounts or accounts & {"root", *tree.path(row["account"])}):
@@ -203,10 +208,12 @@ def _rows(report: ReportDefinition, tree: AccountTree, used: Mapping[str, Counte
 
 def _totals(agent: AgentClient, used: Mapping[str, Counter[tuple[str, str]]], period_s: float) -> list[UsageRow]:
     """Return the cluster's total for each resource. The capacity has no history, so it is that of today's nodes."""
-    capacity: Counter[str] = Counter()
+    capacity: defaultdict[str, float] = defaultdict(int)
     for size in (node["allocatable"] for node in agent.list_nodes()):
-        capacity.update(cpu=size["cpu_milli"] / 1000, memory=size["memory_bytes"] >> 20)
-        capacity.update(size.get("extra", {}))
+        capacity["cpu"] += size["cpu_milli"] / 1000
+        capacity["memory"] += size["memory_bytes"] >> 20
+        for name, count in size.get("extra", {}).items():
+            capacity[name] += count
     return [
         UsageRow("", "", each.total(), tres_name(name), max(each.total(), round(capacity[name] * period_s)))
         for name, each in used.items()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from fofoca.documents import SharesViewDocument
 from node.base.terminal.streams import verbatim
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
@@ -77,15 +78,15 @@ def main(arguments: Sequence[str]) -> int:
     """Print accounts and their users, with their configured shares and their decayed usage."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     agent, default_format = AgentClient(), LONG if "long" in parsed else DEFAULT
-    tree = AccountTree(agent.get("/v1/settings"))
+    tree = AccountTree(agent.list_settings())
     caller = current_user()
-    shares = [row for row in _rows(tree, agent.get("/v1/shares")) if _passes_filters(parsed, row, caller)]
+    shares = [row for row in _rows(tree, agent.get_shares()) if _passes_filters(parsed, row, caller)]
     for text in record_table(by_widths(parsed.get("format") or default_format, COLUMNS), shares, parsed):
         print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0
 
 
-def _rows(tree: AccountTree, view: Mapping[str, Any]) -> Iterator[Share]:
+def _rows(tree: AccountTree, view: SharesViewDocument) -> Iterator[Share]:
     """Yield the whole cluster as `root`, and then each account followed by its users and its sub-accounts."""
     known = {(each["account"], each["user"]): each for each in view["shares"]}
     used = {pair: each["usage_s"] for pair, each in known.items()} | {("", ""): view["total_usage_s"]}
@@ -112,7 +113,7 @@ def _rows(tree: AccountTree, view: Mapping[str, Any]) -> Iterator[Share]:
             used_s,
             used_s / (used.get((above, "")) or 1),
             used_s / (used["", ""] or 1),
-            known.get(pair, {}).get("factor"),
+            known[pair].get("factor") if pair in known else None,
             format_tres(tree.own(*pair).get("minutes_max", {}), memory_unit=False),
             format_tres(
                 spent.get(f"association/{account}:{user}" if user else f"account/{account}", {}), memory_unit=False

@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
-from typing import Protocol
+from typing import Protocol, Unpack
 
+from fofoca.documents import ExecBody
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError, NodeError
 from node.command_support.exec_session import ExecSession, retry_while_unreachable
@@ -74,14 +75,14 @@ class JobContainers:
         self.local_index = int(os.environ.get("FOFOCA_NODE_PLACE", 0)) if is_inside_job else None
         """The index of the current node if this process runs inside the job, or else None."""
 
-    def session(self, node_index: int, words: Sequence[str], **more: object) -> ExecSession:
+    def session(self, node_index: int, words: Sequence[str], **more: Unpack[ExecBody]) -> ExecSession:
         """Run a command on the job's node with index `node_index`.
 
         Inside a job, this waits for a node that is still starting, because the script starts as soon as its own node is
         ready. It also waits for agents that restart or fail over, which must not fail the job.
         """
         task = self._first + node_index * self._per_node
-        request = {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
+        request: ExecBody = {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
         open_session = partial(ExecSession, self._agents, self._job, request)
         if self.local_index is None:
             return open_session()

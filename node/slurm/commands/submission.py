@@ -6,9 +6,10 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
-from fofoca.api import FunctionApi
+from fofoca.documents import PartitionDocument, SubmittedDocument
+from fofoca.routes import DocumentApi
 from node.base.errors import ApiProblem
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.option_warnings import NEED_NODE_SUPPORT, node_warnings
@@ -45,11 +46,21 @@ def print_warnings(program: str, warnings: Iterable[str], options: Mapping[str, 
         print(f"{program}: {warning}", file=sys.stderr)
 
 
+class _FunctionApi(DocumentApi):
+    """Sends each request with a function."""
+
+    def __init__(self, send_request: SendRequest) -> None:
+        self._send_request = send_request
+
+    def request(self, method: str, path: str, body: Any = None) -> object:
+        return self._send_request(method, path, body)
+
+
 def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
     """Warn about options that the nodes are not configured for. Return the options without a pointless --switches."""
     if options.keys().isdisjoint(NEED_NODE_SUPPORT):
         return dict(options)
-    warnings = dict(node_warnings(options, FunctionApi(send_request).list_nodes()))
+    warnings = dict(node_warnings(options, _FunctionApi(send_request).list_nodes()))
     print_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
     return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
 
@@ -63,12 +74,15 @@ def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -
     wants_all = "mem" in options and not parse_memory(options["mem"])
     if not (wants_all or options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu"))):
         return dict(options)
-    partitions = FunctionApi(send_request).get("/v1/settings/partition")
+    settings = _FunctionApi(send_request).list_settings_of_kind("partition")
+    partitions = cast("list[PartitionDocument]", settings)
     name = options.get("partition", "").partition(",")[0]
     name = "" if name == DEFAULT_PARTITION else name  # It stands for no choice.
     for partition in (each for each in partitions if (each["name"] == name if name else each.get("default"))):
-        for option, field in (("mem-per-cpu", "memory_per_cpu_bytes"), ("mem", "memory_per_node_bytes")):
-            if size := partition.get(field + "_max" * wants_all):
+        per_cpu = partition.get("memory_per_cpu_bytes_max") if wants_all else partition.get("memory_per_cpu_bytes")
+        per_node = partition.get("memory_per_node_bytes_max") if wants_all else partition.get("memory_per_node_bytes")
+        for option, size in (("mem-per-cpu", per_cpu), ("mem", per_node)):
+            if size:
                 return {key: text for key, text in options.items() if key != "mem"} | {option: f"{max(1, size >> 20)}M"}
     return dict(options)
 
@@ -84,7 +98,7 @@ def on_enough_nodes(
     try:
         return send(options, False)
     except SubmissionRejected as rejected:
-        cluster_nodes = FunctionApi(send_request).list_nodes()
+        cluster_nodes = _FunctionApi(send_request).list_nodes()
         can_wait = isinstance(rejected, NoSuitableNodes)
         if can_wait or str(rejected).endswith(IMPOSSIBLE):
             # The job's partition or constraints may exclude the largest nodes.
@@ -116,12 +130,12 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_
     try:
         for can_retry in (True, False):
             try:
-                return _id_of(FunctionApi(send_request).submit_job(body, strict=1))
+                return _id_of(_FunctionApi(send_request).submit_job(body, strict=1))
             except ApiProblem as problem:
                 if problem.type != WOULD_WAIT:
                     raise
                 warnings, codes = problem.document["warnings"], problem.document["warning_codes"]
-                nodes = FunctionApi(send_request).list_nodes()
+                nodes = _FunctionApi(send_request).list_nodes()
                 reason = unschedulable_message(warnings, nodes, failed, codes, body)
             if not reason and not may_wait_for_nodes and (causes := node_shortages(warnings, codes)):
                 raise NoSuitableNodes(f"{causes[0]}\n{failed}: {IMPOSSIBLE}")
@@ -131,10 +145,10 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_
                 detail, _, sentence = reason.rpartition("\n")
                 if not sentence.endswith(NEVER_MET):
                     detail = (
-                        lasting_cause(body, nodes, FunctionApi(send_request).submit_job(body, test_only=1)) or detail
+                        lasting_cause(body, nodes, _FunctionApi(send_request).submit_job(body, test_only=1)) or detail
                     )
                 raise SubmissionRejected(f"{detail}\n{sentence}")
-        return _id_of(FunctionApi(send_request).submit_job(body))
+        return _id_of(_FunctionApi(send_request).submit_job(body))
     except ApiProblem as problem:
         raise rejection_for(problem, failed) from None
 
@@ -142,12 +156,12 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_
 def dry_run(send_request: SendRequest, body: Mapping[str, Any]) -> str:
     """Return the `--test-only` message. Raises SubmissionRejected if the job is rejected or would never start."""
     try:
-        return expected_start(body, FunctionApi(send_request).submit_job(body, test_only=1))
+        return expected_start(body, _FunctionApi(send_request).submit_job(body, test_only=1))
     except ApiProblem as problem:
         raise rejection_for(problem, "allocation failure") from None
 
 
-def _id_of(response: Mapping[str, Any]) -> int:
+def _id_of(response: SubmittedDocument) -> int:
     """Return the job's ID, and print warnings about ignored settings and exceeded quotas."""
     for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
         if code in ("nobody-told", "image-ignored", "qos-ignored", "beyond-limit", "whole-budget", "operators-only"):

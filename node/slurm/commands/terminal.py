@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
+from fofoca.documents import ExecBody
 from fofoca.transport.agents import Agents
 from node.command_support.attach import attach
 from node.slurm.commands.step import JobContainers, StepClaim
@@ -49,7 +50,7 @@ def _run(
             code = subprocess.call(words, env=environment, cwd=directory)
         return code if code >= 0 else 128 - code
     size, tty = shutil.get_terminal_size(), sys.stdin.isatty()
-    tty_options = {"tty": True, "rows": size.lines, "columns": size.columns} if tty else {}
+    tty_options: ExecBody = {"tty": True, "rows": size.lines, "columns": size.columns} if tty else {}
     wrapper = ["/bin/sh", "-c", REMOTE_WRAPPER, "sh", directory, environment.get("TERM", "dumb")]
     return attach(containers.session(node_index, [*wrapper, *words], **tty_options), interactive=True, tty=tty)
 

@@ -5,8 +5,9 @@ import json
 import pytest
 
 import fofoca
+from fofoca.api import Request
 from fofoca.failover import Failover
-from fofoca.steps import Request, Send
+from fofoca.steps import Send
 from fofoca.transport.agents import Agents, ApiResponse, parse_address, problem_of
 from node.api.framework import problems
 from node.base.errors import Conflict, ExpiredToken, OutcomeUnknown, PeerRefused, PeerUnreachable, is_outcome_unknown

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from starlette.types import Receive, Scope, Send
 
+from fofoca.api import Request
 from fofoca.errors import InvalidArgument
 from fofoca.transport.agents import Agents, parse_address
 from node.api.framework.server import CALLS, ListenConfig, serve
@@ -106,7 +107,7 @@ async def test_https_with_trusted_certificate_carries_large_bodies(files: Path, 
     async with api(files, tmp_path / "s") as port:
         here = agents(f"https://127.0.0.1:{port}", files / "api.pem")
         assert (await trio.to_thread.run_sync(here.get, "/")).body == b"0"
-        response = await trio.to_thread.run_sync(lambda: here.put_stream("/big", iter([BIG] * 2), 30.0))
+        response = await trio.to_thread.run_sync(lambda: here.put_stream(Request("PUT", "/big"), iter([BIG] * 2), 30.0))
         assert response.body == str(2 * len(BIG)).encode() + BIG
         local = agents(f"unix://{tmp_path}/s")
         assert (await trio.to_thread.run_sync(local.get, "/")).body == b"0"

@@ -10,7 +10,8 @@ from urllib.parse import parse_qsl
 
 import pytest
 
-from fofoca.api import Api, target
+from fofoca.api import Request
+from fofoca.routes import ResponseApi
 from fofoca.transport.agents import ApiResponse
 from node.base.errors import ApiProblem
 from node.cli.program import run
@@ -18,7 +19,7 @@ from node.command_support import connect
 
 
 @dataclass
-class PreparedAgent(Api[ApiResponse]):
+class PreparedAgent(ResponseApi):
     """A fake agent with a queue of responses for each method and path. The last response repeats indefinitely."""
 
     responses: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
@@ -40,14 +41,14 @@ class PreparedAgent(Api[ApiResponse]):
             body = dict(parse_qsl(query)) if query else body
         return self._respond(method, path, body)
 
-    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
-        return self._respond("PUT", path, b"".join(chunks))
+    def put_stream(self, request: Request, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
+        return self._respond("PUT", request.target, b"".join(chunks))
 
-    def get_stream(self, path: str, read_timeout_s: float, **query: Any) -> Iterator[bytes]:
-        yield self._respond("GET", target(path, query), None).body
+    def get_stream(self, request: Request, read_timeout_s: float) -> Iterator[bytes]:
+        yield self._respond("GET", request.target, None).body
 
-    def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
-        whole = self._respond("POST", path, body).body
+    def post_stream(self, request: Request, read_timeout_s: float) -> Iterator[bytes]:
+        whole = self._respond("POST", request.target, request.body).body
         for start in range(0, len(whole), 7):
             yield whole[start : start + 7]
 

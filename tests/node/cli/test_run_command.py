@@ -29,7 +29,7 @@ def prepare(agent: Any, state: str, *tasks: dict[str, Any]) -> None:
         ("succeeded", [task()], 0),
         ("failed", [task(state="failed", exit_code=7)], 7),
         ("failed", [task(0, "failed", exit_code=3), task(1), task(2, "failed", exit_code=5)], 5),
-        ("failed", [task(state="failed", signal=9)], 137),
+        ("failed", [task(state="failed", exit_code=137)], 137),
         ("failed", [task(state="failed", exit_code=-1)], 1),
         ("cancelled", [task(state="cancelled")], 1),
         ("lost", [task(state="lost")], 1),

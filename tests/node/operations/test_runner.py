@@ -48,7 +48,7 @@ class World:
 
     async def send(self, _caller, request):
         await trio.sleep(0.1)
-        response = self._respond(request.path.partition("?")[0].split("/")[2:], request.body)
+        response = self._respond(request.target.partition("?")[0].split("/")[2:], request.body)
         self.after_request()
         await trio.sleep(0.1)
         return response, ()
