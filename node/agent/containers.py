@@ -188,7 +188,7 @@ class NodeContainers:
 
     def _host_grants(self, base: BaseParts) -> HostGrants:
         async def fetch(home: str, job: int) -> str:
-            return (await base.peers.call(home, SCRIPT_CALL, str(job).encode(), SCRIPT_TIMEOUT_S)).decode()
+            return await base.peers.call(home, SCRIPT_CALL, job, SCRIPT_TIMEOUT_S)
 
         directory = "" if self.users_socket is None else str(self.users_socket.parent)
         return HostGrants(self._name, self._config.host, self.accounts, fetch, directory, base.runtime.allow_devices)

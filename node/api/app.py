@@ -26,7 +26,7 @@ from node.api.cluster import (
 from node.api.cluster.metrics import Monitoring
 from node.api.framework import forward, forwarded_requests, problems
 from node.api.framework.request import FORWARDED, EncryptedEndpoint, read_body
-from node.api.framework.routes import CALLS, ROUTES, Receiver, Resource
+from node.api.framework.routes import CALLS, ROUTES, CallRequest, CallResponse, Receiver, Resource
 from node.api.framework.rpc import MEDIA_TYPE, execute_call
 from node.api.framework.services import Services
 from node.api.jobs import advice, held_tasks, job_list, job_routes, queue, update_job, usage, workflows
@@ -62,8 +62,10 @@ def build(services: Services) -> ASGIApp:
     return app
 
 
-async def _receive(services: Services, receiver: Receiver, _sender: str, payload: bytes) -> bytes:
-    return await receiver(services, payload)
+async def _receive(
+    services: Services, receiver: Receiver[CallRequest, CallResponse], _sender: str, request: CallRequest
+) -> CallResponse:
+    return await receiver(services, request)
 
 
 async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:

@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar, overload
+from typing import TypeVar
 
 import msgspec
 import trio
@@ -174,20 +174,12 @@ class Peers:
 
     # --- Outgoing calls
 
-    @overload
-    async def call(
-        self, node: str, method: Method[Request, Response], request: Request, timeout_s: float
-    ) -> Response: ...
-    @overload
-    async def call(self, node: str, method: str, request: bytes, timeout_s: float) -> bytes: ...
-    async def call(self, node: str, method: Any, request: Any, timeout_s: float) -> Any:
+    async def call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
         """Call a method on a node and return its result.
 
         Raises PeerUnreachable if there is no response, PeerRefused if the node rejects the call or its response is
         malformed, and Busy if too many calls to it are pending.
         """
-        if isinstance(method, str):
-            return await self._call_encoded(node, method, request, timeout_s)
         response = await self._call_encoded(node, method.name, method.request.encode(request), timeout_s)
         try:
             return method.response.decode(response)
@@ -232,28 +224,21 @@ class Peers:
 
     # --- Incoming calls
 
-    @overload
     def register(
         self, method: Method[Request, Response], handler: Callable[[str, Request], Awaitable[Response]]
-    ) -> None: ...
-    @overload
-    def register(self, method: str, handler: Handler) -> None: ...
-    def register(self, method: Any, handler: Any) -> None:
+    ) -> None:
         """Register `handler(sender, request)` for a method.
 
         An error from the handler becomes PeerRefused with the same `error_code` at the caller. OutcomeUnknown becomes
         PeerOutcomeUnknown.
         """
-        if isinstance(method, str):
-            self._methods[method] = handler
-            return
 
         async def handle_encoded(sender: str, payload: bytes) -> bytes:
             try:
                 request = method.request.decode(payload)
             except ValueError as error:
                 raise msgspec.DecodeError(str(error)) from None
-            return method.response.encode(await handler(sender, request))  # type: ignore[no-any-return]
+            return method.response.encode(await handler(sender, request))
 
         assert method.name not in self._methods, method.name
         self._methods[method.name] = handle_encoded

@@ -32,12 +32,12 @@ from node.base.errors import (
     InvalidValue,
     NotFound,
     PeerError,
-    PeerRefused,
     PeerUnreachable,
     shorten,
 )
 from node.base.notation.task_ranges import format_ranges, parse_ranges
 from node.base.security.tokens import Principal
+from node.peers.method import Method, msgpack
 from node.peers.rpc import call_all
 from scheduler.model.errors import ForeignJob, UnknownJob
 from scheduler.model.formatting import did_you_mean
@@ -45,8 +45,9 @@ from scheduler.model.job_id import home_number
 from scheduler.model.ranges import Ranges
 from scheduler.views import JobView
 
-METHOD = "http"
-WAITING_METHOD = "http.wait"  # for long polls, so that they cannot exhaust the limit for other calls
+METHOD = Method("http", msgpack(ForwardedRequest), msgpack(ForwardedResponse))
+WAITING_METHOD = Method("http.wait", METHOD.request, METHOD.response)
+"""Long polls have their own method, so that they cannot exhaust the limit for other calls."""
 FORWARD_TIMEOUT_S = 10.0
 FAN_OUT_TIMEOUT_S = 2.0
 BUSY_TIMEOUT_S = 30.0
@@ -64,9 +65,6 @@ JOB_ID_MAX = 2**63 - 1
 
 
 Row = TypeVar("Row")
-
-_decode_response = msgspec.msgpack.Decoder(ForwardedResponse).decode
-_encode = msgspec.msgpack.Encoder().encode
 
 
 RECORD_ROUTES = (
@@ -370,7 +368,12 @@ async def _try_forward(
 
 
 async def _forward(
-    context: RequestContext, node: str, method: str, timeout_s: float, get: str | None = None, path: str = ""
+    context: RequestContext,
+    node: str,
+    method: Method[ForwardedRequest, ForwardedResponse],
+    timeout_s: float,
+    get: str | None = None,
+    path: str = "",
 ) -> ForwardedResponse:
     request = _as_forwarded(context, path)
     if get is not None:
@@ -381,14 +384,11 @@ async def _forward(
     if is_unreachable and not waits and (recorded := await serve_from_record(services, node, request)) is not None:
         return recorded
     try:
-        response = await services.peers.call(node, method, _encode(request), timeout_s)
-        return _decode_response(response)
+        return await services.peers.call(node, method, request, timeout_s)
     except PeerUnreachable:
         if is_unreachable or waits or (recorded := await serve_from_record(services, node, request)) is None:
             raise
         return recorded
-    except msgspec.DecodeError:
-        raise PeerRefused(node, "its response to a forwarded request cannot be decoded") from None
 
 
 async def serve_from_record(services: Services, home: str, request: ForwardedRequest) -> ForwardedResponse | None:

@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope
 from fofoca.api import Request
 from fofoca.transport.agents import CONSENT_HEADER, RISKS_HEADER, ApiResponse, problem_of
 from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER
-from node.base.errors import InvalidValue, NotFound
+from node.base.errors import NotFound
 from node.base.security.tokens import Principal, Role
 from node.operations.runner import Caller
 
@@ -36,7 +36,7 @@ class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True):
     role: Role
     body: bytes = b""
     consent: str = ""
-    """The caller's `CONSENT_HEADER`. Release cf70c6c ignores this field and the next."""
+    """The caller's `CONSENT_HEADER`."""
     is_host_user: bool = False
 
 
@@ -48,23 +48,13 @@ class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True):
     body: bytes
 
 
-_decode_request = msgspec.msgpack.Decoder(ForwardedRequest).decode
-_encode = msgspec.msgpack.Encoder().encode
-
-
-def receiver(app: ASGIApp) -> Callable[[str, bytes], Awaitable[bytes]]:
+def receiver(app: ASGIApp) -> Callable[[str, ForwardedRequest], Awaitable[ForwardedResponse]]:
     """Return the handler for the call `http`, which runs a forwarded request through `app`."""
 
-    async def handle(_sender: str, payload: bytes) -> bytes:
-        try:
-            request = _decode_request(payload)
-        except msgspec.DecodeError:
-            raise InvalidValue(
-                "request", "", "The forwarded request does not have the format of this version."
-            ) from None
+    async def handle(_sender: str, request: ForwardedRequest) -> ForwardedResponse:
         if not request.path.startswith(PREFIX):
             raise NotFound(f"Requests for {request.path[:80]!r} cannot be forwarded.")
-        return _encode(await run_forwarded(app, request))
+        return await run_forwarded(app, request)
 
     return handle
 

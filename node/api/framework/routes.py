@@ -27,6 +27,7 @@ from node.api.framework.services import Services
 from node.api.schema.job_schema import decode
 from node.base.errors import BadToken, NotPermitted
 from node.base.security.tokens import Role
+from node.peers.method import Method
 from scheduler.model.risk import Risk
 
 READS = ("GET", "HEAD")
@@ -145,13 +146,17 @@ def route(
     return declare
 
 
-Receiver = Callable[[Services, bytes], Awaitable[bytes]]
-CALLS: dict[str, Receiver] = {}
-"""The handlers for calls from other nodes, by method name."""
+CallRequest = TypeVar("CallRequest")
+CallResponse = TypeVar("CallResponse")
+Receiver = Callable[[Services, CallRequest], Awaitable[CallResponse]]
+CALLS: dict[Method[Any, Any], Receiver[Any, Any]] = {}
+"""The handlers for calls from other nodes."""
 
 
-def call(method: str) -> Callable[[Receiver], Receiver]:
-    """Register the decorated function as the handler for a call from another node. It takes and returns a payload."""
+def call(
+    method: Method[CallRequest, CallResponse],
+) -> Callable[[Receiver[CallRequest, CallResponse]], Receiver[CallRequest, CallResponse]]:
+    """Register the decorated function as the handler for a call from another node."""
     return partial(CALLS.setdefault, method)
 
 

@@ -171,8 +171,6 @@ async def script(context: RequestContext) -> Response:
 
 
 @call(SCRIPT_CALL)
-async def send_script(services: Services, payload: bytes) -> bytes:
+async def send_script(services: Services, job: int) -> str:
     """Return a job's script to an executing node. This is used for scripts that are too large to send with a task."""
-    if not payload.isdigit():
-        raise InvalidValue("job", payload[:20].decode("ascii", "replace"), "Use a job ID.")
-    return services.jobs.machine.script(int(payload)).encode()
+    return services.jobs.machine.script(job)

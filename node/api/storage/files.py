@@ -16,7 +16,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import BYTES, ResponseType, call, route
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotFound, TooLarge
-from node.containers.allocations.work_directories import ARTIFACTS_CALL
+from node.containers.allocations.work_directories import ARTIFACTS_CALL, Archives
 from node.files.exchange import DIGESTS_PER_QUERY, StoredCopy
 from scheduler.home.artifacts import artifacts_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
@@ -122,10 +122,10 @@ async def require_uploads(services: Services, owner: str, specs: Sequence[JobSpe
 
 
 @call(ARTIFACTS_CALL)
-async def list_artifacts(services: Services, payload: bytes) -> bytes:
+async def list_artifacts(services: Services, request: tuple[str, Input]) -> Archives:
     """Return the artifacts of a local job to a node that runs a task which has them as input."""
-    owner, source = msgspec.msgpack.decode(payload, type=tuple[str, Input])
+    owner, source = request
     try:
-        return msgspec.msgpack.encode(artifacts_of(services.jobs.machine.parts.home.jobs, owner, source))
+        return artifacts_of(services.jobs.machine.parts.home.jobs, owner, source)
     except (UnknownJob, OperationNotAllowed) as error:
         raise NotFound(str(error)) from None

@@ -9,9 +9,9 @@ can use it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -29,7 +29,7 @@ from node.api.framework.forward import (
 )
 from node.api.framework.parameters import TASK, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
-from node.api.framework.routes import BYTES, Receiver, ResponseType, call, route
+from node.api.framework.routes import BYTES, CallRequest, CallResponse, Receiver, ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import DoneDocument, FrozenDocument, InputTakenDocument, SessionDocument
 from node.api.tasks.task_logs import ordinal_of
@@ -40,12 +40,13 @@ from node.base.errors import (
     InvalidValue,
     NotFound,
     NotPermitted,
-    PeerRefused,
     PeerUnreachable,
 )
 from node.base.security.tokens import Principal, Role
 from node.containers.allocations.sessions.exec_process import IDLE_S, ExecRequest
 from node.containers.allocations.sessions.exec_sessions import INPUT_BYTES_MAX, ExecControl, ExecOutput, check
+from node.peers.method import BYTES as OPAQUE
+from node.peers.method import DECIMAL, NOTHING, TEXT, Method, msgpack
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.events import SuspendTask
@@ -55,9 +56,6 @@ from scheduler.settings.user_bounds import check_freeze
 from scheduler.views import JobView
 
 SUSPENSION_TIMEOUT_S = 4.0
-OPEN, START, USE, LIVE = "inside.open", "inside.start", "inside.use", "container.live"
-OPEN_AS, START_AS = "inside.open-as", "inside.start-as"
-"""The calls for a session with another user."""
 OFFSET_MAX = 1 << 62
 HOME_EXTRA_TIMEOUT_S = 2.0
 """Extra time for the call to the home node, so that its own call to the executing node times out first and the error
@@ -145,8 +143,18 @@ ERROR_KINDS: dict[str, type[Exception]] = {
     "not-permitted": NotPermitted,
 }
 
-RequestT = TypeVar("RequestT", bound=msgspec.Struct)
-_encode = msgspec.msgpack.Encoder().encode
+_REPLY = msgpack(_Reply)
+
+OPEN = Method("inside.open", msgpack(_Open), TEXT)
+START = Method("inside.start", msgpack(_Start), TEXT)
+# These two are for a session with another user.
+OPEN_AS = Method("inside.open-as", OPEN.request, TEXT)
+START_AS = Method("inside.start-as", START.request, TEXT)
+LIVE = Method("container.live", msgpack(_Live), NOTHING)
+USE = Method("inside.use", msgpack(_Use), OPAQUE)
+# The step decides the type of the response.
+_WRITE = Method(USE.name, USE.request, DECIMAL)
+_READ = Method(USE.name, USE.request, msgpack(ExecOutput))
 
 
 @route("POST /v1/jobs/{id}/exec", status=201)
@@ -163,7 +171,7 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
         response = await call_node(services, home, OPEN_AS if body.user else OPEN, request, HOME_EXTRA_TIMEOUT_S)
     except PeerUnreachable as error:
         raise (HomeUnreachable(home, requested_id, error.why) if error.node == home else error) from None
-    return SessionDocument(response.decode())
+    return SessionDocument(response)
 
 
 @route(
@@ -176,7 +184,7 @@ async def write(context: RequestContext) -> InputTakenDocument:
     """Send the next chunk of the command's input. The response has the total number of bytes accepted."""
     data = await read_body(context.request, INPUT_BYTES_MAX, context.services.bounds.stall_timeout_s)
     offset, ended = context.integer("offset"), context.flag("ended")
-    return InputTakenDocument(int(await _call_session(context, "write", data=data, offset=offset, ended=ended)))
+    return InputTakenDocument(await _call_session(context, _WRITE, "write", data=data, offset=offset, ended=ended))
 
 
 @route(
@@ -192,8 +200,7 @@ async def read(context: RequestContext) -> Response:
     stdout, stderr = context.integer("stdout"), context.integer("stderr")
     wait_s = context.wait_s()
     with context.services.long_polls.by(context.principal.name):
-        response = await _call_session(context, "read", offset=stdout, stderr=stderr, wait_s=wait_s)
-    output = msgspec.msgpack.decode(response, type=ExecOutput)
+        output = await _call_session(context, _READ, "read", offset=stdout, stderr=stderr, wait_s=wait_s)
     context.headers["x-stdout-bytes"] = str(len(output.stdout))
     if output.exit_code is not None:
         context.headers["x-exit-code"] = str(output.exit_code)
@@ -203,14 +210,14 @@ async def read(context: RequestContext) -> Response:
 @route("POST /v1/sessions/{session}")
 async def control(context: RequestContext, body: ControlBody) -> DoneDocument:
     """Resize the session's terminal, or send a signal to its command."""
-    await _call_session(context, "control", control=ExecControl(body.rows, body.columns, body.signal))
+    await _call_session(context, USE, "control", control=ExecControl(body.rows, body.columns, body.signal))
     return DoneDocument()
 
 
 @route("DELETE /v1/sessions/{session}")
 async def close(context: RequestContext) -> DoneDocument:
     """Close the session and stop its command."""
-    await _call_session(context, "close")
+    await _call_session(context, USE, "close")
     return DoneDocument()
 
 
@@ -241,46 +248,49 @@ async def _set_frozen(context: RequestContext, frozen: bool, *, suspends: bool =
     return FrozenDocument(id=job, task=index, node=node, frozen=frozen)
 
 
-async def _call_session(context: RequestContext, step: str, **fields: Any) -> bytes:
+async def _call_session(
+    context: RequestContext, method: Method[_Use, CallResponse], step: str, **fields: Any
+) -> CallResponse:
     token, _, node = context.path("session").partition("~")
     if len(token) != 32 or not node:
         raise NotFound("Session not found.")
     request = _Use(token, context.principal.name, step, **fields)
-    return await call_node(context.services, node, USE, request, request.wait_s)
+    return await call_node(context.services, node, method, request, request.wait_s)
 
 
-async def call_node(services: Services, node: str, method: str, request: msgspec.Struct, wait_s: float = 0.0) -> bytes:
-    """Call a handler declared with `error_preserving_call` on `node`. Return its payload, or re-raise its error."""
+async def call_node(
+    services: Services, node: str, method: Method[CallRequest, CallResponse], request: CallRequest, wait_s: float = 0.0
+) -> CallResponse:
+    """Call a handler declared with `error_preserving_call` on `node`. Return its result, or re-raise its error."""
     timeout_s = FAN_OUT_TIMEOUT_S if services.member_state(node) in GONE else FORWARD_TIMEOUT_S
-    response = await services.peers.call(node, method, _encode(request), timeout_s + wait_s)
-    try:
-        reply = msgspec.msgpack.decode(response, type=_Reply)
-    except msgspec.DecodeError:
-        raise PeerRefused(node, "its response cannot be decoded") from None
+    reply = await services.peers.call(node, _with_reply(method), request, timeout_s + wait_s)
     if reply.unreachable is not None:
         raise PeerUnreachable(*reply.unreachable)
     if reply.kind:
         raise ERROR_KINDS.get(reply.kind, CallerError)(reply.text)
-    return reply.payload
+    return method.response.decode(reply.payload)
+
+
+def _with_reply(method: Method[CallRequest, CallResponse]) -> Method[CallRequest, _Reply]:
+    """Return the method as it is sent, with its response or its error inside a `_Reply`."""
+    return Method(method.name, method.request, _REPLY)
 
 
 def error_preserving_call(
-    method: str, kind: type[RequestT]
-) -> Callable[[Callable[[Services, RequestT], Awaitable[bytes]]], Receiver]:
+    method: Method[CallRequest, CallResponse],
+) -> Callable[[Receiver[CallRequest, CallResponse]], Receiver[CallRequest, _Reply]]:
     """Declare a handler for `call_node`. Errors caused by the caller keep their type across any number of hops."""
 
-    async def receive(
-        handler: Callable[[Services, RequestT], Awaitable[bytes]], services: Services, payload: bytes
-    ) -> bytes:
+    async def receive(handler: Receiver[CallRequest, CallResponse], services: Services, request: CallRequest) -> _Reply:
         try:
-            return _encode(_Reply(payload=await handler(services, msgspec.msgpack.decode(payload, type=kind))))
+            return _Reply(payload=method.response.encode(await handler(services, request)))
         except (NotFound, Busy, CallerError, UnknownJob) as error:
             name = next((name for name, known in ERROR_KINDS.items() if isinstance(error, known)), "refused")
-            return _encode(_Reply(name, str(error)))
+            return _Reply(name, str(error))
         except PeerUnreachable as error:
-            return _encode(_Reply("busy", str(error), unreachable=(error.node, error.why)))
+            return _Reply("busy", str(error), unreachable=(error.node, error.why))
 
-    return lambda handler: call(method)(partial(receive, handler))
+    return lambda handler: call(_with_reply(method))(partial(receive, handler))
 
 
 def find_running(services: Services, caller: Principal, job: int, index: int) -> tuple[str, AllocationId]:
@@ -307,26 +317,26 @@ def _check_account(job: JobView, caller: Principal) -> None:
         )
 
 
-async def _open(services: Services, request: _Open) -> bytes:
+async def _open(services: Services, request: _Open) -> str:
     caller = Principal(request.user, request.role)
     node, id = find_running(services, caller, request.job, request.index)
     _check_account(services.jobs.machine.job(id.job, 0, 0), caller)
     start = _Start(id, request.user, request.exec_request, request.access)
     token = await call_node(services, node, START_AS if request.exec_request.user else START, start)
-    return f"{token.decode()}~{node}".encode()
+    return f"{token}~{node}"
 
 
-async def _start(services: Services, request: _Start) -> bytes:
+async def _start(services: Services, request: _Start) -> str:
     container, access = str(request.allocation), request.access
-    return (await services.exec_sessions.open(request.user, container, request.exec_request, access)).encode()
+    return await services.exec_sessions.open(request.user, container, request.exec_request, access)
 
 
-_open_at_home, _open_at_home_as = (error_preserving_call(each, _Open)(_open) for each in (OPEN, OPEN_AS))
-_start_here, _start_here_as = (error_preserving_call(each, _Start)(_start) for each in (START, START_AS))
+_open_at_home, _open_at_home_as = (error_preserving_call(each)(_open) for each in (OPEN, OPEN_AS))
+_start_here, _start_here_as = (error_preserving_call(each)(_start) for each in (START, START_AS))
 
 
-@error_preserving_call(LIVE, _Live)
-async def _freeze_here(services: Services, request: _Live) -> bytes:
+@error_preserving_call(LIVE)
+async def _freeze_here(services: Services, request: _Live) -> None:
     id, is_suspension = request.allocation, request.suspends or (request.by_operator and not request.frozen)
     try:
         is_suspension = is_suspension and await services.jobs.request(SuspendTask(id, request.frozen))
@@ -334,25 +344,25 @@ async def _freeze_here(services: Services, request: _Live) -> bytes:
         raise CallerError(str(error)) from None
     if not is_suspension:
         await services.exec_sessions.set_frozen(str(id), request.frozen)
-        return b""
+        return
     with trio.move_on_after(SUSPENSION_TIMEOUT_S):
         while services.jobs.machine.is_changing_suspension(id):  # noqa: ASYNC110 (the state machine has no event)
             await trio.sleep(0.02)
     if (services.jobs.machine.frozen().get(id) == SUSPENDED) != request.frozen:
         raise CallerError(f"Cannot {'suspend' if request.frozen else 'resume'} task {id}. See the log of its node.")
-    return b""
 
 
-@error_preserving_call(USE, _Use)
+@error_preserving_call(USE)
 async def _use_here(services: Services, request: _Use) -> bytes:
     sessions = services.exec_sessions
     match request.step:
         case "write":
             taken = await sessions.write(request.user, request.token, request.offset, request.data, request.ended)
-            return b"%d" % taken
+            return _WRITE.response.encode(taken)
         case "read":
             wait_s = request.wait_s
-            return _encode(await sessions.read(request.user, request.token, request.offset, request.stderr, wait_s))
+            output = await sessions.read(request.user, request.token, request.offset, request.stderr, wait_s)
+            return _READ.response.encode(output)
         case "control":
             await sessions.control(request.user, request.token, request.control)
         case "close":

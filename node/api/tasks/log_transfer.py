@@ -17,13 +17,13 @@ from node.api.framework.services import Services
 from node.base.errors import Conflict
 from node.containers.runtime.log_times import LINE_BYTES_MAX, add_timestamps
 from node.containers.runtime.protocol import STREAMS, Stream
+from node.peers.method import Method, msgpack
 from scheduler.model.task import AllocationId
 
 if TYPE_CHECKING:
     from node.containers.allocations.task_logs.log_reading import LogReader
     from node.containers.runtime.protocol import LogChunk
 
-METHOD = "log.read"
 PIECE_BYTES_MAX = 4 << 20
 POLL_S = 0.1
 OFFSET_BITS = 48
@@ -77,9 +77,7 @@ class ReadLog(msgspec.Struct, frozen=True, array_like=True):
     """If true, return only complete lines, each prefixed with its timestamp."""
 
 
-decode_piece = msgspec.msgpack.Decoder(LogPiece).decode
-encode = msgspec.msgpack.Encoder().encode
-_decode_read = msgspec.msgpack.Decoder(ReadLog).decode
+METHOD = Method("log.read", msgpack(ReadLog), msgpack(LogPiece))
 
 
 def split_offset(stream: Streams, offset: str) -> dict[Stream, int]:
@@ -148,8 +146,8 @@ async def _stamped(
 
 
 @call(METHOD)
-async def send_piece(services: Services, payload: bytes) -> bytes:
+async def send_piece(services: Services, request: ReadLog) -> LogPiece:
     """Serve `log.read` for a container on this node."""
     if services.is_failover_agent:
         raise Conflict(f"the output is on the host of {services.node}, which is unreachable")
-    return encode(await read(services.logs, _decode_read(payload)))
+    return await read(services.logs, request)

@@ -19,6 +19,7 @@ from node.api.schema.documents import TasksChangedDocument
 from node.api.tasks.exec_sessions import call_node, error_preserving_call
 from node.base.errors import CallerError, InvalidValue, PeerError
 from node.containers.runtime.protocol import SignalTarget
+from node.peers.method import DECIMAL, Method, msgpack
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobSpec, State
@@ -27,7 +28,6 @@ from scheduler.model.spec import life
 from scheduler.model.task import AllocationId
 from scheduler.views import TaskView
 
-METHOD = "container.signal"
 SIGNALS = (*life.SIGNALS, "KILL", "STOP", "TSTP")
 
 
@@ -44,6 +44,9 @@ class _Signal(msgspec.Struct, frozen=True, array_like=True):
     allocations: tuple[AllocationId, ...]
     name: str
     whom: SignalTarget
+
+
+METHOD = Method("container.signal", msgpack(_Signal), DECIMAL)
 
 
 @route("POST /v1/jobs/{id}/signal", TASKS, at=at_home, status=202)
@@ -66,7 +69,8 @@ async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocum
     async def send(node: str, request: _Signal) -> None:
         nonlocal count, last_error
         try:
-            count += int(await call_node(context.services, node, METHOD, request))
+            signalled = await call_node(context.services, node, METHOD, request)
+            count += signalled
         except (PeerError, CallerError) as error:
             last_error = str(error)
 
@@ -105,7 +109,7 @@ def _name(text: str) -> str:
     return word
 
 
-@error_preserving_call(METHOD, _Signal)
-async def _signal_here(services: Services, request: _Signal) -> bytes:
+@error_preserving_call(METHOD)
+async def _signal_here(services: Services, request: _Signal) -> int:
     containers = [str(each) for each in request.allocations]
-    return b"%d" % await services.exec_sessions.signal(containers, request.name, request.whom)
+    return await services.exec_sessions.signal(containers, request.name, request.whom)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-import msgspec
 import trio
 
 from node.api.framework.forward import FORWARD_TIMEOUT_S, at_home
@@ -14,19 +13,16 @@ from node.api.framework.routes import MISSING, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import StepDocument, TaskStepsDocument
 from node.api.schema.render import to_document
-from node.base.errors import Busy, PeerRefused, PeerUnreachable
+from node.base.errors import Busy, PeerError
 from node.containers.runtime.steps import JobStep, TaskSteps
+from node.peers.method import Method, msgpack
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.ranges import ranges_contain
 from scheduler.model.task import AllocationId
 from scheduler.views import TaskView
 
-METHOD = "steps.read"
+METHOD = Method("steps.read", msgpack(tuple[AllocationId, ...]), msgpack(list[TaskSteps]))
 NO_STEPS = TaskSteps()
-
-_decode_ids = msgspec.msgpack.Decoder(tuple[AllocationId, ...]).decode
-_decode_steps = msgspec.msgpack.Decoder(tuple[TaskSteps, ...]).decode
-_encode = msgspec.msgpack.Encoder().encode
 
 
 @route("GET /v1/jobs/{id}/steps", TASKS, at=at_home, headers=MISSING)
@@ -44,11 +40,8 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
     async def fetch_steps(node: str, node_tasks: list[TaskView]) -> None:
         ids = tuple(AllocationId(job_id, each.index, each.attempt) for each in node_tasks)
         try:
-            read = await context.services.peers.call(node, METHOD, _encode(ids), FORWARD_TIMEOUT_S)
-            lists = _decode_steps(read)
-        except (PeerRefused, msgspec.DecodeError):  # the node runs a release without steps
-            return
-        except (PeerUnreachable, Busy):
+            lists = await context.services.peers.call(node, METHOD, ids, FORWARD_TIMEOUT_S)
+        except (PeerError, Busy):
             context.missing.append(node)
             return
         for each, task_steps in zip(node_tasks, lists, strict=False):
@@ -74,6 +67,6 @@ def _step(step: JobStep, nodes: list[str]) -> StepDocument:
 
 
 @call(METHOD)
-async def send_steps(services: Services, payload: bytes) -> bytes:
+async def send_steps(services: Services, ids: tuple[AllocationId, ...]) -> list[TaskSteps]:
     """Return the steps of the requested containers on this node."""
-    return _encode(await trio.to_thread.run_sync(services.logs.steps, _decode_ids(payload)))
+    return await trio.to_thread.run_sync(services.logs.steps, ids)

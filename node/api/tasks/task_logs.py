@@ -33,8 +33,6 @@ from node.api.tasks.log_transfer import (
     LogPiece,
     ReadLog,
     Streams,
-    decode_piece,
-    encode,
     join_offsets,
     split_offset,
 )
@@ -274,8 +272,4 @@ class _TaskLog:
         if node_documents.is_taken_over(self._services, attempt.node):
             raise PeerUnreachable(attempt.node, "its host, which stores the output, has failed")
         timeout_s = FORWARD_TIMEOUT_S + request.wait_s
-        response = await self._services.peers.call(attempt.node, METHOD, encode(request), timeout_s)
-        try:
-            return decode_piece(response)
-        except msgspec.DecodeError:
-            raise PeerRefused(attempt.node, "its response cannot be decoded") from None
+        return await self._services.peers.call(attempt.node, METHOD, request, timeout_s)

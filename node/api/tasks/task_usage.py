@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from node.api.framework.forward import FAN_OUT_TIMEOUT_S, at_home, chosen_task
 from node.api.framework.parameters import TASK
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import call, route
 from node.api.framework.services import Services
-from node.base.errors import NotFound, PeerRefused
+from node.base.errors import NotFound
 from node.driver.task_history import UsageStep
+from node.peers.method import Method, msgpack
 from scheduler.model.task import AllocationId
 
-METHOD = "usage.read"
-
-_decode_id = msgspec.msgpack.Decoder(AllocationId).decode
-_decode_steps = msgspec.msgpack.Decoder(list[UsageStep]).decode
-_encode = msgspec.msgpack.Encoder().encode
+METHOD = Method("usage.read", msgpack(AllocationId), msgpack(list[UsageStep]))
 
 
 @route("GET /v1/jobs/{id}/usage", TASK, at=at_home)
@@ -30,14 +25,11 @@ async def show(context: RequestContext) -> list[UsageStep]:
         raise NotFound(f"Job {job} has no task {index}.")
     if not task.node:
         return []
-    request = _encode(AllocationId(job, index, task.attempt))
-    try:
-        return _decode_steps(await context.services.peers.call(task.node, METHOD, request, FAN_OUT_TIMEOUT_S))
-    except PeerRefused:
-        raise NotFound(f"Node {task.node} runs a release that records no usage history. Upgrade the node.") from None
+    allocation = AllocationId(job, index, task.attempt)
+    return await context.services.peers.call(task.node, METHOD, allocation, FAN_OUT_TIMEOUT_S)
 
 
 @call(METHOD)
-async def send_usage(services: Services, payload: bytes) -> bytes:
+async def send_usage(services: Services, allocation: AllocationId) -> list[UsageStep]:
     """Return the history of one container on this node."""
-    return _encode(services.task_history.steps(str(_decode_id(payload))))
+    return services.task_history.steps(str(allocation))

@@ -31,12 +31,13 @@ from node.containers.allocations.container_spec import runs_script
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache, LayerKey
+from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.model.spec.files import Content, Files
 from scheduler.model.spec.transfers import WORK_TARGET, Input, is_pattern
 from scheduler.model.task import Allocation, Result
 
-ARTIFACTS_CALL = "job.artifacts"
+ARTIFACTS_CALL = Method("job.artifacts", msgpack(tuple[str, Input]), msgpack(list[tuple[str, str]]))
 """The RPC that lists a job's artifacts at its home node. It takes (owner, `Input`) and returns `Archives`."""
 ARTIFACTS_TIMEOUT_S = 30.0
 VARIABLE = "FOFOCA_WORK_DIR"
@@ -131,13 +132,10 @@ class WorkDirectories:
         home = self._peers.home_of(source.job)
         if home is None:
             raise PeerUnreachable(f"of job {source.job}", "it has not been seen recently")
-        request = msgspec.msgpack.encode((owner, source))
         try:
-            response = await self._peers.call(home, ARTIFACTS_CALL, request, ARTIFACTS_TIMEOUT_S)
+            return await self._peers.call(home, ARTIFACTS_CALL, (owner, source), ARTIFACTS_TIMEOUT_S)
         except PeerRefused as error:  # Another node would get the same response, so this is not the node's fault.
             reason = error.why
-        else:
-            return msgspec.msgpack.decode(response, type=Archives)
         raise NodeError(f"cannot get the artifacts of job {source.job}: {reason}")
 
     def add(self, spec: ContainerSpec, requested: Files) -> ContainerSpec:

@@ -11,6 +11,7 @@ from cluster import KeyRing
 from node.api.framework.forwarded_requests import ForwardedRequest, ForwardedResponse
 from node.base.security.tokens import Role, Tokens
 from node.peers.rpc import PlainBodies, body_cipher
+from tests.node.peers.raw import raw
 
 KEY = bytes(range(32))
 PATHS = [
@@ -209,7 +210,7 @@ def forwarded(path: str, method: str = "GET", user: str = "ana") -> bytes:
 
 
 async def call(cluster, payload: bytes) -> ForwardedResponse:
-    response = await cluster["n1"].peers.call("n2", "http", payload, 5)
+    response = await cluster["n1"].peers.call("n2", raw("http"), payload, 5)
     return msgspec.msgpack.decode(response, type=ForwardedResponse)
 
 
@@ -244,7 +245,7 @@ async def test_only_public_api_paths_are_forwarded(cluster, path):
 
 @pytest.mark.parametrize("payload", [b"", b"x", msgspec.msgpack.encode(["GET", "/v1/jobs"])])
 async def test_malformed_forwarded_request_is_refused(cluster, payload):
-    with pytest.raises(Exception, match="forwarded request does not have the format"):
+    with pytest.raises(Exception, match="cannot decode http"):
         await call(cluster, payload)
 
 

@@ -7,13 +7,12 @@ import sys
 from dataclasses import replace
 from typing import Any
 
-import msgspec
 import trio
 
 from cluster import KeyRing
 from node.agent.api_setup import application
 from node.api.framework.forward import METHOD
-from node.api.framework.forwarded_requests import ForwardedRequest, ForwardedResponse
+from node.api.framework.forwarded_requests import ForwardedRequest
 from node.base.security.tokens import Role
 from node.peers.rpc import Peers, body_cipher
 
@@ -41,11 +40,11 @@ def test_agent_start_does_not_import_request_modules() -> None:
 async def test_first_forwarded_request_loads_routes(cluster: Any) -> None:
     peers = Peers("n1", body_cipher("n1", KeyRing(bytes(32))))
     application(replace(cluster["n1"].services, peers=peers))
-    request = msgspec.msgpack.encode(ForwardedRequest("GET", "/v1/version", b"", "ana", Role.USER))
+    request = ForwardedRequest("GET", "/v1/version", b"", "ana", Role.USER)
     responses = []
 
     async def call() -> None:
-        responses.append(msgspec.msgpack.decode(await peers.call("n1", METHOD, request, 60), type=ForwardedResponse))
+        responses.append(await peers.call("n1", METHOD, request, 60))
 
     async with trio.open_nursery() as nursery:  # concurrent requests build it once
         nursery.start_soon(call)

@@ -48,7 +48,7 @@ async def test_output_on_the_failed_host_is_a_gap(failed_over):
         failed_over["n1"].jobs.move(job, State.LOST, "n3", 1)
         response = await client.get(f"/v1/jobs/{job}/logs")
     assert "node n3, which stores the output, is unreachable" in response.headers["x-gaps"]
-    request = log_transfer.encode(log_transfer.ReadLog(AllocationId(job, 0, 1), "both", "0", 1, 0.0))
+    request = log_transfer.ReadLog(AllocationId(job, 0, 1), "both", "0", 1, 0.0)
     with pytest.raises(PeerRefused, match="the output is on the host of n3"):
         await failed_over["n2"].peers.call("n3", log_transfer.METHOD, request, 1.0)
 

@@ -26,6 +26,7 @@ from node.containers.allocations.slurm_variables import default_output, file_val
 from node.containers.runtime import login_profile
 from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Login, Session
+from node.peers.method import DECIMAL, TEXT, Method
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking
 from scheduler.model.spec.script import Script, expand_file_pattern
 from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS, HostUser
@@ -34,7 +35,7 @@ from scheduler.model.task import Allocation
 UNLIMITED_S = 365 * 86_400
 """The time limit that is reported to a job without one, as in Slurm."""
 ISOLATION_VARIABLE = "FOFOCA_ISOLATION"
-SCRIPT_CALL = "job.script"
+SCRIPT_CALL = Method("job.script", DECIMAL, TEXT)
 """The RPC that fetches a job's script from its home node, by job id."""
 
 
