@@ -54,6 +54,7 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     lost_with: str = ""
     """The node with which an earlier repository was lost."""
     lost_unix_s: float = 0.0
+    error_code: str = ""
 
 
 class BackupState(enum.StrEnum):

@@ -168,6 +168,7 @@ class BackupPolicyDocument(TypedDict):
     error: str
     note: str
     is_moving: bool
+    error_code: NotRequired[str]
 
 class BackupRequestBody(TypedDict):
     public_key: str
@@ -470,6 +471,7 @@ class JobSummaryDocument(TypedDict):
     waits_for: str
     why: str
     why_code: NotRequired[str]
+    why_limit: NotRequired[list[str]]
     asked: AskedDocument
     listed: list[TaskDocument]
     untouched: list[int] | None
@@ -734,6 +736,7 @@ class PreviousAttemptDocument(TypedDict):
     node: str
     reason: str
     result: ResultDocument | None
+    preempted_unix_s: NotRequired[float]
 
 ProjectAction: TypeAlias = Literal["remove", "rollback", "start", "stop"]
 

@@ -14,8 +14,9 @@ from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
-from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, State
+from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
+from scheduler.model.reasons import Limit
 from scheduler.model.report import Report
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import NO_ENDPOINT, Endpoint, Failure, PreviousAttempt, Resize, Result, TaskRecord
@@ -95,6 +96,7 @@ class JobSummary(JobFacts, frozen=True):
     dependency_states: tuple[str, ...] = ()
     """The state of each dependency in the spec: "satisfied", "failed" or "pending"."""
     cancelled_by: str = ""
+    why_limit: Limit | None = None
     operator_holds: str = ""
     """The array tasks that an operator has held individually, as a list such as `0-24,30`."""
 
@@ -192,6 +194,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     record = job.record
     frozen = sum(each.frozen for each in job.conditions.values())
     unhealthy = sum(each.health is HealthState.UNHEALTHY for each in job.conditions.values())
+    waiting = _waits_for(job)
     return JobSummary(
         *_facts(job, home),
         frozen,
@@ -199,7 +202,9 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         record.spec,
         job.first_start_unix_s,
         job.ended_unix_s if job.finished else 0.0,
-        *_waits_for(job),
+        waiting.kind,
+        waiting.text,
+        waiting.code,
         tuple(
             _task_view(job, index, job.task(index), "")
             for index in islice(_listed_indices(job, tasks), TASKS_LISTED_MAX)
@@ -210,6 +215,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         task_time_limits=job.task_time_limits,
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
         cancelled_by=record.cancelled_by,
+        why_limit=waiting.limit,
         operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
 
@@ -260,13 +266,13 @@ def _format_indices(job: Job, positions: Ranges) -> str:
     return ",".join(parts + ["..."] * (len(positions) > len(shown)))
 
 
-def _waits_for(job: Job) -> tuple[str, str, str]:
-    """Return the kind, the text and the code of the reason why a job's tasks are waiting.
+_NOT_WAITING = PendingReason("", "")
 
-    All are empty if no task is waiting.
-    """
+
+def _waits_for(job: Job) -> PendingReason:
+    """Return the reason why a job's tasks are waiting. Its fields are empty if no task is waiting."""
     if job.finished or not job.waiting:
-        return "", "", ""
+        return _NOT_WAITING
     if job.pending_reasons:
         return job.pending_reasons[0]
     if reasons := self_imposed_reasons(job):
@@ -274,9 +280,11 @@ def _waits_for(job: Job) -> tuple[str, str, str]:
     if quota := job.queue_status.quota:
         dimension = job.queue_status.quota_dimension
         if quota.startswith("licence/"):
-            return "limit", quota, "licence"
-        return "limit", f"{quota} {dimension}" if dimension else quota, ""
-    return ("priority" if job.queue_status.position > 0 else "resources"), "", ""
+            return PendingReason("limit", quota, "licence")
+        if not dimension:
+            return PendingReason("limit", quota)
+        return PendingReason("limit", f"{quota} {dimension}", limit=(quota, dimension))
+    return PendingReason("priority" if job.queue_status.position > 0 else "resources", "")
 
 
 def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable[int] | None:

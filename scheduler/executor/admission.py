@@ -15,7 +15,9 @@ from collections.abc import Callable
 from scheduler.core.effects import Effects
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.part import NodePart, NodeShared
+from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit
+from scheduler.model.reasons import for_job
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
@@ -80,7 +82,7 @@ class Admission(NodePart):
         if (constraint := first_unmet(constraints, self._labels(bool(affinity)))) is not None:
             return describe_missing(constraint), 0, 0
         if (reserved := self._job_policy.refusal(request.spec, self._me, fx.now)) is not None:
-            return reserved, 0, 0
+            return JobWarning(reserved, WarningCode.RESERVED), 0, 0
         if self.is_second_writer(request):
             return "another instance of the service is still using its volume", 0, 0
         if volume := self._root_volume_in_use(request):
@@ -111,4 +113,4 @@ class Admission(NodePart):
         need, run_s = request.spec.request, occupancy_s(request.spec, self._config)
         leader_position = (request.epoch, request.directive_id)
         hold = self._holds.blocking_hold(fx.now, home, request.job, request.rank, leader_position, run_s, need, free)
-        return (f"held for job {hold.job}", 0, 0) if hold is not None else None
+        return (f"held {for_job(hold.job)}", 0, 0) if hold is not None else None

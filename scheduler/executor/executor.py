@@ -52,6 +52,7 @@ from scheduler.model.events import (
     ResourcesMeasured,
     StopOrphans,
 )
+from scheduler.model.job_warning import warning_code
 from scheduler.model.messages import (
     BATCH_MAX,
     Admit,
@@ -69,8 +70,8 @@ from scheduler.model.messages import (
     Stop,
 )
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
+from scheduler.model.reasons import VOLUME_UNAVAILABLE_CODE
 from scheduler.model.resources import WHOLE_NODE
-from scheduler.model.spec.files import VOLUME_UNAVAILABLE
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.overcommit.node import NodeOvercommit, claim_of
 from scheduler.placement.requirements import FAILOVER_LABEL
@@ -220,7 +221,7 @@ class Executor(Component):
         if admitted:
             fx.send(home, (Reserved if request.reserve_s else Admitted)(request.job, tuple(admitted)))
         for (cause, need, free), tasks in refused.items():
-            fx.send(home, Refused(request.job, tuple(tasks), cause, need, free))
+            fx.send(home, Refused(request.job, tuple(tasks), str(cause), need, free, warning_code(cause)))
         self._acknowledge_placement(fx, request)
 
     def on_stop(self, fx: Effects, home: str, request: Stop) -> None:
@@ -346,7 +347,7 @@ class Executor(Component):
             self.instances.on_changed(local)
             self._withdraw_requests(local.allocation)
             # Every user can read a node's report, so it must not name one user's volume.
-            if event.result.unfit and not (event.result.error or "").startswith(VOLUME_UNAVAILABLE):
+            if event.result.unfit and event.error_code != VOLUME_UNAVAILABLE_CODE:
                 self.reporter.record_shortage(fx, event.result.describe())
             local.write(fx)
             self._retain_result(fx, local.allocation)

@@ -185,7 +185,7 @@ class NodeRanges(NodePart):
                 slots += 1
         if refusal is not None and not slots:
             fx.count(Count.REFUSAL)
-            self._close(bind.id, refusal[0])
+            self._close(bind.id, str(refusal[0]))
             return
         self._holds.on_started(request.job, 1)
         work = replace(work, slots=slots)

@@ -21,6 +21,7 @@ from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals
 from scheduler.model.job import PendingReason, State
 from scheduler.model.job_warning import WarningCode
+from scheduler.model.reasons import for_job
 from scheduler.model.resources import format_amount
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import Failure
@@ -442,7 +443,7 @@ def describe_condition(condition: Condition) -> str:
     if condition.frozen_for is not None:
         since = format_time(condition.frozen_for.since_unix_s)
         causes = {NODE_PRESSURE: "frozen because its node is overloaded", SUSPENDED: "suspended by an operator"}
-        cause = causes.get(condition.frozen_for.job, f"frozen for job {condition.frozen_for.job} by preemption")
+        cause = causes.get(condition.frozen_for.job, f"frozen {for_job(condition.frozen_for.job)} by preemption")
         now = f"{cause} since {since}"
         return "; previously ".join(filter(None, (now, describe_freezes(condition.freeze_totals))))
     return condition.activity or describe_freezes(condition.freeze_totals)

@@ -58,7 +58,7 @@ from scheduler.home.usage import UsageCounters
 from scheduler.home.volume_moves import VolumeMoves
 from scheduler.model.errors import JobBusy, OperationNotAllowed, UnknownJob
 from scheduler.model.events import ArchivedJobs, BeginTimeline, CancelJob, HoldJob, ReleaseJob, UpdateJob, WithdrawJobs
-from scheduler.model.job import CANCELLED_BY, JobSpec, OnLost
+from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.messages import (
     LeaseRequest,
     PlaceGang,
@@ -322,7 +322,8 @@ class Home(Component):
         """Cancel a job, or only the tasks at the `chosen` positions."""
         if job.finished:
             return
-        job.cancel(reason if by in ("", job.record.owner) else CANCELLED_BY + by, self._wall.unix_s(fx.now), chosen)
+        canceller = "" if by == job.record.owner else by
+        job.cancel(f"cancelled by {by}" if canceller else reason, self._wall.unix_s(fx.now), chosen, canceller)
         if not chosen:
             self.gangs.forget(job)
         put_job(fx, job.record)
@@ -610,4 +611,4 @@ class Home(Component):
 
 def _cancellation_text(reason: str, by: str) -> str:
     """Return the text of a cancellation event, which names the user or else the reason."""
-    return CANCELLED_BY + by if by else format_notice_text("cancelled", reason.removeprefix("cancelled"))
+    return f"cancelled by {by}" if by else format_notice_text("cancelled", reason.removeprefix("cancelled"))

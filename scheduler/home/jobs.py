@@ -527,11 +527,12 @@ class Job:
         """The time when the last task finished or was cancelled, or 0 if unknown."""
         return max(self.last_end_unix_s, self.record.cancelled_unix_s)
 
-    def cancel(self, reason: str, unix_s: float, chosen: Ranges = ()) -> None:
+    def cancel(self, reason: str, unix_s: float, chosen: Ranges = (), canceller: str = "") -> None:
         """Mark the whole job, or the unattempted tasks at the `chosen` positions, as cancelled.
 
-        The caller stops live tasks.
+        The caller stops live tasks. `canceller` is the user who requested this, unless that is the owner.
         """
+        self.record = msgspec.structs.replace(self.record, canceller=canceller or msgspec.UNSET)
         if not chosen:
             self.record = msgspec.structs.replace(
                 self.record, cancelled=True, why_cancelled=reason, cancelled_unix_s=unix_s

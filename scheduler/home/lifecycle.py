@@ -133,7 +133,7 @@ def _has_run(record: TaskRecord, result: Result | None, follows_first_rank: bool
 
 
 def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> tuple[PreviousAttempt, ...]:
-    attempt = PreviousAttempt(record.attempt, record.node, reason, result)
+    attempt = PreviousAttempt(record.attempt, record.node, reason, result, record.preempted_unix_s or msgspec.UNSET)
     return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]
 
 

@@ -17,7 +17,9 @@ from scheduler.home.queue_client import QueueClient
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
+from scheduler.model import released_reasons
 from scheduler.model.condition import NO_CONDITION, Condition
+from scheduler.model.job_warning import WarningCode
 from scheduler.model.messages import (
     ANSWERED_BEFORE,
     MAY_HAVE_RUN,
@@ -32,7 +34,6 @@ from scheduler.model.messages import (
     Reserved,
 )
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint
-from scheduler.settings.job_policy import RESERVED_AS
 
 
 class NodeResponses(HomeComponent):
@@ -85,7 +86,8 @@ class NodeResponses(HomeComponent):
         has_restarted = response.cause == NODE_RESTARTED
         reason = self._task_actions.describe_restart(node) if has_restarted else _describe_refusal(node, response)
         self._fast_path.refused(fx.now)
-        if job is not None and response.cause.startswith(RESERVED_AS):
+        is_reserved = response.code == WarningCode.RESERVED or released_reasons.is_reservation(response.cause)
+        if job is not None and is_reserved:
             self._restarts.node_reserved(fx, job, node, response.cause)
         members = []
         for index, attempt in response.tasks:

@@ -12,6 +12,7 @@ from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, HealthState
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
+from scheduler.model.reasons import for_job
 from scheduler.model.task import Result, TaskRecord
 
 
@@ -91,7 +92,9 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
         elif new.health is HealthState.HEALTHY:
             _notify_task(fx, job, index, NoticeKind.TASK_HEALTHY, "healthy")
     if new.frozen and not old.frozen:
-        cause = f"preempted for job {new.frozen_for.job}, which has a higher tier" if new.frozen_for is not None else ""
+        cause = (
+            f"preempted {for_job(new.frozen_for.job)}, which has a higher tier" if new.frozen_for is not None else ""
+        )
         if new.frozen_for is not None and new.frozen_for.job == NODE_PRESSURE:
             cause = "its node ran out of overcommitted resources; it resumes when enough are free"
         elif new.frozen_for is not None and new.frozen_for.job == SUSPENDED:

@@ -44,7 +44,8 @@ def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) ->
     return OwnerOverloaded(
         f"Cannot submit more jobs: {quota.replace('/', ' ')} is limited to "
         f"{describe_limit(settings, quota, dimension)}. Wait for jobs to finish, or cancel some. "
-        f"{limit_tag(quota, dimension)}"
+        f"{limit_tag(quota, dimension)}",
+        limit=(quota, dimension),
     )
 
 

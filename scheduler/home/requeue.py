@@ -24,6 +24,7 @@ from scheduler.model.formatting import PREEMPTED_ON
 from scheduler.model.job import JobKind, OnLost
 from scheduler.model.messages import Evict, PreemptDeclined, PreemptTasks
 from scheduler.model.notice import NoticeKind
+from scheduler.model.reasons import for_job
 from scheduler.model.task import AllocationId
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 
@@ -113,7 +114,7 @@ class Requeues(HomeComponent):
                     declined.setdefault(at_limit, []).append(id_)
                     continue
                 for index in sorted(members):
-                    self._preempt(fx, job, index, f"{PREEMPTED_ON} {node} for job {item.job} (tier {item.tier})")
+                    self._preempt(fx, job, index, f"{PREEMPTED_ON} {node} {for_job(item.job)} (tier {item.tier})")
         for permanently, ids in declined.items():
             fx.send(node, PreemptDeclined(tuple(ids), permanently))
 

@@ -5,6 +5,8 @@ If the state machine raises one of these exceptions, its state is unchanged.
 
 from __future__ import annotations
 
+from scheduler.model.reasons import Limit
+
 
 class SchedulerError(Exception):
     """Base class of the scheduler's exceptions. The message is suitable for users.
@@ -14,8 +16,10 @@ class SchedulerError(Exception):
 
     error_code = "internal"
 
-    def __init__(self, *args: object, code: str = "") -> None:
+    def __init__(self, *args: object, code: str = "", limit: Limit | None = None) -> None:
         super().__init__(*args)
+        self.limit = limit
+        """The limit that refused the request, if one did."""
         if code:
             self.error_code = code
 

@@ -387,6 +387,8 @@ class ContainerEnded(ContainerEvent, frozen=True, gc=False):
 
     id: AllocationId
     result: Result
+    error_code: str = ""
+    """The stable identifier of `result.error`, if it has one."""
 
 
 class RangeProgressed(ContainerEvent, frozen=True, gc=False):

@@ -9,7 +9,7 @@ CANDIDATES_MAX = 1_000
 """The maximum number of candidates for a suggestion. It bounds the CPU time that a typo can cost."""
 
 PREEMPTED_ON = "preempted on"
-"""The prefix of a preempted task's reason. The Slurm commands recognize preemption by it."""
+"""The prefix of a preempted task's reason. The Slurm commands up to release 0.5 recognize preemption by it."""
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:

@@ -15,7 +15,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, RangeSequence, size, union_ranges
+from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files
@@ -259,10 +261,6 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         return self.array.indices() if self.array else range(1)
 
 
-CANCELLED_BY = "cancelled by "
-"""The start of `JobRecord.why_cancelled` if someone other than the owner cancelled the job. The user's name follows."""
-
-
 FORMER_TERMS_MAX = 100
 
 
@@ -319,6 +317,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """
     former_terms: tuple[FormerTerms, ...] = ()
     """The terms that updates have replaced, oldest first."""
+    canceller: str | msgspec.UnsetType = msgspec.UNSET
+    """See `cancelled_by`."""
 
     def before_update(self, spec: JobSpec, attempts: int, unix_s: float) -> JobRecord:
         """Return the record with its current terms preserved, if `spec` changes them and an attempt has used them."""
@@ -333,7 +333,7 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     @property
     def cancelled_by(self) -> str:
         """The user who last cancelled the job or some of its tasks, or "" if that was the owner or the scheduler."""
-        return self.why_cancelled.removeprefix(CANCELLED_BY) if self.why_cancelled.startswith(CANCELLED_BY) else ""
+        return self.canceller or released_reasons.canceller(self.why_cancelled)
 
     def time_limit_of(self, index: int, attempt: int) -> float | None:
         if not self.own_time_limits:
@@ -354,3 +354,4 @@ class PendingReason(NamedTuple):
     text: str
     code: str = ""
     """A stable identifier for a case that clients distinguish within the kind, such as "operator-hold"."""
+    limit: Limit | None = None

@@ -104,6 +104,8 @@ class Refused(Item, frozen=True, tag="refused"):
     cause: Text
     need: int = 0
     free: int = 0
+    code: Text = ""
+    """The `WarningCode` of the cause, if it has one."""
 
 
 class Started(Item, frozen=True, tag="started"):

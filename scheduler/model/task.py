@@ -174,6 +174,8 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
     node: str
     reason: str = ""
     result: Result | None = None
+    preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
+    """The time at which the attempt was preempted, if it was."""
 
 
 def count_restarts(previous_attempts: Sequence[int]) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from scheduler.model.job import Constraint
+from scheduler.model.reasons import past_job
 from scheduler.placement.score import POLICY_REASONS
 
 RUNNERS_UP = 2
@@ -22,7 +23,7 @@ def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[C
 
 def backfilled_past(first: int, others: Sequence[str]) -> str:
     """Describe a placement that was backfilled past the head of the queue, and name the runners-up."""
-    return f": backfilled past job {first} without delaying it, {_describe_runners_up(others)}"
+    return f": backfilled {past_job(first)} without delaying it, {_describe_runners_up(others)}"
 
 
 def _describe_runners_up(others: Sequence[str]) -> str:

@@ -29,6 +29,7 @@ from scheduler.model.errors import LimitExceeded
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
+from scheduler.model.reasons import Limit
 from scheduler.model.resources import NOTHING, Resources, format_amount
 from scheduler.model.settings import (
     BILLING,
@@ -88,12 +89,16 @@ class Violation(NamedTuple):
     dimension: str
     text: str
 
+    @property
+    def limit(self) -> Limit:
+        return self.quota, self.dimension
+
     def __str__(self) -> str:
         return f"{self.text} {limit_tag(self.quota, self.dimension)}"
 
 
 def limit_tag(quota: str, dimension: str) -> str:
-    """Return the suffix that identifies a limit in a message. The Slurm commands derive Slurm's reason from it."""
+    """Return the suffix that identifies a limit in a message. The Slurm commands up to release 0.5 need it."""
     return f"[{quota} {dimension}]"
 
 

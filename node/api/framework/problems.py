@@ -178,6 +178,8 @@ def _members(error: Exception) -> dict[str, Any]:
         return {"field": error.field, "value": value, "expected": error.expected}
     if isinstance(error, PeerRefused | PeerUnreachable):
         return {"node": error.node}
+    if isinstance(error, SchedulerError) and error.limit is not None:
+        return {"limit": error.limit}
     if isinstance(error, WouldWait):
         return warning_fields(error.warnings)
     if isinstance(error, ConfirmationRequired):

@@ -6,7 +6,6 @@ if they own that job and this node is its home, because an ID would reveal that 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
@@ -15,10 +14,10 @@ import msgspec
 from node.api.framework.request import RequestContext
 from scheduler.model.condition import NODE_PRESSURE, SUSPENDED
 from scheduler.model.errors import UnknownJob
+from scheduler.model.reasons import hide_jobs
 
 _TEXT_FIELDS = ("reason", "why", "summary", "text")
 _NESTED_FIELDS = ("tasks", "listed", "previous", "last_failure", "reasons")
-_JOB_REFERENCE = re.compile(r"\b(for|past) job (\d+)")
 _Document = TypeVar("_Document", bound=msgspec.Struct)
 
 
@@ -61,12 +60,9 @@ def _changes(fields: dict[str, Any], is_own: Callable[[int], bool]) -> Iterator[
     for name, value in fields.items():
         if name == "frozen_for" and value not in (None, NODE_PRESSURE, SUSPENDED) and not is_own(value):
             yield name, None
-        elif name in _TEXT_FIELDS and isinstance(value, str) and " job " in value:
-            yield (
-                name,
-                _JOB_REFERENCE.sub(
-                    lambda match: match[0] if is_own(int(match[2])) else f"{match[1]} another job", value
-                ),
-            )
+        elif name in _TEXT_FIELDS and isinstance(value, str):
+            text = hide_jobs(value, is_own)
+            if text != value:
+                yield name, text
         elif name in _NESTED_FIELDS and value and (redacted := _redact(value, is_own)) is not value:
             yield name, redacted

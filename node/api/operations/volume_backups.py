@@ -43,7 +43,7 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The backup policy and state of a volume.
 
     `repository` is a node or an S3 address. `error` explains `failing`, and `note` explains any state. `is_moving`
-    means that the repository is leaving a cordoned node.
+    means that the repository is leaving a cordoned node. `error_code` is `move-failed` if that has failed.
     """
 
     name: str
@@ -59,6 +59,7 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     error: str
     note: str
     is_moving: bool
+    error_code: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class BackupStorageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -95,6 +96,7 @@ def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
         repository_id=policy.repository,
         latest=status.latest,
         error=status.error,
+        error_code=status.error_code or msgspec.UNSET,
         note=catalogue.note(key),
         is_moving=catalogue.should_move(key),
     )

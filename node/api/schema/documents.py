@@ -158,6 +158,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     reason: str
     result: ResultDocument | None
+    preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
 
 
 class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -348,6 +349,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `qos_priority` and `billing_weights` are present if the current settings define them for the job.
     `former_billing_weights` has the weights of each partition in which its earlier attempts started.
     `dependency_states` has `satisfied`, `failed` or `pending` for each entry of `asked.after` except `singleton`.
+    `why_limit` has the quota and the dimension of the limit for which the job waits.
     `cancelled_by` names the user who cancelled the job, unless that was its owner.
     `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
     """
@@ -366,6 +368,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     waits_for: str = ""
     why: str = ""
     why_code: str | msgspec.UnsetType = msgspec.UNSET
+    why_limit: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
     asked: AskedDocument = AskedDocument()
     listed: tuple[TaskDocument, ...] = ()
     untouched: tuple[int, int] | None = None
@@ -389,7 +392,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     `field`, `value` and `expected` are present if a value was invalid. `node` is present if another node caused the
     error. `warnings` is present if a job was rejected because it would stay pending, or if a request needs
     confirmation. `warning_codes` then has a code for each warning ("" for none). `service` names the service of a
-    project that caused the error.
+    project that caused the error. `limit` has the quota and the dimension of a limit that refused the request.
     """
 
     type: str
@@ -400,6 +403,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     field: str | msgspec.UnsetType = msgspec.UNSET
     value: Any = msgspec.UNSET
     expected: str | msgspec.UnsetType = msgspec.UNSET
+    limit: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
     node: str | msgspec.UnsetType = msgspec.UNSET
     service: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET

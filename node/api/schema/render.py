@@ -75,6 +75,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         waits_for=job.waits_for,
         why=job.why,
         why_code=job.why_code or msgspec.UNSET,
+        why_limit=job.why_limit or msgspec.UNSET,
         asked=request_summary(job.spec) if job.spec is not None else AskedDocument(),
         listed=tuple(_task(task, job.id, job.spec.array if job.spec is not None else None) for task in job.tasks),
         untouched=job.untouched,

@@ -31,6 +31,8 @@ from node.volumes.registry import UserVolume
 from node.volumes.transfer import Transfer
 from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes
+from scheduler.model import released_reasons
+from scheduler.model.reasons import MOVE_FAILED_CODE
 
 CHECK_S = 2.0
 BACKUPS_AT_ONCE = 2
@@ -76,7 +78,8 @@ class VolumeBackups:
     def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
         if key in self._restores and self._restores[key].finished.is_set():
             del self._restores[key]
-            self._record(key, error="")  # The error was about the files that the restore has replaced.
+            # The error was about the files that the restore has replaced.
+            self._record(key, error="", error_code="")
         if key in self._restores or self.catalogue.writer(key) != self._node:
             return None
         status, is_stored = self.catalogue.status(key), self._volumes.registry.node_of(*key.split("/", 1))
@@ -89,11 +92,12 @@ class VolumeBackups:
             async with self._lock(key), self._slots:
                 await self.catalogue.open_for_writing(key)
         except (NodeError, OSError) as failure:
-            self._record(key, error=f"{MOVE_FAILED}: {failure}")
+            self._record(key, error=f"{MOVE_FAILED}: {failure}", error_code=MOVE_FAILED_CODE)
             await trio.sleep(RETRY_S)
             raise
-        if self.catalogue.status(key).error.startswith(MOVE_FAILED):
-            self._record(key, error="")
+        status = self.catalogue.status(key)
+        if (status.error_code or released_reasons.backup_error_code(status.error)) == MOVE_FAILED_CODE:
+            self._record(key, error="", error_code="")
 
     def _lock(self, key: str) -> trio.Lock:
         return self._locks.setdefault(key, trio.Lock())
@@ -124,9 +128,9 @@ class VolumeBackups:
                 if scope.cancelled_caught:
                     raise Conflict("it did not finish within a day")
             except (NodeError, OSError) as failure:
-                self._record(key, attempt_unix_s=started_unix_s, error=str(failure))
+                self._record(key, attempt_unix_s=started_unix_s, error=str(failure), error_code="")
                 raise
-            self._record(key, attempt_unix_s=started_unix_s, error="")
+            self._record(key, attempt_unix_s=started_unix_s, error="", error_code="")
 
     def _record(self, key: str, **changes: object) -> None:
         policy = self.catalogue.policies.get(key)

@@ -254,6 +254,7 @@ class AllocationRunner:
 
     async def _run(self, live: _LiveContainer) -> None:
         id = live.allocation.id
+        error_code = ""
         try:
             ended = result(await self._run_to_exit(live), live.allocation.spec)
             if live.allocation.spec.files.artifacts and _has_artifacts(live, ended):
@@ -262,6 +263,7 @@ class AllocationRunner:
             ended = Result(exit_code=NOT_FOUND, error=str(error))
         except EXPECTED_ERRORS as error:
             ended = Result(error=str(getattr(error, "reason", error)), unfit=is_node_fault(error))
+            error_code = error.error_code if isinstance(error, NodeError) else ""
         except Exception as bug:
             log.exception("a container failed with an internal error", allocation=str(id))
             ended = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
@@ -286,7 +288,7 @@ class AllocationRunner:
         if ended.error:
             log.warning("cannot run a task's container", allocation=str(id), why=ended.error)
         self._releasing.discard(id)
-        self._post(ContainerEnded(id, ended))
+        self._post(ContainerEnded(id, ended, error_code))
 
     async def _collect_artifacts(self, live: _LiveContainer, ended: Result) -> Result:
         live.watching.cancel()

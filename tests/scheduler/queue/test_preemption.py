@@ -69,6 +69,7 @@ def test_higher_tier_preempts_only_needed_tasks_youngest_first() -> None:
     cluster.run(10)
     assert running(cluster, [*low, high]) == [low[0], high]
     assert task(cluster, low[1]).reason.startswith(f"preempted on n1 for job {high} (tier 10)")
+    assert task(cluster, low[1]).previous[-1].preempted_unix_s > 0
 
 
 def test_preempted_task_restarts_without_counting_toward_attempt_limit() -> None:

@@ -60,6 +60,7 @@ def test_job_beyond_a_per_job_limit_waits_until_the_limit_is_raised() -> None:
     cluster = RuleCluster({"user/user": User(job_resources_max={"gpu": 0})})
     job = cluster.submit("n2", GPU_TASK)
     assert waits_for(cluster, job).endswith("[user/user job-gpu]")
+    assert ("user/user", "job-gpu") in [summary.why_limit for summary in cluster.agent(f"n{job % 1000}").jobs()]
     cluster.set({"user/user": User()})
     assert cluster.starts(job) == 1
 

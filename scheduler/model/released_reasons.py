@@ -1,0 +1,41 @@
+"""Recover the code or arguments of a reason from its text, for the records and peers of releases up to 0.5.
+
+Callers use the structured field first. The texts here are those of the releases, so never reword them.
+"""
+
+from __future__ import annotations
+
+import re
+
+from scheduler.model.reasons import MOVE_FAILED_CODE, Limit
+
+_LIMIT = re.compile(r"(?:^| ?\[)((?:user|account|association|qos)/\S+) ([^\s\]]+)\]?$")
+_CANCELLED_BY = "cancelled by "
+
+
+def is_preemption(reason: str) -> bool:
+    return reason.startswith("preempted on")
+
+
+def is_reservation(refusal: str) -> bool:
+    return refusal.startswith("reserved as")
+
+
+def backup_error_code(error: str) -> str:
+    return MOVE_FAILED_CODE if error.startswith("cannot move the repository") else ""
+
+
+def canceller(reason: str) -> str:
+    """Return the user who cancelled a job, or "" if that was its owner or the scheduler."""
+    return reason.removeprefix(_CANCELLED_BY) if reason.startswith(_CANCELLED_BY) else ""
+
+
+def limit_in(message: str) -> Limit | None:
+    """Return the limit that is the whole message, or a tag at its end."""
+    match = _LIMIT.search(message)
+    return (match[1], match[2]) if match is not None else None
+
+
+def without_limit_tag(message: str) -> str:
+    """Remove the tag that agents still append for the Slurm commands of those releases."""
+    return _LIMIT.sub("", message)
