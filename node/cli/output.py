@@ -45,14 +45,14 @@ def print_json(value: Any) -> None:
 
 
 def json_option(
-    print_text: Callable[[Item], object], help_text: str = "Print JSON."
-) -> Callable[[Callable[..., Item]], Any]:
+    print_text: Callable[[Any], object], help_text: str = "Print JSON."
+) -> Callable[[Callable[..., object]], Any]:
     """Return a decorator that adds --json to a command and prints the command's return value.
 
     Without --json, the value is passed to `print_text`.
     """
 
-    def declare(command: Callable[..., Item]) -> Any:
+    def declare(command: Callable[..., object]) -> Any:
         import click
 
         @wraps(command)

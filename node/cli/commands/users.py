@@ -27,9 +27,9 @@ def describe_workloads(workloads: WorkloadsDocument) -> list[str]:
     """Return one indented line for each kind of workload that a user has."""
     lines = []
     for kind in ("schedules", "services", "sites", "jobs"):
-        if names := workloads.get(kind):
+        if workloads.get(kind):
             more = " and more" if kind == "jobs" and workloads.get("more_jobs") else ""
-            lines.append(printable(f"  {kind}: {', '.join(map(str, names))}{more}"))
+            lines.append(printable(f"  {kind}: {', '.join(map(str, workloads[kind]))}{more}"))
     return lines
 
 
