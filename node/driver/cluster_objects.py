@@ -42,11 +42,11 @@ class ClusterObjects:
     def share(self, action: ShareObjects) -> None:
         self._store.offer_soon((Record(*each) for each in action.objects), announce=action.announce)
 
-    async def _change(self, key: str, request: Callable[[], Event], *others: Change) -> object:
+    async def _change(self, key: str, request: Callable[[], Event]) -> object:
         """Commit a user's change, apply it, and return the scheduler's answer. See `Store.commit` for the errors.
 
         `request` is called again if another change of the same kind commits first, because the scheduler checks ports,
-        quotas and references against all objects. `others` are committed in the same transaction.
+        quotas and references against all objects.
         """
         change = _Change()
 
@@ -58,7 +58,7 @@ class ClusterObjects:
 
         try:
             # On a full disk, the ledger's reserve can still make the change durable.
-            await self._store.commit(Change(key, decide, reads_kind=True), *others, frees_space=True)
+            await self._store.commit(Change(key, decide, reads_kind=True), frees_space=True)
         finally:
             if self._changes.get(key) is change:
                 del self._changes[key]

@@ -373,8 +373,8 @@ async def _with_consent(
 ) -> ServiceView:
     """Make a change, whose argument allows shared volumes. If it needs that, check the risk and repeat the change.
 
-    A transaction covers only one service. Changes that mount the same volume therefore take turns on this node. A
-    change that was made on another node at the same time can be reported only afterwards.
+    Changes that mount the same volume take turns on this node. Without high availability, a change that was
+    made on another node at the same time can be reported only afterwards.
     """
     services, owner = context.services.services, key.rpartition("/")[0]
     mounts = spec.files.volumes if spec is not None else ()

@@ -76,7 +76,7 @@ class IngressDirectory:
         return new
 
     async def claim(self, owner: str, host: str) -> None:
-        """Make a user the owner of a host name. Raises Conflict, or an error of `Store.update`."""
+        """Make a user the owner of a host name. Raises Conflict, or an error of `Store.commit`."""
         await self.names.update(host, lambda current: _claimed(host, owner, current))
 
     @asynccontextmanager
@@ -106,8 +106,10 @@ class IngressDirectory:
 
     async def route_to_sites(self, owner: str, host: str) -> None:
         """Send the requests for a host name to the site that has it."""
-        await self.claim(owner, host)
-        await self._sites.update(host, lambda _: owner)
+        await self.names.store.commit(
+            self.names.change(host, lambda current: _claimed(host, owner, current)),
+            self._sites.change(host, lambda _: owner),
+        )
 
     async def release(self, host: str, user: str, *, operator: bool) -> str:
         """Release a host name, delete its uploaded certificate, and return its former owner."""
@@ -116,9 +118,12 @@ class IngressDirectory:
         users = [each.service for each in self.requested_routes() if (each.host, each.owner) == (host, owner)]
         if (users := [each for each in users if each != SITES]) and owner == user:
             raise Conflict(f"Cannot release {host}: the service {users[0]} uses it. Deploy it without that rule first.")
-        await self.names.update(host, lambda current: None if current == owner else current)
-        await self._sites.update(host, lambda _: None)
-        await self.credentials.remove(UPLOADED, host)
+        removals = [
+            self.names.change(host, lambda _: None),
+            self._sites.change(host, lambda _: None),
+            self.credentials.change(UPLOADED, host, None),
+        ]
+        await self.names.store.commit(*(removal.only_if(lambda: self.names.get(host) == owner) for removal in removals))
         return owner
 
     async def upload(self, host: str, certificate: Certificate) -> None:
