@@ -538,9 +538,11 @@ async def test_exhausted_fetch_fails_all_waiters_and_later_fetch_resumes(
 
 async def test_waiter_takes_over_when_fetching_caller_is_cancelled(store: ImageStore, peer: tuple[str, Peer]) -> None:
     digest, remote = peer
+    first_part_stored = trio.Event()
 
     async def stuck(offset: int) -> AsyncIterator[bytes]:
         yield remote.content[:5000]
+        first_part_stored.set()
         await trio.sleep_forever()
 
     fetched = []
@@ -556,7 +558,7 @@ async def test_waiter_takes_over_when_fetching_caller_is_cancelled(store: ImageS
                 await store.fetch(digest, stuck)
 
         nursery.start_soon(first)
-        await trio.sleep(0.05)
+        await first_part_stored.wait()
         nursery.start_soon(wait)
         await trio.sleep(0.01)
         scope.cancel()

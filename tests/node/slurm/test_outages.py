@@ -21,6 +21,7 @@ HOME_UNREACHABLE = ApiProblem(503, {"type": agent_client.HOME_UNREACHABLE, "deta
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the path where the commands expect the agent's socket."""
+    monkeypatch.chdir("/")  # In a checkout below /tmp, sbatch would first warn about its output file.
     monkeypatch.setenv("FOFOCA_LAB_USERS", f"none:unix://{tmp_path}/s")
     monkeypatch.setattr(agent_client, "RETRY_FOR_S", 0.3)
     monkeypatch.setattr(agent_client, "PAUSE_S", 0.01)
