@@ -279,6 +279,13 @@ class ExecBody(TypedDict):
     idle_s: NotRequired[int]
     user: NotRequired[str]
 
+class ExplainedTaskDocument(TypedDict):
+    doing: NotRequired[str]
+    index: int
+    node: str
+    reason: str
+    state: str
+
 class ExplanationDocument(TypedDict):
     id: int
     state: str
@@ -291,7 +298,7 @@ class ExplanationDocument(TypedDict):
     waiting: int
     start_in_s: float | None
     leader: str
-    tasks: list[dict[str, Any]]
+    tasks: list[ExplainedTaskDocument]
     last_failure: FailureDocument | None
     schedule: str
     unschedulable: str
@@ -514,6 +521,13 @@ class LoadDocument(TypedDict):
     ended: int
     failed: int
 
+class LogGapDocument(TypedDict):
+    stream: Literal["stderr", "stdout"]
+    start: int
+    end: int | None
+    why: str
+    attempt: int
+
 class MemberDocument(TypedDict):
     name: str
     state: str
@@ -645,7 +659,7 @@ class PartialResultDocument(TypedDict, total=False):
     artifacts: ReadOnly[str]
     frozen_s: ReadOnly[float]
     mean_request: ReadOnly[list[int]]
-    asked: ReadOnly[dict[str, Any]]
+    asked: ReadOnly[TermsDocument]
 
 class PartialTaskDocument(TypedDict, total=False):
     index: ReadOnly[int]
@@ -667,7 +681,7 @@ class PartialTaskDocument(TypedDict, total=False):
     started_unix_s: ReadOnly[float]
     preempted_unix_s: ReadOnly[float]
     time_limit_s: ReadOnly[float | None]
-    asked: ReadOnly[dict[str, str]]
+    asked: ReadOnly[TermsDocument]
     resize: ReadOnly[ResizeDocument]
     result: ReadOnly[ResultDocument | None]
     previous: ReadOnly[list[PreviousAttemptDocument]]
@@ -902,7 +916,7 @@ class ResultDocument(TypedDict):
     artifacts: str
     frozen_s: NotRequired[float]
     mean_request: NotRequired[list[int]]
-    asked: NotRequired[dict[str, Any]]
+    asked: NotRequired[TermsDocument]
 
 class RevokedTokenDocument(TypedDict):
     id: str
@@ -1111,7 +1125,7 @@ class TaskDocument(TypedDict):
     started_unix_s: float
     preempted_unix_s: NotRequired[float]
     time_limit_s: NotRequired[float | None]
-    asked: NotRequired[dict[str, str]]
+    asked: NotRequired[TermsDocument]
     resize: NotRequired[ResizeDocument]
     result: ResultDocument | None
     previous: list[PreviousAttemptDocument]
@@ -1127,6 +1141,14 @@ class TasksChangedDocument(TypedDict):
     tasks: int
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
+
+class TermsDocument(TypedDict):
+    account: NotRequired[str]
+    cpu_milli: NotRequired[int]
+    extra: NotRequired[dict[str, int]]
+    memory_bytes: NotRequired[int]
+    partition: NotRequired[str]
+    qos: NotRequired[str]
 
 class TokenDocument(TypedDict):
     id: str

@@ -65,13 +65,16 @@ def json_option(
 
 
 class Table(Generic[Item]):
-    """A function that prints items as a table. Each keyword names a column, and computes its cell from an item."""
+    """A function that prints items as a table.
+
+    Each keyword names a column, and computes its cell from an item. The column `_` has no heading.
+    """
 
     def __init__(self, **columns: Callable[[Item], object]) -> None:
         self._columns = columns
 
     def __call__(self, items: Iterable[Item]) -> None:
-        head = [name.replace("_", " ") for name in self._columns]
+        head = [name.replace("_", " ").strip() for name in self._columns]
         print_table(head, [[cell(item) for cell in self._columns.values()] for item in items])
 
 

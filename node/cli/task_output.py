@@ -14,8 +14,8 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
+from fofoca.documents import LogGapDocument
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.command_support.waiting import RETRY_S, UNAVAILABLE, is_retryable
@@ -185,7 +185,7 @@ class Stream:
         """Return additional query parameters for the log request."""
         return {}
 
-    def _report_gap(self, gap: dict[str, Any]) -> None:
+    def _report_gap(self, gap: LogGapDocument) -> None:
         """Report a gap in the output on stderr.
 
         The last output on a failed node may be missing. That does not mark the stream as incomplete if a later attempt

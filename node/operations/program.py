@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import msgspec
 
 from cluster.operations import Line, LineKind, Rule, When
 from fofoca.api import Request
+from fofoca.documents import ServiceDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem, UserSuspended
 
@@ -89,7 +90,7 @@ def warning(text: str) -> Line:
     return Line(LineKind.WARNING, text)
 
 
-def warnings_of(response: Mapping[str, Any]) -> Program[None]:
+def warnings_of(response: ServiceDocument) -> Program[None]:
     for text in response.get("warnings", ()):
         yield warning(text)
 

@@ -33,7 +33,8 @@ def test_client_wheel_contains_only_portable_client(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "pip", "wheel", *options, "./packaging/client"], cwd=tmp_path, check=True)
     wheel = tmp_path / f"fofoca_client-{RELEASE}-py3-none-any.whl"
     names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
-    assert names == {"fofoca/py.typed", *(str(path.relative_to(ROOT)) for path in (ROOT / "fofoca").rglob("*.py"))}
+    sources = [path for path in (ROOT / "fofoca").rglob("*") if path.suffix in (".py", ".pyi")]
+    assert names == {"fofoca/py.typed", *(str(path.relative_to(ROOT)) for path in sources)}
     licence = zipfile.ZipFile(wheel).read(f"fofoca_client-{RELEASE}.dist-info/licenses/LICENSE")
     assert (licence, fofoca.__version__) == ((ROOT / "LICENSE").read_bytes(), RELEASE)
     subprocess.run([sys.executable, "-I", "-c", IMPORT_EVERYTHING, str(wheel)], check=True)

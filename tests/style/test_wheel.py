@@ -33,6 +33,6 @@ def test_wheel_contains_exactly_the_packages(tmp_path: Path) -> None:
         path.relative_to(ROOT).as_posix()
         for root in ROOTS
         for path in (ROOT / root).rglob("*")
-        if path.suffix in DATA_SUFFIXES | {".py"} or path.name == "py.typed"
+        if path.suffix in DATA_SUFFIXES | {".py", ".pyi"} or path.name == "py.typed"
     }
     assert wanted <= set(names)

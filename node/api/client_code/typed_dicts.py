@@ -10,6 +10,8 @@ from msgspec import NODEFAULT, inspect
 
 from node.api.schema.job_schema import JobBody
 
+ObjectType = inspect.StructType | inspect.TypedDictType
+
 OPEN_BODY = "Mapping[str, Any]"
 """The type of a body that clients assemble from the table of job options or from the fields that a user names."""
 DECODED_AS_STRUCTS = ("NodeSnapshot", "EndedPage")
@@ -52,6 +54,12 @@ class TypedDicts:
     def add_alias(self, name: str, annotation: str) -> None:
         self.definitions[name] = f"{name}: TypeAlias = {annotation}\n"
 
+    def add_object(self, struct: type) -> None:
+        """Define the type of a struct that is sent as a JSON object, but is not part of any route's signature."""
+        kind = inspect.type_info(struct)
+        assert isinstance(kind, inspect.StructType)
+        self._struct(kind, is_body=False)
+
     def annotation(self, kind: Any, *, is_body: bool = False) -> str:
         """Return the annotation for a type. As in a route, a tuple lists alternatives and a list means an array."""
         if isinstance(kind, tuple):
@@ -80,11 +88,11 @@ class TypedDicts:
             case inspect.DictType():
                 mapping = "Mapping" if is_body else "dict"
                 return f"{mapping}[str, {self._annotation(kind.value_type, is_body)}]"
-            case inspect.StructType():
+            case inspect.StructType() | inspect.TypedDictType():
                 return self._struct(kind, is_body)
         return _SCALARS[type(kind)]
 
-    def _struct(self, struct: inspect.StructType, is_body: bool) -> str:
+    def _struct(self, struct: ObjectType, is_body: bool) -> str:
         if issubclass(struct.cls, JobBody) or struct.cls.__name__ == "UpdateBody":
             return OPEN_BODY
         if struct.cls.__name__ in DECODED_AS_STRUCTS:
@@ -104,10 +112,10 @@ class TypedDicts:
             raise ValueError(f"Two structs of the API would be named {name}. Rename {struct}, or add it to RENAMED.")
         return name
 
-    def _define(self, name: str, struct: inspect.StructType, is_body: bool) -> None:
+    def _define(self, name: str, struct: ObjectType, is_body: bool) -> None:
         lines = []
         partial_lines = []
-        if struct.tag_field is not None:
+        if isinstance(struct, inspect.StructType) and struct.tag_field is not None:
             lines.append(f"{struct.tag_field}: {literal([struct.tag])}")
         for field in struct.fields:
             annotation = self._annotation(field.type, is_body)
@@ -120,9 +128,11 @@ class TypedDicts:
             self.definitions[f"Partial{name}"] = _class(f"Partial{name}(TypedDict, total=False)", partial_lines)
 
 
-def _may_be_absent(struct: inspect.StructType, field: inspect.Field, is_body: bool) -> bool:
+def _may_be_absent(struct: ObjectType, field: inspect.Field, is_body: bool) -> bool:
     if field.required:
         return False
+    if isinstance(struct, inspect.TypedDictType):
+        return True
     defaults_to_unset = field.default is NODEFAULT and field.default_factory is NODEFAULT
     return is_body or defaults_to_unset or struct.cls.__struct_config__.omit_defaults
 

@@ -6,7 +6,7 @@ keep working.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 import msgspec
 
@@ -123,6 +123,17 @@ class PortDocument(msgspec.Struct, frozen=True, kw_only=True):
     port: int
 
 
+class TermsDocument(TypedDict, total=False):
+    """The parts of a job's request that differed for one attempt."""
+
+    account: str
+    partition: str
+    qos: str
+    cpu_milli: int
+    memory_bytes: int
+    extra: dict[str, int]
+
+
 class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an attempt, as measured by its node. The times are 0 if the attempt never ran.
 
@@ -148,7 +159,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     artifacts: str = ""
     frozen_s: float | msgspec.UnsetType = msgspec.UNSET
     mean_request: tuple[int, int] | msgspec.UnsetType = msgspec.UNSET
-    asked: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
 
 
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -211,7 +222,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     started_unix_s: float = 0.0
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
-    asked: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
     resize: Resize | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
@@ -519,6 +530,16 @@ class DoneDocument(msgspec.Struct, frozen=True):
     """An empty response that indicates success."""
 
 
+class ExplainedTaskDocument(TypedDict):
+    """A task's node, and the reason for its placement or its state. `doing` is its current setup step."""
+
+    index: int
+    node: str
+    state: str
+    reason: str
+    doing: NotRequired[str]
+
+
 class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An explanation of why a job is pending, or of how its tasks were placed.
 
@@ -546,7 +567,7 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int
     start_in_s: float | None
     leader: str
-    tasks: list[dict[str, Any]]
+    tasks: list[ExplainedTaskDocument]
     last_failure: FailureDocument | None = None
     schedule: str = ""
     unschedulable: str = ""

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import cache
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -20,6 +20,7 @@ from node.api.schema.documents import (
     PreviousAttemptDocument,
     ResultDocument,
     TaskDocument,
+    TermsDocument,
 )
 from node.api.schema.syntax import format_array
 from node.base.notation.job_syntax import SUBMIT_LINE
@@ -183,7 +184,7 @@ def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
     )
 
 
-def _payer_fields(terms: FormerTerms) -> dict[str, str]:
+def _payer_fields(terms: FormerTerms) -> TermsDocument:
     return {"account": terms.account, "partition": terms.partition, "qos": terms.qos}
 
 
@@ -191,11 +192,12 @@ def _result(result: Result | None, former: Sequence[FormerTerms]) -> ResultDocum
     if result is None:
         return None
     frozen_s = round(result.stood.sum_s, 3) if result.stood is not None else msgspec.UNSET
-    asked: dict[str, Any] = {}
+    asked: TermsDocument = {}
     if terms := terms_at(former, result.started_unix_s):
         asked |= _payer_fields(terms)
-        asked |= _request_fields(terms.request)
-    asked |= dict(zip(("cpu_milli", "memory_bytes"), result.last_request or (), strict=False))
+        asked |= cast("TermsDocument", _request_fields(terms.request))
+    if result.last_request:
+        asked["cpu_milli"], asked["memory_bytes"] = result.last_request
     mean_request = result.mean_request or msgspec.UNSET
     return to_document(
         ResultDocument, result, frozen_s=frozen_s, mean_request=mean_request, asked=asked or msgspec.UNSET

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from fofoca.documents import KeysDocument, NodeKeysDocument, RevokedTokenDocument, TokenDocument
+from fofoca.documents import KeysDocument, RevokedTokenDocument, TokenDocument
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_duration
@@ -22,7 +22,8 @@ from node.command_support.exit_codes import TASK_FAILED, CommandError
 DEFAULT_KEY_FILE = Path("/etc/fofoca/cluster.key")
 
 
-def _print_keys(nodes: list[NodeKeysDocument]) -> None:
+def _print_keys(response: KeysDocument) -> None:
+    nodes = response["nodes"]
     head = ["NODE", output.heading("PRIMARY", "SEALS"), output.heading("OTHER KEYS", "OPENS TOO"), "NOTE"]
     output.print_table(head, [[node["name"], node["seals"], " ".join(node["ids"][1:]), node["why"]] for node in nodes])
 
@@ -101,7 +102,7 @@ def keys_remove(key_id: str, force: bool) -> None:
 
 
 @keys.command("list", short_help="List the key IDs on each node.")
-@output.json_option(lambda response: _print_keys(response["nodes"]))
+@output.json_option(_print_keys)
 @connect.connection_options
 def keys_list() -> KeysDocument:
     """List the IDs of the keys on each node, and show which key is primary. The keys themselves are never shown."""

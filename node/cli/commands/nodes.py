@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from operator import itemgetter
 from typing import Any
 
 import click
@@ -70,7 +69,9 @@ def members(watch: bool, as_json: bool) -> None:
     if as_json:
         output.print_json(agents.list_members().json())
         return
-    _print_or_watch(watch, lambda: print_members(sorted(agents.list_members().json(), key=itemgetter("name"))))
+    _print_or_watch(
+        watch, lambda: print_members(sorted(agents.list_members().json(), key=lambda member: member["name"]))
+    )
 
 
 def fault_tolerance_note(agents: Agents) -> str:

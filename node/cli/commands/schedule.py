@@ -39,7 +39,7 @@ _print_schedules = output.Table[ScheduleDocument](
     TIME_ZONE=lambda schedule: schedule["timezone"],
     NEXT=lambda schedule: "paused" if schedule["paused"] else format_local_time(schedule["next_unix_s"]),
     LAST=lambda schedule: schedule["runs"][-1]["state"] if schedule["runs"] else "",
-    **{"": lambda schedule: schedule["doing"] or (schedule["runs"][-1]["reason"] if schedule["runs"] else "")},
+    _=lambda schedule: schedule["doing"] or (schedule["runs"][-1]["reason"] if schedule["runs"] else ""),
 )
 
 
@@ -56,7 +56,7 @@ _print_runs = output.Table[RunDocument](
     FOR=lambda run: format_local_time(run["unix_s"]),
     JOB=lambda run: run["job"],
     STATE=lambda run: run["state"],
-    **{"": lambda run: run["reason"]},
+    _=lambda run: run["reason"],
 )
 
 

@@ -365,7 +365,7 @@ _print_instances = output.Table[InstanceDocument](
     STATE=lambda instance: instance["state"],
     READY=lambda instance: "yes" if instance["ready"] else "no",
     ADDRESS=lambda instance: next(iter(instance["addresses"]), ""),
-    **{"": lambda instance: instance["reason"]},
+    _=lambda instance: instance["reason"],
 )
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from fofoca.documents import SingleCopyDocument
 from node.base.errors import ApiProblem
 from scheduler.model.formatting import abbreviate_list
 
@@ -13,7 +14,7 @@ if TYPE_CHECKING:
 NAMES_SHOWN_MAX = 10
 
 
-def fetch(agents: Agents) -> list[Any] | None:
+def fetch(agents: Agents) -> list[SingleCopyDocument] | None:
     """Return the volumes, images and files that have only one copy, or None if the agent cannot list them.
 
     An agent cannot list them while it is starting.
@@ -24,7 +25,7 @@ def fetch(agents: Agents) -> list[Any] | None:
         return None
 
 
-def describe(copies: list[Any] | None) -> list[str]:
+def describe(copies: list[SingleCopyDocument] | None) -> list[str]:
     """Return the lines that list this data by host."""
     if copies is None:
         return []
