@@ -1,6 +1,6 @@
 """Start Fofoca's programs so that a user's modules cannot shadow Fofoca's modules or their dependencies.
 
-Python searches PYTHONPATH first, and many projects have a `scheduler.py`, a `node.py` or a `fofoca.py`. This module
+Python searches PYTHONPATH first, and many projects have a module named scheduler, node or fofoca. This module
 must therefore stay outside those packages, and import only modules that the interpreter has already loaded.
 
 `main` is the `fofoca` command. As a script, this file replaces `python -m`, which also searches the working directory:

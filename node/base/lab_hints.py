@@ -14,9 +14,10 @@ _SEALED_HINT = " This lab has no outside access. To enable it, run `fofoca lab d
 _LOOPBACK_HINT = " A lab cannot reach this machine's loopback. Use another address of the machine."
 _LOOPBACK = re.compile(r"localhost|127\.[0-9.]+|::1")
 _NETWORK_ERRORS = re.compile(
-    r"network (is )?unreachable|ENETUNREACH|EAI_AGAIN|bad address '|failure (in name resolution|resolving)"
+    r"network (is )?unreachable|ENETUNREACH|EAI_AGAIN|failure (in name resolution|resolving)"
     r"|(could not|couldn't|unable to) resolve host|name or service not known|dns error|server misbehaving"
-    r"|can't find \S+ (SERVFAIL|REFUSED)|UnknownHostException|failed to fetch|from versions: none",
+    r"|can't find \S+ (SERVFAIL|REFUSED)|UnknownHostException|failed to fetch|from versions: none"
+    r"|bad address '[\w.-]+\.(?!fofoca)\w+[:']",  # Other names are those of services and tasks.
     re.IGNORECASE,
 )
 """The messages of common C libraries, language runtimes and package managers when there is no route or DNS server."""

@@ -1,0 +1,22 @@
+"""Tests for the hints about a lab's network."""
+
+import pytest
+
+from node.base import lab_hints
+
+
+@pytest.mark.parametrize("network", ["", lab_hints.ONLINE, lab_hints.SEALED])
+@pytest.mark.parametrize(
+    ("output", "needs_outside"),
+    [
+        ("wget: bad address 'example.org'", True),
+        ("wget: bad address 'www.example.org:8080'", True),
+        ("curl: (6) Could not resolve host: example.org", True),
+        ("wget: bad address 'db:8080'", False),
+        ("wget: bad address 'web.ana.fofoca'", False),
+        ("Connection refused", False),
+    ],
+)
+def test_only_a_sealed_lab_is_blamed_and_only_for_outside_names(network, output, needs_outside, monkeypatch):
+    monkeypatch.setenv(lab_hints.NETWORK_VARIABLE, network)
+    assert ("--online" in lab_hints.output_hint(output)) == (needs_outside and network == lab_hints.SEALED)
