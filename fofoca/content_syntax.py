@@ -18,6 +18,10 @@ STORED = "stored:"
 class InvalidContent(ClientError):
     """A secret or config is malformed or unreadable. The message never contains the content."""
 
+    def __init__(self, message: str, field: str = "") -> None:
+        super().__init__(message)
+        self.field = field
+
 
 def parse_secret(text: str) -> dict[str, Any]:
     """Parse a secret and read its content.
@@ -30,7 +34,8 @@ def parse_secret(text: str) -> dict[str, Any]:
     if not (name and equals and (source == "-" or source[:1] in "@$") and source):
         raise InvalidContent(
             f"secret: {name}=... is not valid. Use NAME=@FILE, NAME='$VARIABLE' or NAME=-. For a stored secret, use "
-            "NAME=stored:SECRET."
+            "NAME=stored:SECRET.",
+            "secret",
         )
     return {"name": name, "content": base64.b64encode(_content(f"--secret {name}", source)).decode()}
 
@@ -42,7 +47,9 @@ def parse_config(text: str) -> dict[str, Any]:
     if target.startswith("/") and source.startswith(STORED) and content:
         return {"target": target, "stored": content}
     if not target.startswith("/") or not (source == "-" or source[:1] in ("@", "$") or (colon and kind == "text")):
-        raise InvalidContent(f"config: {target}=... is not valid. Use TARGET=@FILE, such as /etc/app.toml=@app.toml.")
+        raise InvalidContent(
+            f"config: {target}=... is not valid. Use TARGET=@FILE, such as /etc/app.toml=@app.toml.", "config"
+        )
     data = content.encode() if kind == "text" else _content(f"--config {target}", source)
     executable = source.startswith("@") and os.access(source[1:], os.X_OK)
     return {

@@ -36,6 +36,8 @@ def naming_keywords(operation: Operation[Result]) -> Operation[Result]:
         keywords = [name for name, (own, *_) in FIELDS.items() if path == own or path.startswith(f"{own}.")]
         if len(keywords) == 1 and text.startswith(f"{field}: "):
             text = keywords[0] + text.removeprefix(field)
-        value, separator, advice = text.rpartition(" is not valid. ")  # The user's value may look like an option.
-        problem.args = (value + separator + with_keywords(advice),)
+        advice = str(problem.document.get("expected", text))  # The user's value may look like an option.
+        if text.endswith(advice):
+            text = text.removesuffix(advice) + with_keywords(advice)
+        problem.args = (text,)
         raise

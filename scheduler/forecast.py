@@ -146,7 +146,7 @@ def find_stranded(
 def with_verdict(plan: ServiceView, forecast: Forecast) -> ServiceView:
     """Add to a deployment plan whether it would fail or wait, given the forecast for one new instance."""
     why = forecast.why
-    causes = why.summary.partition(" waiting: ")[2] or why.summary
+    causes = why.causes or why.summary
     if why.fits_no_node:
         return msgspec.structs.replace(plan, would_fail=causes)
     # A replaced instance releases its capacity and quota, so a shortage of those need not delay its replacement.

@@ -33,6 +33,7 @@ class BadValue(SimulationError):
     def __init__(self, name: str, value: object, expected: str) -> None:
         super().__init__(f"{name}: {value} is not valid. {expected}")
         self.name = name
+        self.field = name  # The command line replaces an error's field with the option that the user typed.
 
 
 class TargetsNotMet(BadValue):

@@ -23,8 +23,8 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 """Errors raised by a write to a full disk or to a file that has reached its size limit."""
 
 
-def run(args: list[str], command: Command, reword: Callable[[str], str] = str) -> NoReturn:
-    """Run a command and exit. `reword` is applied to the message of an expected error."""
+def run(args: list[str], command: Command, reword: Callable[[Exception], str] = str) -> NoReturn:
+    """Run a command and exit. `reword` returns the message of an expected error."""
     _open_closed_streams()
     configure_stdout_encoding()
     try:
@@ -51,7 +51,7 @@ def _open_closed_streams() -> None:
             setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  stays open
 
 
-def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[str], str]) -> int:
+def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[Exception], str]) -> int:
     if os.environ.get("FOFOCA_DEBUG"):
         return command(args)
     try:
@@ -62,9 +62,9 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[s
         return report_error("interrupted", exit_codes.INTERRUPTED)
     except CommandError as error:
         code = exit_codes.OUTCOME_UNKNOWN if is_outcome_unknown(error) else error.code
-        return report_error(reword(str(error)), code, error.details)
+        return report_error(reword(error), code, error.details)
     except (NodeError, ClientError) as error:
-        return report_error(reword(str(error)), _exit_code(error), getattr(error, "details", ()))
+        return report_error(reword(error), _exit_code(error), getattr(error, "details", ()))
     except UnicodeEncodeError as error:
         if (word := next((each for each in args if not is_utf8(each)), None)) is None:
             return _report_bug(error)
@@ -76,7 +76,7 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[s
     except Exception as error:  # noqa: BLE001 - top level: report bugs as one line, too
         simulation = sys.modules.get("sim.errors")  # only a few commands import it
         is_simulation_error = simulation is not None and isinstance(error, simulation.SimulationError)
-        return report_error(reword(str(error)), exit_codes.BAD_INPUT) if is_simulation_error else _report_bug(error)
+        return report_error(reword(error), exit_codes.BAD_INPUT) if is_simulation_error else _report_bug(error)
 
 
 def _exit_code(error: NodeError | ClientError) -> int:

@@ -1,19 +1,17 @@
 """Rewrite an error about an invalid value so that it names the option that the user typed.
 
-Parsers and nodes report `FIELD: VALUE is not valid`, because they also serve files and the HTTP API. The translation
+The errors of parsers and nodes name a field, because they also serve files and the HTTP API. The translation
 to option names happens here, once for all commands.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
-import re
 from collections.abc import Sequence
 
 import click
 
-_INVALID = re.compile(r"(?:--)?(?P<field>[a-z][\w-]*)(?P<qualifier> \S+)?: (?P<value>.*?) is not valid\b")
+from fofoca.errors import ApiProblem
 
 
 def find_command(root: click.Command, args: Sequence[str]) -> click.Command:
@@ -34,19 +32,29 @@ def typed_name(option: click.Parameter, args: Sequence[str]) -> str:
     return next((name for name in option.opts if name in typed), "")
 
 
-def reword(root: click.Command, args: Sequence[str], message: str) -> str:
-    """Return `message` with the typed option in place of the field, and with the value in single quotes.
+def reword(root: click.Command, args: Sequence[str], error: Exception) -> str:
+    """Return an error's message with the typed option in place of its field, and with the value in single quotes.
 
     The field keeps its name if no such option was typed, because the value then comes from a file or a default.
     """
-    match = _INVALID.match(message)
-    if match is None:
-        return message
-    wanted, field, value = "--" + match["field"].replace("_", "-"), message[: match.end("field")], match["value"]
+    text = str(error)
+    field, value = _field_and_value(error)
+    if not field or not text.startswith(f"{field}: "):
+        return text
+    if isinstance(value, str):  # Nodes format values as JSON.
+        text = text.replace(f"{field}: {json.dumps(value, ensure_ascii=False)}", f"{field}: {value!r}", 1)
+    name = field.partition(" ")[0]  # A qualifier can follow, as in `extra gpu`.
+    wanted = "--" + name.removeprefix("--").replace("_", "-")
     for option in find_command(root, args).params:
         if wanted in option.opts:
-            field = typed_name(option, args) or field
-    if value.startswith('"'):  # nodes format values as JSON
-        with contextlib.suppress(ValueError):  # a shortened value can end inside an escape sequence
-            value = repr(json.loads(value))
-    return f"{field}{match['qualifier'] or ''}: {value}{message[match.end('value') :]}"
+            return (typed_name(option, args) or name) + text.removeprefix(name)
+    return text
+
+
+def _field_and_value(error: BaseException) -> tuple[str, object]:
+    """Return the invalid field and value of an error, or of the error that it passes on. The field can be ""."""
+    for source in (error, error.__context__):
+        members = source.document if isinstance(source, ApiProblem) else getattr(source, "__dict__", {})
+        if members.get("field"):
+            return str(members["field"]), members.get("value")
+    return "", None

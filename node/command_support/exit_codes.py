@@ -23,7 +23,9 @@ class CommandError(Exception):
     The message is printed on stderr as one line, followed by `details`.
     """
 
-    def __init__(self, message: str, code: int = BAD_INPUT, details: Sequence[str] = ()) -> None:
+    def __init__(self, message: str, code: int = BAD_INPUT, details: Sequence[str] = (), *, field: str = "") -> None:
         super().__init__(message)
+        self.field = field
+        """The invalid field with which the message begins, if any."""
         self.code = code
         self.details = tuple(details)

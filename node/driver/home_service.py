@@ -334,12 +334,15 @@ class HomeService:
         headroom = await self._quota_headroom(owner, spec)
         forecast = self.machine.forecast(owner, spec, trio.current_time(), headroom)
         if headroom is None:
-            summary = f"{forecast.why.summary}; the queue leader did not report the usage of quotas and licences"
-            why = msgspec.structs.replace(forecast.why, summary=summary)
+            note = "; the queue leader did not report the usage of quotas and licences"
+            causes = (forecast.why.causes or forecast.why.summary) + note
+            why = msgspec.structs.replace(forecast.why, summary=forecast.why.summary + note, causes=causes)
             forecast = msgspec.structs.replace(forecast, places={}, why=why)
         if not missing:
             return forecast
-        why = msgspec.structs.replace(forecast.why, summary=f"the volume {missing}", fitting=0, unfit=(missing,))
+        why = msgspec.structs.replace(
+            forecast.why, summary=f"the volume {missing}", causes="", fitting=0, unfit=(missing,)
+        )
         return msgspec.structs.replace(
             forecast, places={}, start_in_s=None, why=why, needs_preemption=False, expected_nodes=()
         )

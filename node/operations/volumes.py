@@ -8,7 +8,6 @@ from functools import partial
 import msgspec
 
 from cluster.operations import When
-from cluster.volume_backups import MOVE_FAILED
 from fofoca.documents import BackupPolicyDocument, NodeDocument, TransferBody, TransferDocument, VolumeDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem
@@ -31,7 +30,9 @@ from node.operations.program import (
     user_name,
     warning,
 )
+from scheduler.model import released_reasons
 from scheduler.model.formatting import abbreviate_list, did_you_mean, format_size
+from scheduler.model.reasons import MOVE_FAILED_CODE
 from scheduler.model.system_container import describe_volume
 
 RELEASE_POLL_S, DRAIN_POLL_S = 0.2, 0.5
@@ -279,11 +280,16 @@ class AwaitRepositories(Step, frozen=True):
         while stored:
             yield Pause(REPOSITORY_POLL_S)
             stored = yield from repositories_on(self.nodes)
-            if not any(each["is_moving"] and not each["error"].startswith(MOVE_FAILED) for each in stored):
+            if not any(map(_is_still_moving, stored)):
                 break
         for each in stored:
             reason = each["error"] if each["is_moving"] else "no other node can take them. Add a host"
             yield warning(f"The backups of {describe(each)} stay on {each['repository']}: {reason.rstrip('.')}.")
+
+
+def _is_still_moving(backups: BackupPolicyDocument) -> bool:
+    code = backups.get("error_code") or released_reasons.backup_error_code(backups["error"])
+    return backups["is_moving"] and code != MOVE_FAILED_CODE
 
 
 def repositories_on(nodes: Sequence[str]) -> Program[list[BackupPolicyDocument]]:

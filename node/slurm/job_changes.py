@@ -10,7 +10,7 @@ from fofoca.documents import AskedDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.jobs import DEFAULT_PARTITION
-from node.slurm.limit_reasons import limit_reason
+from node.slurm.limit_reasons import refusal_reason
 from node.slurm.option_parser import OptionError
 from node.slurm.sizes import LIMIT_BYTES_MIN
 from node.slurm.submission_messages import MESSAGES_BY_FIELD, NEVER_MET, VIOLATES_POLICY
@@ -111,7 +111,7 @@ def _time_limit_s(value: str, spec: AskedDocument) -> float | None:
 
 def rejection_message(problem: ApiProblem, state: str) -> str:
     """Return Slurm's message for a rejected change to a job in `state`."""
-    if limit_reason(str(problem)) or problem.code == "limit-exceeded":
+    if refusal_reason(problem) or problem.code == "limit-exceeded":
         return VIOLATES_POLICY
     if problem.status == 403:
         return DENIED

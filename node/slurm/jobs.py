@@ -25,7 +25,7 @@ from fofoca.documents import (
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
 from node.slurm.limit_reasons import limit_reason
-from scheduler.model.formatting import PREEMPTED_ON
+from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, subtract_ranges, union_ranges
 
 DEFAULT_PARTITION = "all"
@@ -277,7 +277,8 @@ class JobRow:
         if code == "never-met":
             return "DependencyNeverSatisfied"
         if kind == "limit":
-            return "Licenses" if code == "licence" else limit_reason(detail) or _REASONS[kind]
+            limit = self.job.get("why_limit") or released_reasons.limit_in(detail)
+            return "Licenses" if code == "licence" else limit_reason(limit) or _REASONS[kind]
         return _REASONS.get(kind, "None")
 
     @property
@@ -490,11 +491,10 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
     members = [line.task] if line.index is not None else line.job.get("listed") or []
     for position, each in enumerate(line.task.get("previous", ())):
         result = _result_or_empty(each)
-        reason = each["reason"]
         same = [other for task in members for other in task.get("previous", ()) if other["attempt"] == each["attempt"]]
         is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (each, *same))
         yield line.replace(
-            state="PREEMPTED" if reason.startswith(PREEMPTED_ON) else "NODE_FAIL" if is_lost else "REQUEUED",
+            state="PREEMPTED" if _was_preempted(each) else "NODE_FAIL" if is_lost else "REQUEUED",
             nodes=tuple(dict.fromkeys(other["node"] for other in same)),
             start_unix_s=result.get("started_unix_s", 0.0),
             end_unix_s=result.get("ended_unix_s", 0.0),
@@ -521,7 +521,7 @@ def _job_row(job: ListedJob, listed: list[TaskDocument]) -> JobRow:
         start_unix_s = min(filter(None, (task.get("started_unix_s") for task in listed)), default=0.0)
     return JobRow(
         job,
-        state_of(job["state"], result, worst.get("frozen", False), worst.get("reason", "")),
+        state_of(job["state"], result, worst.get("frozen", False), _was_preempted(worst)),
         nodes=nodes,
         start_unix_s=start_unix_s if job["state"] != "pending" else 0.0,
         end_unix_s=job.get("ended_unix_s", 0.0),
@@ -548,7 +548,7 @@ def _element_row(job: ListedJob, task: TaskDocument) -> JobRow:
     is_finished = task["state"] not in ("pending", "running")
     return JobRow(
         job,
-        state_of(task["state"], result, task.get("frozen", False), task.get("reason", "")),
+        state_of(task["state"], result, task.get("frozen", False), _was_preempted(task)),
         index=task["index"],
         nodes=(task["node"],) if task["node"] and task["state"] != "pending" else (),
         start_unix_s=task.get("started_unix_s", 0.0) if task["state"] != "pending" else 0.0,
@@ -561,9 +561,13 @@ def _element_row(job: ListedJob, task: TaskDocument) -> JobRow:
     )
 
 
-def state_of(state: str, result: PartialResultDocument, frozen: bool, reason: str = "") -> str:
+def _was_preempted(attempt: TaskDocument | PartialTaskDocument | PreviousAttemptDocument) -> bool:
+    return bool(attempt.get("preempted_unix_s")) or released_reasons.is_preemption(attempt.get("reason", ""))
+
+
+def state_of(state: str, result: PartialResultDocument, frozen: bool, was_preempted: bool = False) -> str:
     """Return Slurm's name for a state."""
-    if state == "lost" and reason.startswith(PREEMPTED_ON):
+    if state == "lost" and was_preempted:
         return "PREEMPTED"
     if state == "running" and frozen:
         return "SUSPENDED"

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
-_LIMIT = re.compile(r"(?:^|\[)(user|account|association|qos)/(\S+) ([^\s\]]+)\]?$")
-"""Matches the quota and the dimension (see scheduler/settings/quotas.py), alone or as a tag at the end of a message."""
+from fofoca.errors import ApiProblem
+from scheduler.model import released_reasons
+
+_KINDS = ("user", "account", "association", "qos")
 _RESOURCES = {"cpu": "Cpu", "memory": "Memory", "nodes": "Node", "billing": "Billing", "tasks": "Unknown"}
 _REASONS = {
     "?": "AccountingPolicy",
@@ -19,12 +22,19 @@ _IRREGULAR = re.compile(r"GrpCpu|GrpNode|GrpMem|CpuPer|NodePer")
 """Matches the reasons that end in `Limit` in Slurm."""
 
 
-def limit_reason(text: str) -> str:
-    """Return Slurm's reason for the limit that a message identifies, or "" if it identifies none."""
-    match = _LIMIT.search(text)
-    if match is None:
+def refusal_reason(problem: ApiProblem) -> str:
+    """Return Slurm's reason for the limit that refused a request, or "" if no limit did."""
+    return limit_reason(problem.document.get("limit") or released_reasons.limit_in(str(problem)))
+
+
+def limit_reason(limit: Sequence[str] | None) -> str:
+    """Return Slurm's reason for a quota and its dimension, or "" if Slurm has none."""
+    if limit is None:
         return ""
-    kind, name, dimension = match.groups()
+    quota, dimension = limit
+    kind, _, name = quota.partition("/")
+    if kind not in _KINDS:
+        return ""
     prefix = "QOS" if kind == "qos" else "Assoc"
     is_per_account = kind == "qos" and "@" in name.partition(":")[0]
     if is_per_account and dimension in ("jobs", "submitted"):

@@ -15,9 +15,10 @@ from fofoca.documents import ForecastDocument, NodeDocument
 from node.base.errors import ApiProblem, InvalidValue, NodeError
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.jobs import DEFAULT_PARTITION
-from node.slurm.limit_reasons import limit_reason
+from node.slurm.limit_reasons import refusal_reason
 from node.slurm.sizes import NUMBERS
 from node.slurm.syntax import format_time
+from scheduler.model import released_reasons
 
 BATCH_FAILED = "Batch job submission failed"
 """The prefix that `sbatch` prints before Slurm's message. `srun` and `salloc` use other prefixes."""
@@ -80,8 +81,9 @@ class NoSuitableNodes(SubmissionRejected):
 
 def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
-    if reason := limit_reason(str(problem)):
-        return SubmissionRejected(f"{reason}: {str(problem).rpartition(' [')[0]}\n{failed}: {VIOLATES_POLICY}")
+    if reason := refusal_reason(problem):
+        detail = released_reasons.without_limit_tag(str(problem))
+        return SubmissionRejected(f"{reason}: {detail}\n{failed}: {VIOLATES_POLICY}")
     if (problem.document.get("field"), problem.document.get("value")) == ("script.stdout", "/dev/null"):
         reason = "srun, salloc and --output need a local account. Submit on a node as a regular user, without a token."
         return SubmissionRejected(f"{failed}: {reason}")

@@ -96,6 +96,8 @@ class Explanation(msgspec.Struct, frozen=True):
     """The main reason why the job could not start even if the available nodes were idle, or "" if it could."""
     quota_reason: str = ""
     """The reason why `quota` blocks the job."""
+    causes: str = ""
+    """The part of `summary` that states why tasks are waiting, or "" if the summary has no such part."""
 
     @property
     def fits_no_node(self) -> bool:
@@ -134,6 +136,7 @@ def explain(
     placed = tuple(_placed(job, index) for index in unfinished)
     pending = job.waiting
     quota_reasons = _quota_reasons(job, settings) if pending else []
+    causes: list[str] = []
     if pending:
         causes = [each.text for each in job.pending_reasons or internal]
         if not causes:
@@ -150,6 +153,7 @@ def explain(
         job=job.id,
         state=job.state,
         summary=summary,
+        causes="; ".join(causes),
         schedule=parse_run_key(job.record.key)[0],
         pending_tasks=pending,
         nodes=diagnosis.nodes,

@@ -126,7 +126,7 @@ class ServiceObserver(Component):
         if not is_ready and job.waiting and not task.tries:
             waits_s, explained = now - job.since_s, self._jobs.explain(job.id)
             behind = explained.position > 0
-            reason = explained.summary.partition(": ")[2] or explained.summary
+            reason = explained.causes or explained.summary
             unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and explained.fits_no_node
         elif not is_ready:
             waits_s = self._no_capacity_s(job, now)

@@ -145,7 +145,8 @@ def test_errors_can_be_pickled() -> None:
 def test_rejection_names_keywords(field: str, detail: str, expected: str) -> None:
     def rejected() -> Operation[None]:
         yield Sleep(0)
-        raise fofoca.InvalidRequest(422, {"field": field, "detail": detail})
+        members = {"field": field, "expected": detail.partition("valid. ")[2]} if field else {}
+        raise fofoca.InvalidRequest(422, {"detail": detail, **members})
 
     with pytest.raises(fofoca.InvalidRequest) as caught:
         list(naming_keywords(rejected()))

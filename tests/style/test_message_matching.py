@@ -11,7 +11,13 @@ from tests.style.syntax import parsed
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca")
-MESSAGE = re.compile(r"str\((error|problem|failure)\)|\b(why|reason|detail|refusal|warning|message|summary)\b")
+MESSAGE = re.compile(
+    r"(\b(why\w*|reason|cause|detail|refusal|warning|message|summary|error)|str\((error|problem|failure))( or )?\W*$"
+)
+ADAPTER = "scheduler/model/released_reasons.py"
+"""This module reads the texts of earlier releases, which sent no codes."""
+TEXT_METHODS = {"startswith", "endswith", "partition", "rpartition", "split", "rsplit", "find", "index"}
+PATTERN_METHODS = {"match", "fullmatch", "search", "findall", "finditer", "sub"}
 ALLOWED = {
     # The messages of other programs.
     "node/images/registry/client.py": {"CERTIFICATE_VERIFY_FAILED", "SSL"},
@@ -19,9 +25,20 @@ ALLOWED = {
     "node/containers/runtime/smoke_test.py": {"Failed to mount"},
     "node/ledger/etcd/client.py": {"space exceeded"},
     "node/ledger/sqlite/database_file.py": {"decode to UTF-8"},
-    "scheduler/text_encoding.py": {"Invalid enum value "},
+    "scheduler/text_encoding.py": {"Invalid enum value ", " - at `$", "_FIELD_ERROR", "_TOML_POSITION"},
+    "node/api/schema/job_schema.py": {"_PATH"},
+    "node/api/schema/setting_fields.py": {" - at `$."},
+    "node/containers/runtime/lxc/exec_failure.py": {"NOISE"},
     "sim/planning/cluster.py": {"matching"},
+    # These split a message for display.
+    "node/base/host/preflight/checks.py": {"; "},
+    "node/slurm/commands/submission.py": {"\n"},
+    # A failed start and a replay's counts of refused jobs have only a text.
+    "node/containers/runtime/start_failure.py": {"KILLED"},
+    "node/cli/sim/size.py": {"EXCEEDS_CAPACITY"},
     # Slurm's reason codes.
+    "node/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
+    "node/slurm/limit_reasons.py": {"_IRREGULAR"},
     "node/slurm/commands/sprio.py": {"JobHeld"},
     "node/slurm/jobs.py": {"JobHeld"},
     # Released programs depend on the warning code `beyond-limit`, which covers licences and quotas alike.
@@ -32,18 +49,29 @@ ALLOWED = {
 
 
 def matched_texts(tree: ast.AST) -> Iterator[str]:
-    """Yield the string literals that are searched for in a message, with `in`, `startswith` or `endswith`."""
+    """Yield the literals, and the names of the constants and patterns, that are searched for in a message."""
     for node in ast.walk(tree):
         match node:
-            case ast.Compare(left=literals, ops=[ast.In() | ast.NotIn()], comparators=[subject]):
+            case ast.Compare(left=wanted, ops=[ast.In() | ast.NotIn()], comparators=[subject]):
                 pass
-            case ast.Call(func=ast.Attribute(value=subject, attr="startswith" | "endswith"), args=[literals]):
+            case ast.Call(func=ast.Attribute(value=subject, attr=method), args=[wanted, *_]) if method in TEXT_METHODS:
+                pass
+            case ast.Call(func=ast.Attribute(value=ast.Name(id="re")), args=[wanted, *_, subject]):
+                pass
+            case ast.Call(func=ast.Attribute(value=wanted, attr=method), args=[*_, subject]) if (
+                method in PATTERN_METHODS
+            ):
                 pass
             case _:
                 continue
-        if MESSAGE.search(ast.unparse(subject)):
-            candidates = literals.elts if isinstance(literals, ast.Tuple) else [literals]
-            yield from (each.value for each in candidates if isinstance(each, ast.Constant))
+        if not MESSAGE.search(ast.unparse(subject)):
+            continue
+        candidates = wanted.elts if isinstance(wanted, ast.Tuple) else [wanted]
+        for candidate in candidates:
+            if isinstance(candidate, ast.Constant):
+                yield candidate.value
+            elif isinstance(candidate, ast.Name) and candidate.id.isupper():
+                yield candidate.id
 
 
 def test_no_code_searches_a_message_for_words() -> None:
@@ -53,11 +81,20 @@ def test_no_code_searches_a_message_for_words() -> None:
         for path in sorted((ROOT / package).rglob("*.py"))
         for name in [path.relative_to(ROOT).as_posix()]
         for text in matched_texts(parsed(path))
-        if text not in ALLOWED.get(name, ())
+        if name != ADAPTER and text not in ALLOWED.get(name, ())
     ]
     assert not matches, "Give the error a code (node/base/errors.py), and compare that."
 
 
-def test_both_forms_of_search_are_detected() -> None:
-    source = "'full' in str(error); job['reason'].startswith(('a b', 'c')); 'x' in labels; error.code == 'busy'"
-    assert list(matched_texts(ast.parse(source))) == ["full", "a b", "c"]
+def test_every_form_of_search_is_detected() -> None:
+    source = """
+'full' in str(error); job['reason'].startswith(('a b', 'c')); 'x' in labels; error.code == 'busy'
+(result.error or '').startswith(PREFIX); _PATTERN.search(message); re.match('d', why); str(problem).partition('e')
+"""
+    assert list(matched_texts(ast.parse(source))) == ["full", "a b", "c", "PREFIX", "_PATTERN", "d", "e"]
+
+
+def test_reasons_name_another_job_only_in_a_form_that_can_be_hidden() -> None:
+    other_job = re.compile(r"job \{[\w.]+\.job\}")
+    unmarked = [path.name for path in (ROOT / "scheduler").rglob("*.py") if other_job.search(path.read_text())]
+    assert not unmarked, "Use for_job or past_job from scheduler/model/reasons.py."

@@ -13,7 +13,8 @@ from typing import Any
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
-from scheduler.model.formatting import PREEMPTED_ON, abbreviate_list, format_duration, format_size
+from scheduler.model import released_reasons
+from scheduler.model.formatting import abbreviate_list, format_duration, format_size
 from scheduler.model.spec.notify import Occasion
 
 OCCASION_NAMES = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}
@@ -26,9 +27,12 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
         return f"{start}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
     results = [task["result"] for task in job.get("listed", ()) if task.get("result")]
-    reasons = [task.get("reason", "") for task in job.get("listed", ())]
+    was_preempted = any(
+        "preempted_unix_s" in task or released_reasons.is_preemption(task.get("reason", ""))
+        for task in job.get("listed", ())
+    )
     state = STATES.get(job["state"], job["state"].upper())
-    if job["state"] == "lost" and any(each.startswith(PREEMPTED_ON) for each in reasons):
+    if job["state"] == "lost" and was_preempted:
         state = "PREEMPTED"
     if job["state"] == "failed" and results:
         state = "TIMEOUT" if results[0]["timed_out"] else "OUT_OF_MEMORY" if results[0]["oom_killed"] else state

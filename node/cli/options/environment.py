@@ -37,7 +37,8 @@ def variables(files: Iterable[str], pairs: Iterable[str]) -> dict[str, str]:
         name, equals, value = pair.partition("=")
         if not name:
             raise CommandError(
-                f"env: {pair!r} is not valid. Use NAME=VALUE, or NAME to copy a variable from your environment."
+                f"env: {pair!r} is not valid. Use NAME=VALUE, or NAME to copy a variable from your environment.",
+                field="env",
             )
         values[name] = value if equals else None
     return _resolve_from_environment(values)

@@ -33,7 +33,8 @@ def is_compose_command() -> bool:
 def checked_project(name: str) -> str:
     if name and _NAME.fullmatch(name) is None:
         raise CommandError(
-            f"project: {name!r} is not valid. Use lowercase letters, digits, - and _, starting with a letter or digit."
+            f"project: {name!r} is not valid. Use lowercase letters, digits, - and _, starting with a letter or digit.",
+            field="project",
         )
     return name
 

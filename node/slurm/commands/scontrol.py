@@ -19,9 +19,9 @@ from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
 from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import lines
-from node.slurm.limit_reasons import limit_reason
 from node.slurm.option_parser import OptionError, table_of
 from node.slurm.syntax import parse_time
+from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, ranges_contain
 
 OPTIONS = table_of(
@@ -239,7 +239,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         nodes_max = len(agent.list_nodes()) if "NumNodes" in fields else 0
         agent.update_job(_selector(job), job_changes.change_body(fields, spec, nodes_max, start_unix_s))
     except ApiProblem as problem:
-        detail = str(problem).rpartition(" [")[0] if limit_reason(str(problem)) else str(problem)
+        detail = released_reasons.without_limit_tag(str(problem))
         sentence = job_changes.rejection_message(problem, listed[0]["state"])
     except InvalidValue as error:
         detail, sentence = str(error), job_changes.invalid_value_message(error)

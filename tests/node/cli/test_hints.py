@@ -118,7 +118,11 @@ def test_usage_error_hint_matches_the_typed_command(fofoca, typed, hint):
     ],
 )
 def test_error_names_the_typed_option(fofoca, agent, typed, start):
-    agent.prepare("GET", "/v1/jobs", ApiProblem(400, {"detail": 'state: "bad" is not valid. Use a state.'}))
+    agent.prepare(
+        "GET",
+        "/v1/jobs",
+        ApiProblem(400, {"detail": 'state: "bad" is not valid. Use a state.', "field": "state", "value": "bad"}),
+    )
     assert fofoca(*typed.split()).err.startswith(f"fofoca: {start}")
 
 

@@ -15,3 +15,9 @@ def test_state_distinguishes_preemption_from_node_failure(array: str, reason: st
     task = {"index": 0, "state": "lost", "node": "n1", "reason": reason}
     (line,) = lines({"id": 1001, "state": "lost", "asked": {"array": array}, "listed": [task]})
     assert line.state == state
+
+
+def test_preemption_is_recognized_whatever_the_reason_says() -> None:
+    task = {"index": 0, "state": "lost", "node": "n1", "reason": "other words", "preempted_unix_s": 5.0}
+    (line,) = lines({"id": 1001, "state": "lost", "asked": {}, "listed": [task]})
+    assert line.state == "PREEMPTED"

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 
+from fofoca.errors import ApiProblem
 from node.api.cluster.settings import document, setting
+from node.api.framework.problems import from_error
 from node.slurm.commands import sacctmgr, sprio
 from node.slurm.commands.agent_client import AgentClient
-from node.slurm.limit_reasons import limit_reason
+from node.slurm.limit_reasons import limit_reason, refusal_reason
 from node.slurm.limit_words import UNSUPPORTED, WORDS, Word
 from node.slurm.option_parser import OptionError
+from scheduler.model.errors import LimitExceeded
+from scheduler.model.released_reasons import limit_in
 from scheduler.model.settings import AnySetting
 from scheduler.settings.associations import check_references
 from scheduler.settings.store import ClusterSettings
@@ -138,7 +143,7 @@ def test_deleting_a_qos_reports_its_associations_as_modified(capsys: pytest.Capt
     ],
 )
 def test_limit_has_slurm_reason(limit: str, reason: str) -> None:
-    assert limit_reason(limit) == reason
+    assert limit_reason(limit_in(limit)) == reason
 
 
 def test_sprio_orders_jobs_like_the_queue(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -193,3 +198,9 @@ def test_concurrent_commands_keep_each_others_fields(
         assert run("modify account lab set GrpJobs=3") == 0
         assert run("modify account lab set Fairshare=7") == 0
     assert show(capsys, "account lab format=GrpJobs,Fairshare") == ["3|7"]
+
+
+def test_refusal_identifies_its_limit_whatever_the_message_says() -> None:
+    response = from_error(LimitExceeded("Other words.", limit=("qos/short", "job-time")))
+    problem = ApiProblem(response.status_code, json.loads(response.body))
+    assert refusal_reason(problem) == "QOSMaxWallDurationPerJobLimit"
