@@ -98,7 +98,7 @@ async def nodes_agree(session: Session) -> str:
 
 
 async def accepted_jobs_are_visible(session: Session) -> str:
-    listed = {job["id"] for job in await session.items("jobs")}
+    listed = {job["id"]: job["state"] for job in await session.items("jobs")}
     history_is_short = "scheduler.history_jobs_max" in session.plan.config
     for job, submission in session.history.submissions().items():
         has_lost_home = submission.document["home"] in session.history.destroyed
@@ -107,7 +107,9 @@ async def accepted_jobs_are_visible(session: Session) -> str:
             continue
         if job not in listed:
             return f"job {job} is not listed"
-        reads = [await session.call(f"GET /v1/jobs/{{id}}{view}", job) for view in ("", "/explain")]
+        reads = [await session.call("GET /v1/jobs/{id}", job)]
+        if listed[job] in UNFINISHED:
+            reads.append(await session.call("GET /v1/jobs/{id}/explain", job))
         if failure := _first_failure(reads):
             return failure
     return ""

@@ -13,7 +13,7 @@ from tests.simulation.workload import thresholds, vocabulary
 from tests.simulation.workload.bodies import OPTION_FIELDS, Bodies
 from tests.simulation.workload.faults import FAULTS, TIME_JUMP
 from tests.simulation.workload.features import FEATURES, Feature
-from tests.simulation.workload.plan import USERS, Fault, Machine, Plan, Step
+from tests.simulation.workload.plan import OPERATOR, USERS, Fault, Machine, Plan, Request, Step
 from tests.simulation.workload.requests import CREATORS, SET_SETTING, SETTING_TYPES, USED_ROUTES, Requests
 from tests.simulation.workload.values import Values
 
@@ -27,7 +27,7 @@ def generate(seed: int) -> Plan:
     count = rng.choices((3, 4, 5, 7), (30, 6, 3, 1))[0]
     machines = {f"n{number}": _machine(rng) for number in range(1, count + 1)}
     values = Values(rng, list(machines), USERS[: rng.choice((1, 1, 2, 2, 3))])
-    features = rng.sample(list(FEATURES.values()), rng.choice((1, 2, 2, 3, 4)))
+    features = rng.sample(list(FEATURES.values()), rng.choice((1, 2, 3, 3, 5)))
     return Plan(
         seed=seed,
         machines=machines,
@@ -79,25 +79,35 @@ def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
         for name in dict.fromkeys(vocabulary.SETTING_NAMES.get(description.partition(":")[0], ["default"])):
             if values.chance(0.85):
                 yield requests.setting(SET_SETTING, description, name)
+    yield from _background(values)
     write_weights = _route_weights(values, features, WRITES, 0.15)
     write_weights[WRITES.index(CREATORS["jobs"])] += 0.15
     write_weights[WRITES.index(SET_SETTING)] += 0.2 if settings else 0.02
     read_weights = _route_weights(values, features, READS, 2)
     fault_kinds = rng.sample(list(FAULTS), rng.choice((0, 0, 1, 2, 3, 5)))
     lasts_weeks = values.chance(0.08)
-    waiting_share = rng.choice((0.1, 0.4, 0.8))
-    for _ in range(rng.randint(15, 40)):
+    waiting_share = rng.choice((0.1, 0.2, 0.6))
+    for _ in range(rng.randint(25, 60)):
         route = requests.prerequisite(rng.choices(WRITES, write_weights)[0])
         yield replace(requests.request(route), pause_s=_pause_s(rng), waits=values.chance(waiting_share))
-        if fault_kinds and values.chance(0.15):
+        if fault_kinds and values.chance(0.1):
             nodes = tuple(rng.sample(values.nodes, len(values.nodes) // 2))
-            yield Fault(rng.choice(fault_kinds), nodes, rng.choice((0.5, 4.0, 15.0, 45.0)), _pause_s(rng))
+            yield Fault(rng.choice(fault_kinds), nodes, rng.choice((0.5, 4.0, 4.0, 15.0, 15.0, 45.0)), _pause_s(rng))
         if lasts_weeks and values.chance(0.2):
             yield Fault(TIME_JUMP, (), rng.choice((1, 3, 8)) * DAY_S)
-        for route in rng.choices(READS, read_weights, k=2):
-            if requests.prerequisite(route) == route:
-                yield requests.request(route)
+        route = rng.choices(READS, read_weights)[0]
+        if requests.prerequisite(route) == route:
+            yield requests.request(route)
+
+
+def _background(values: Values) -> Iterator[Request]:
+    """Yield the requests that make a cluster look used, with a job that cannot start or a closed node."""
+    if values.chance(0.4):
+        body = {"image": "busybox", "argv": ["serve"], "name": "backlog", "cpu_milli": 64_000}
+        yield Request(CREATORS["jobs"], body=body, user=USERS[-1], waits=True)
+    if values.chance(0.2):
+        yield Request("POST /v1/nodes/{name}/cordon", (values.choose(values.nodes),), user=OPERATOR)
 
 
 def _pause_s(rng: random.Random) -> float:
-    return rng.choice((0.0, 0.0, 0.0, 0.02, 0.3, 1.0, 2.0, 6.0))
+    return rng.choice((0.0, 0.0, 0.0, 0.0, 0.0, 0.02, 0.1, 0.3, 1.0, 4.0))
