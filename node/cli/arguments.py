@@ -141,14 +141,16 @@ def parse_task(text: str) -> tuple[int, int]:
     return int(match[1]), int(match[2] or 0)
 
 
-def with_option_names(problem: ApiProblem, known_options: set[str]) -> str:
-    """Return the problem's message with the API field name replaced by its option name.
+def with_option_names(problem: ApiProblem, known_options: set[str]) -> CommandError:
+    """Return the problem as an error with the API field name replaced by its option name.
 
     The message is unchanged if the option is not in `known_options`.
     """
     text, field = str(problem), problem.document.get("field")
     if not isinstance(field, str):
-        return text
-    field = field.partition(" ")[0]  # a qualifier such as a file name may follow
-    option = option_for_field(field) or field.rpartition(".")[2].replace("_", "-")
-    return f"--{option}" + text.removeprefix(field) if option in known_options and text.startswith(field) else text
+        return CommandError(text)
+    name = field.partition(" ")[0]  # a qualifier such as a file name may follow
+    option = option_for_field(name) or name.rpartition(".")[2].replace("_", "-")
+    if option not in known_options or not text.startswith(name):
+        return CommandError(text)
+    return CommandError(f"--{option}{text.removeprefix(name)}", field=f"--{option}{field.removeprefix(name)}")

@@ -109,7 +109,7 @@ def errors_with_option_names() -> Iterator[None]:
     except ApiProblem as problem:
         params = click.get_current_context().command.params
         known = {name.removeprefix("--") for each in params for name in each.opts}
-        raise CommandError(with_option_names(problem, known)) from None
+        raise with_option_names(problem, known) from None
 
 
 def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:

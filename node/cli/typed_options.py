@@ -7,7 +7,7 @@ to option names happens here, once for all commands.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import click
 
@@ -53,8 +53,13 @@ def reword(root: click.Command, args: Sequence[str], error: Exception) -> str:
 
 def _field_and_value(error: BaseException) -> tuple[str, object]:
     """Return the invalid field and value of an error, or of the error that it passes on. The field can be ""."""
-    for source in (error, error.__context__):
-        members = source.document if isinstance(source, ApiProblem) else getattr(source, "__dict__", {})
-        if members.get("field"):
-            return str(members["field"]), members.get("value")
-    return "", None
+    own = _members(error)
+    passed_on = _members(error.__context__)
+    field = own.get("field") or passed_on.get("field") or ""
+    return str(field), own.get("value", passed_on.get("value"))
+
+
+def _members(error: BaseException | None) -> Mapping[str, object]:
+    if error is None:
+        return {}
+    return error.document if isinstance(error, ApiProblem) else vars(error)

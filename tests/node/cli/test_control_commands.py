@@ -135,6 +135,12 @@ def test_server_validation_error_names_cli_option(fofoca: Callable[..., Any], ag
         assert fofoca("submit", "--", "x").err == f"fofoca: {option}: 0 is not valid; ask for more\n"
 
 
+def test_rejected_field_is_named_by_the_typed_alias(fofoca: Callable[..., Any], agent: Any) -> None:
+    problem = {"detail": 'memory_bytes: "x" has other words', "field": "memory_bytes", "value": "x"}
+    agent.prepare("POST", "/v1/jobs", ApiProblem(400, problem))
+    assert fofoca("submit", "--mem", "1G", "--", "x").err == "fofoca: --mem: 'x' has other words\n"
+
+
 def test_empty_command_gets_default_job_name(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1, "home": "n1"})
     fofoca("submit", "--", "")
