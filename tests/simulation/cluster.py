@@ -13,6 +13,7 @@ One seed gives one trace, provided that PYTHONHASHSEED is fixed.
 from __future__ import annotations
 
 import gc
+import inspect
 import io
 import logging
 import os
@@ -33,10 +34,11 @@ from node.base.security.tokens import LIFETIME_S_MAX, Tokens
 from tests.simulation.edges import guard
 from tests.simulation.edges.clock import Clock
 from tests.simulation.edges.etcd import Etcd
-from tests.simulation.edges.http_client import Unreachable, send
+from tests.simulation.edges.http_client import send
 from tests.simulation.edges.installation import agent_modules, installed
 from tests.simulation.edges.log_capture import LogLine, capture_logs
 from tests.simulation.edges.network import Network
+from tests.simulation.edges.process import Unreachable
 from tests.simulation.edges.runtime import Run
 from tests.simulation.edges.sockets import SocketFactory
 from tests.simulation.edges.substitutes import all_substitutes
@@ -141,10 +143,7 @@ class Cluster:
         self.network.heal()
         self.etcd.unknown_outcome_rate = 0.0
         for host in self.hosts.values():
-            host.disk.delay_s = 0.0
-            host.disk.is_full = False
-            host.start_error = ""
-            host.start()
+            host.heal()
 
     def runs(self) -> list[Run]:
         """Return every container that has started on any host."""
@@ -174,9 +173,10 @@ def image_archive(content: bytes = b"a shell") -> bytes:
 
 def preload() -> None:
     """Do the work that all seeds share. Call this before forking a process for each seed."""
-    agent_modules()
+    simulate(0, lambda cluster: cluster.start([HostSpec()] * 3, ha=True))  # This fills the caches of types and routes.
     gc.collect()
     gc.freeze()
+    gc.set_threshold(100_000)
 
 
 def simulate(seed: int, scenario: Callable[[Cluster], Awaitable[T]]) -> T:
@@ -193,6 +193,23 @@ def simulate(seed: int, scenario: Callable[[Cluster], Awaitable[T]]) -> T:
                 return trio.run(_run, cluster, seed, scenario, clock=cluster.clock.mock)
         finally:
             _close_files_below(root)
+
+
+def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Turn a scenario into a test. Its parameters after the cluster are pytest's, and `seed` selects the seed."""
+
+    def run(**arguments: Any) -> None:
+        async def scenario(cluster: Cluster) -> None:
+            try:
+                await test(cluster, **arguments)
+            finally:
+                print(*cluster.logs, sep="\n")
+            assert not [failure.traceback for failure in (*cluster.crashes, *cluster.errors())]
+
+        simulate(arguments.get("seed", 0), scenario)
+
+    run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
+    return run
 
 
 async def _run(cluster: Cluster, seed: int, scenario: Callable[[Cluster], Awaitable[T]]) -> T:

@@ -6,13 +6,14 @@ import base64
 import signal
 import socket
 import traceback
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from node.agent.edges import Edges
+from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.restarts import Restarts, is_operator_error
 from node.base.config.agent import AgentConfig, from_tables
 from node.base.errors import first_leaf
@@ -64,6 +65,8 @@ class Host:
         self.containers = self.workloads.containers
         self.start_error = ""
         """The reason why every container fails to start, or "" on a healthy host."""
+        self.clock_error_s = 0.0
+        """How far the agent's wall clock is ahead."""
         self.is_powered = False
         self.is_destroyed = False
         self.boot_count = 0
@@ -132,6 +135,14 @@ class Host:
             self.kernel = Process(self)
         self._start_if_enabled()
 
+    def heal(self) -> None:
+        """End this host's faults."""
+        self.disk.delay_s = 0.0
+        self.disk.is_full = False
+        self.start_error = ""
+        self.clock_error_s = 0.0
+        self.start()
+
     def _start_if_enabled(self) -> None:
         if self._is_enabled and not self.is_running:
             self._start_agent(Restarts(self.config, self._first_start, EDGES))
@@ -142,6 +153,7 @@ class Host:
 
     async def _run_agent(self, process: Process, restarts: Restarts) -> None:
         self.agent = restarts.next_agent()
+        self._expose_parts()
         must_restart = await restarts.run(self.agent)
         if process.is_alive:
             process.kill()
@@ -149,6 +161,21 @@ class Host:
                 self._start_agent(restarts)
             else:
                 self._restart_later()
+
+    def _expose_parts(self) -> None:
+        """Set `base` and `parts` once the agent has assembled them, for tests of components that have no route."""
+        serve = self.agent._serve
+
+        async def expose_and_serve(base: BaseParts, parts: SchedulerParts) -> None:
+            self.base = base
+            self.parts = parts
+            await serve(base, parts)
+
+        self.agent._serve = expose_and_serve
+
+    async def call(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+        """Run a function in the agent's process, and return its result. Raises Unreachable if the agent exits first."""
+        return await self._agent.call(function, *arguments)
 
     def _restart_later(self) -> None:
         self.cluster.clock.call_at(self.cluster.clock.now_s + RESTART_S, self._start_if_enabled)

@@ -333,7 +333,7 @@ async def test_commit_before_load_leaves_no_orphaned_parts_of_large_values(tmp_p
 async def test_row_with_missing_part_is_reported_as_corrupt(tmp_path: Path, etcd: FakeEtcd) -> None:
     ledger = await open_ledger(etcd, tmp_path / "lock")
     await ledger.commit([Put("t", "1", bytes(2 << 20))])
-    del etcd.keys[etcd.names("/parts/")[1].encode()]
+    etcd.data.load({etcd.names("/parts/")[1].encode(): None})
     with pytest.raises(LedgerCorrupt, match="rows/t/1"):
         await ledger.load()
     await ledger.close()
@@ -384,15 +384,15 @@ async def test_scan_returns_exactly_the_keys_of_its_directory(etcd: FakeEtcd, se
     monkeypatch.setattr(reading, "PAGE_ROWS_MIN", 1)
     monkeypatch.setattr(reading, "PAGE_ROWS_MAX", rng.choice((1, 2, 5)))
     names = {b"rows/" + bytes(rng.choices(b"\0/a\xfe\xff", k=rng.randrange(6))) for _ in range(150)}
-    etcd.keys = {b"/h/" + name: (name, "") for name in (*names, b"rows", b"rows0", b"pending/1", b"tail")}
+    etcd.data.load({b"/h/" + name: name for name in (*names, b"rows", b"rows0", b"pending/1", b"tail")})
     assert await reading.scan(etcd, "/h/", "rows/") == [(name, name) for name in sorted(names)]
 
 
 async def test_scan_does_not_make_etcd_visit_the_whole_ledger_for_each_page(etcd: FakeEtcd, monkeypatch) -> None:
     monkeypatch.setattr(reading, "PAGE_ROWS_MAX", 16)
-    etcd.keys = {b"/h/rows/tasks/%d001.%d" % (job, index): (b"", "") for job in range(100, 200) for index in range(40)}
+    etcd.data.load({b"/h/rows/tasks/%d001.%d" % (job, index): b"" for job in range(100, 200) for index in range(40)})
     assert len(await reading.scan(etcd, "/h/", "rows/")) == 4_000
-    visited = sum(len(etcd._within(body)) for _, body in etcd.calls)
+    visited = sum(len(etcd.data.select(body)) for _, body in etcd.calls)
     assert visited < 20 * 4_000, "without narrower ranges, each key is visited 125 times"
 
 

@@ -86,7 +86,7 @@ class PowerCuts:
             directory = self._host.with_name(f"cut {len(self.taken)}")
             shutil.copytree(self._host, directory)
             etcd = FakeEtcd()
-            etcd.keys = dict(self._etcd.keys)
+            etcd.data.load(self._etcd.unleased())
             self.taken.append((directory, etcd, self.acknowledged))
 
 
@@ -120,8 +120,6 @@ async def test_power_loss_at_any_step_leaves_one_location_with_all_acknowledged_
     assert len(cuts.taken) > 50
     locations = set()
     for number, (directory, snapshot_etcd, acknowledged) in enumerate(cuts.taken[:: max(1, len(cuts.taken) // 150)]):
-        # The leases have expired.
-        snapshot_etcd.keys = {key: row for key, row in snapshot_etcd.keys.items() if not row[1]}
         expected = content_after(acknowledged), content_after(acknowledged + 1)
         try:
             failover_record = await home_record(tmp_path / f"n2 {number}", snapshot_etcd, node="n2")
@@ -194,7 +192,7 @@ async def test_home_that_was_never_highly_available_does_not_contact_etcd(tmp_pa
     assert etcd.calls == []
     with pytest.raises(LedgerElsewhere):
         await home_record(tmp_path / "n2", etcd, node="n2")
-    assert etcd.keys == {}, "who only looked has left something"
+    assert etcd.names() == [], "who only looked has left something"
 
 
 async def test_failover_node_leaves_record_in_etcd_until_home_reclaims_it(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ A cluster has one copy of its data. A member serves requests while it reaches a 
 from __future__ import annotations
 
 import base64
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -48,7 +49,7 @@ class Etcd:
     def __init__(self, network: Network) -> None:
         self.network = network
         self.unknown_outcome_rate = 0.0
-        """The fraction of transactions whose caller gets an error. Half of them are committed."""
+        """The fraction of transactions whose caller gets an error. They commit at once, seconds later or never."""
         self.clusters: dict[str, EtcdCluster] = {}
         self.members: dict[str, Member] = {}
         """Every member that has ever existed, by ID."""
@@ -130,18 +131,10 @@ class EtcdCluster:
     def execute(self, path: str, body: Body) -> dict[str, Any]:
         """Execute a call that needs a quorum."""
         match path.removeprefix("/v3/"):
-            case "kv/range":
-                return self.data.range(body)
-            case "kv/txn":
-                return self.data.transact(body)
+            case "kv/range" | "kv/txn" | "lease/grant" | "lease/keepalive" | "lease/revoke":
+                return self.data.execute(path, body)
             case "kv/put":
                 return self.data.transact({"success": [{"requestPut": {**body, "key": base64.b64decode(body["key"])}}]})
-            case "lease/grant":
-                return self.data.grant(body)
-            case "lease/keepalive":
-                return {"result": self.data.keep_alive(body)}
-            case "lease/revoke":
-                return self.data.revoke(body)
             case "maintenance/alarm":
                 return {}
             case "maintenance/transfer-leadership":
@@ -151,6 +144,13 @@ class EtcdCluster:
                 return {}
         self._change_members(path.removeprefix("/v3/cluster/member/"), body)
         return self._member_list()
+
+    def execute_late(self, path: str, body: Body) -> None:
+        """Execute a call whose caller has already given up."""
+        if self.leader is not None and self.can_serve(self.leader):
+            with suppress(GrpcError):
+                self.execute(path, body)
+            self.replicate()
 
     def _change_members(self, change: str, body: Body) -> None:
         match change:

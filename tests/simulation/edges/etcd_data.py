@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from sortedcontainers import SortedDict
@@ -51,27 +51,37 @@ class EtcdData:
                 copy._expiries.setdefault(lease, 0.0)
         return copy
 
+    def load(self, values: Mapping[bytes, bytes | None]) -> None:
+        """Set any number of keys directly. None deletes a key."""
+        revision = self.revision + 1
+        for key, value in values.items():
+            self._store(key, Version(revision, value, 0 if value is None else revision))
+
+    def execute(self, path: str, body: Body) -> dict[str, Any]:
+        """Execute a call on keys or leases. Raises GrpcError."""
+        if path == "/v3/lease/keepalive":
+            return {"result": self.keep_alive(body)}
+        calls = {"range": self.range, "txn": self.transact, "grant": self.grant, "revoke": self.revoke}
+        return calls[path.rpartition("/")[2]](body)
+
     def _version(self, key: bytes, revision: int = 0) -> Version:
         for version in reversed(self._history.get(key, ())):
             if not revision or version.revision <= revision:
                 return version
         return ABSENT
 
-    def _select(self, request: Body) -> list[tuple[bytes, Version]]:
-        keys = [request["key"]]
-        if end := request.get("range_end"):
-            keys = self._history.irange(request["key"], None if end == b"\0" else end, inclusive=(True, False))
+    def select(self, request: Body) -> list[tuple[bytes, Version]]:
         revision = int(request.get("revision", 0))
         if revision > self.revision:
             raise GrpcError("etcdserver: mvcc: required revision is a future revision", OUT_OF_RANGE)
-        versions = ((key, self._version(key, revision)) for key in keys)
+        versions = ((key, self._version(key, revision)) for key in keys_in(self._history, request))
         return [(key, version) for key, version in versions if version.value is not None]
 
     def range(self, request: Body) -> dict[str, Any]:
         response: dict[str, Any] = {"header": {"revision": self.revision}}
         oldest = int(request.get("min_mod_revision", 0))
         rows = []
-        for key, version in self._select(request):
+        for key, version in self.select(request):
             if version.revision >= oldest and not request.get("count_only"):
                 has_value = version.value and not request.get("keys_only")
                 rows.append({"key": key, "value": version.value} if has_value else {"key": key})
@@ -86,7 +96,7 @@ class EtcdData:
         _check_length(request, OPERATIONS_MAX)
         succeeded, operations = self._choose(request)
         steps = [self._flatten(operation) for operation in operations]
-        self._check_puts([step["requestPut"] for group in steps for step in group if "requestPut" in step])
+        self._check_writes([step for group in steps for step in group])
         revision = self.revision + 1
         response: dict[str, Any] = {"succeeded": 1} if succeeded else {}
         for operation, group in zip(operations, steps, strict=True):
@@ -114,8 +124,11 @@ class EtcdData:
                 return version.created == int(condition["create_revision"])
         raise NotImplementedError(f"The simulated etcd lacks the condition {condition}.")
 
-    def _check_puts(self, puts: list[Body]) -> None:
-        if len({put["key"] for put in puts}) < len(puts):
+    def _check_writes(self, steps: list[Body]) -> None:
+        puts = [step["requestPut"] for step in steps if "requestPut" in step]
+        deletions = [step["requestDeleteRange"] for step in steps if "requestDeleteRange" in step]
+        written = SortedDict.fromkeys(put["key"] for put in puts)
+        if len(written) < len(puts) or any(keys_in(written, deletion) for deletion in deletions):
             raise GrpcError("etcdserver: duplicate key given in txn request", BAD_REQUEST)
         if sum(len(put["key"]) + len(put.get("value", b"")) for put in puts) > REQUEST_BYTES_MAX:
             raise GrpcError("etcdserver: request is too large", BAD_REQUEST)
@@ -130,7 +143,7 @@ class EtcdData:
             created = self._version(put["key"]).created or revision
             self._store(put["key"], Version(revision, bytes(put.get("value", b"")), created, int(put.get("lease", 0))))
         else:
-            for key, _ in self._select(operation["requestDeleteRange"]):
+            for key, _ in self.select(operation["requestDeleteRange"]):
                 self._store(key, Version(revision, None))
         return {}
 
@@ -176,6 +189,12 @@ class EtcdData:
         now_s = self._clock()
         for lease in [lease for lease, expiry_s in self._expiries.items() if expiry_s <= now_s]:
             self.revoke({"ID": lease})
+
+
+def keys_in(keys: SortedDict[bytes, Any], request: Body) -> list[bytes]:
+    """Return the keys that are in a request's range."""
+    end = request.get("range_end") or request["key"] + b"\0"
+    return list(keys.irange(request["key"], None if end == b"\0" else end, inclusive=(True, False)))
 
 
 def _check_length(request: Body, allowed: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
@@ -21,6 +22,7 @@ from tests.simulation.edges.etcd import TICK_S, Etcd, EtcdCluster, Member
 from tests.simulation.edges.process import Process, acting_as, current_host
 from tests.simulation.edges.sockets import Socket
 
+LATE_COMMIT_S = 7.0
 PATHS = {call.method: path for path, call in CALLS.items()}
 
 
@@ -165,12 +167,13 @@ class _Connections:
         while not cluster.can_serve(server.member):
             await etcd.network.clock.sleep(TICK_S)
             self._connect(server)
-        chance = etcd.network.rng.random() if path == "/v3/kv/txn" else 1.0
-        if chance >= etcd.unknown_outcome_rate / 2:
+        rng = etcd.network.rng
+        if path != "/v3/kv/txn" or rng.random() >= etcd.unknown_outcome_rate:
             response = cluster.execute(path, body)
             cluster.replicate()
-            if chance >= etcd.unknown_outcome_rate:
-                return response
+            return response
+        delay_s = rng.choice((0.0, rng.uniform(0.0, LATE_COMMIT_S), math.inf))
+        etcd.network.clock.call_at(etcd.network.clock.now_s + delay_s, cluster.execute_late, path, body)
         raise GrpcError("etcdserver: request timed out", UNAVAILABLE)
 
 

@@ -7,10 +7,7 @@ import httpx
 import trio
 
 from node.base.http.connections import connect_to_ip
-
-
-class Unreachable(Exception):
-    """A request got no complete response."""
+from tests.simulation.edges.process import Unreachable
 
 
 async def send(request: httpx.Request, timeout_s: float) -> httpx.Response:

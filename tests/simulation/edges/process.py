@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any
 
+import outcome
 import trio
 from trio.lowlevel import spawn_system_task as spawn_in_trio
 
@@ -23,6 +24,10 @@ class Killed(BaseException):
 
     trio cannot discard a task, so a killed process unwinds. Every edge raises this, so that no cleanup takes place.
     """
+
+
+class Unreachable(Exception):
+    """A request got no complete response."""
 
 
 class Process:
@@ -59,6 +64,25 @@ class Process:
         context = copy_context()
         context.run(CURRENT.set, self)
         return spawn_in_trio(self._run, function, arguments, context=context)
+
+    async def call(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+        """Run a function in this process, and return its result. Raises Unreachable if the process dies first."""
+        results: list[outcome.Outcome[Any]] = []
+        finished = trio.Event()
+
+        async def run() -> None:
+            result = await outcome.acapture(function, *arguments)
+            if self.is_alive:
+                results.append(result)
+                self.resources.pop(finished)()
+
+        if self.is_alive:
+            self.resources[finished] = finished.set
+            self.spawn(run)
+            await finished.wait()
+        if not results:
+            raise Unreachable(f"the agent of {self.host.name} has exited")
+        return results[0].unwrap()
 
     async def _run(self, function: Callable[..., Awaitable[object]], arguments: tuple[Any, ...]) -> None:
         if not self.is_alive:

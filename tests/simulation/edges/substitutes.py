@@ -23,7 +23,7 @@ from tests.simulation.edges import etcd, etcd_server, programs, runtime
 from tests.simulation.edges.clock import Clock
 from tests.simulation.edges.disk import Database
 from tests.simulation.edges.network import FIRST_DESCRIPTOR, Network
-from tests.simulation.edges.process import current_host, current_process
+from tests.simulation.edges.process import CURRENT, current_host, current_process
 from tests.simulation.edges.sockets import Poll, Socket, TrioSocket
 
 REAL = SimpleNamespace(write=os.write, pwrite=os.pwrite, flock=fcntl.flock, connect=sqlite3.connect)
@@ -54,9 +54,13 @@ def all_substitutes(network: Network, entropy: random.Random) -> dict[str, objec
 
 
 def _time(clock: Clock) -> dict[str, object]:
+    def unix_s() -> float:
+        process = CURRENT.get()
+        return clock.unix_s() + (process.host.clock_error_s if process else 0.0)
+
     return {
-        "time:time": clock.unix_s,
-        "time:time_ns": lambda: int(clock.unix_s() * 1e9),
+        "time:time": unix_s,
+        "time:time_ns": lambda: int(unix_s() * 1e9),
         "time:monotonic": clock.monotonic,
         "time:perf_counter": clock.monotonic,
         "time:clock_gettime": lambda _: clock.now_s,
