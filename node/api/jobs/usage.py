@@ -5,6 +5,7 @@ The cluster store supplies the daily totals of the home nodes that do not respon
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
@@ -128,7 +129,7 @@ def _may_see(context: RequestContext, user: str) -> bool:
 def _day(context: RequestContext, name: str, days_ago: int) -> int:
     text = context.text(name)
     if not text:
-        return (datetime.now(UTC).date() - EPOCH).days - days_ago
+        return (datetime.fromtimestamp(time.time(), UTC).date() - EPOCH).days - days_ago
     try:
         return (date.fromisoformat(text) - EPOCH).days
     except ValueError:

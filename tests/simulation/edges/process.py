@@ -36,6 +36,7 @@ class Process:
         self.is_alive = True
         self.resources: dict[object, Callable[[], None]] = {}
         """The function that releases each open socket, lock, database and task tree."""
+        self._roots: set[trio.lowlevel.Task] = set()
         self._signals: trio.MemorySendChannel[int] | None = None
 
     def kill(self) -> None:
@@ -44,6 +45,20 @@ class Process:
             while self.resources:
                 _, release = self.resources.popitem()
                 release()
+        self._remove_shields()
+
+    def _remove_shields(self) -> None:
+        """Cancel shielded cleanup too, until all tasks are gone. It could wait forever for another dead task."""
+        tasks = list(self._roots)
+        for task in tasks:
+            tasks.extend(child for nursery in task.child_nurseries for child in nursery.child_tasks)
+            status = task._cancel_status
+            while status is not None:
+                status._scope.shield = False
+                status = status.parent
+        if tasks:
+            clock = self.host.cluster.clock
+            clock.call_at(clock.now_s + 1, self._remove_shields)
 
     def send_signal(self, number: int) -> None:
         if self._signals is None:
@@ -87,6 +102,7 @@ class Process:
     async def _run(self, function: Callable[..., Awaitable[object]], arguments: tuple[Any, ...]) -> None:
         if not self.is_alive:
             return
+        self._roots.add(trio.lowlevel.current_task())
         scope = trio.CancelScope()
         self.resources[scope] = scope.cancel
         try:
@@ -98,6 +114,7 @@ class Process:
                 self.kill()
         finally:
             self.resources.pop(scope, None)
+            self._roots.remove(trio.lowlevel.current_task())
 
 
 def current_process() -> Process | None:

@@ -1,4 +1,4 @@
-"""Substitutes for restic, for Caddy, and for the programs that copy volumes."""
+"""Substitutes for restic, for Caddy, for exec sessions, and for the programs that copy volumes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ import trio
 
 from node.backup.volumes.repositories import CONFIG
 from node.backup.volumes.restic import TOP, Restic
-from node.base.errors import Conflict, NodeError
+from node.base.errors import Conflict, NodeError, NotFound
 from node.base.host.durable_file import read_text_or_empty, write_durably
+from node.containers.allocations.sessions.exec_process import ExecSession
+from node.containers.runtime import session_holder
 from node.gateway.ingress.caddy_process import SHARED_FILE, CaddyProcess
 from tests.simulation.edges.process import current_host
 
@@ -71,9 +73,44 @@ async def usage_by_directory(_root: Path, **_: object) -> dict[str, int]:
 
 
 async def run_program(_command: Sequence[str], *_: object, **__: object) -> tuple[int, bytes, str]:
-    """Succeed without output, in place of `sync` and `find`."""
+    """Succeed without output, in place of `sync`, `find` and the commands that precede backups."""
     await trio.sleep(RUN_S)
     return 0, b"", ""
+
+
+class SessionHolders:
+    """Holds exec sessions whose commands accept all input, print nothing and succeed."""
+
+    def __init__(self, directory: Path) -> None:
+        self._sessions = current_host().workloads.sessions.setdefault(directory, {})
+
+    def close(self) -> None:
+        """Do nothing, because sessions outlive the agent."""
+
+    def tokens(self) -> list[str]:
+        return list(self._sessions)
+
+    async def start(self, token: str, _command: Sequence[str], session: ExecSession, _request: object) -> None:
+        await trio.sleep(RUN_S)
+        self._sessions[token] = session.about.encode()
+
+    async def request(
+        self, token: str, kind: bytes, first: int = 0, second: int = 0, wait_s: float = 0.0, data: bytes = b""
+    ) -> tuple[int, bytes, bytes]:
+        await trio.lowlevel.checkpoint()
+        if token not in self._sessions:
+            raise NotFound("The session does not exist or has ended.")
+        match kind:
+            case session_holder.METADATA:
+                return 0, self._sessions[token], b""
+            case session_holder.WRITE:
+                return first + len(data), b"", b""
+            case session_holder.END:
+                self.remove_socket(token)
+        return 0, b"", b""
+
+    def remove_socket(self, token: str) -> None:
+        self._sessions.pop(token, None)
 
 
 class SimulatedRestic(Restic):

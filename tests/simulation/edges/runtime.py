@@ -1,6 +1,11 @@
 """The containers of a simulated host, and the record of everything that they ran.
 
-tests/node/containers/runtime/fake_runtime.py lists the commands. In addition, `unhealthy` fails all health checks.
+tests/node/containers/runtime/fake_runtime.py lists the commands. They use their CPU request and half of their memory
+limit. These additional commands run until they are stopped:
+
+    unhealthy   fails all health checks
+    hog         grows to its memory limit
+    idle        uses little CPU time and memory
 """
 
 from __future__ import annotations
@@ -13,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from node.containers.allocations.container_spec import allocation_of
-from node.containers.runtime.errors import EnterError, StartError
-from node.containers.runtime.protocol import AttachCommand, Exit, RecoveredContainer, Usage
+from node.containers.runtime.errors import NO_OTHER_USER, EnterError, StartError
+from node.containers.runtime.protocol import Exit, RecoveredContainer, Usage
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.task import AllocationId
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES, FakeHost, FakeRuntime, _Container
@@ -26,6 +31,10 @@ if TYPE_CHECKING:
 
 START_S = 0.05
 UNHEALTHY = "unhealthy"
+HOG = "hog"
+GROWTH_S = 20.0
+IDLE = "idle"
+IDLE_SHARE = 0.05
 
 
 class Run:
@@ -76,6 +85,8 @@ class Workloads(FakeHost):
         self.runs: list[Run] = []
         self.range_workers: dict[Path, int] = {}
         """The number of workers in each range's directory."""
+        self.sessions: dict[Path, dict[str, bytes]] = {}
+        """The metadata of the exec sessions in each agent's directory, by token."""
         self._supervisor = FakeRuntime(self, self.clock.monotonic)
 
     def exit_of(self, container: _Container) -> Exit | None:
@@ -89,11 +100,18 @@ class Workloads(FakeHost):
         ending = replace(ending, started_unix_s=self.clock.unix_at(container.started_s))
         if ending.error:
             return ending
-        return replace(ending, cpu_ns=self.cpu_ns(container), memory_peak_bytes=container.spec.memory_bytes // 2)
+        return replace(ending, cpu_ns=self.cpu_ns(container), memory_peak_bytes=self.memory_bytes(container))
 
     def cpu_ns(self, container: _Container) -> int:
-        ran_s = min(self.clock.now_s, container.ends_at_s) - container.started_s
-        return round(ran_s * container.spec.cpu_milli * 1e6)
+        share = IDLE_SHARE if container.spec.argv[0] == IDLE else 1.0
+        return round(self._ran_s(container) * share * container.spec.cpu_milli * 1e6)
+
+    def memory_bytes(self, container: _Container) -> int:
+        shares = {IDLE: IDLE_SHARE, HOG: min(1.0, self._ran_s(container) / GROWTH_S)}
+        return int(container.spec.memory_bytes * shares.get(container.spec.argv[0], 0.5))
+
+    def _ran_s(self, container: _Container) -> float:
+        return min(self.clock.now_s, container.ends_at_s) - container.started_s
 
     def running(self) -> list[_Container]:
         started = (container for container in self.containers.values() if container.started_s is not None)
@@ -111,6 +129,7 @@ class Workloads(FakeHost):
         for container in self.running():
             container.plan(self.clock.now_s, Exit(error="its supervisor exited without recording the exit"))
         self.range_workers.clear()
+        self.sessions.clear()
 
 
 class SimulatedRuntime(FakeRuntime):
@@ -178,17 +197,43 @@ class SimulatedRuntime(FakeRuntime):
 
     def usage(self) -> Mapping[str, Usage]:
         return {
-            container.spec.name: Usage(container.spec.memory_bytes // 2, self.host.cpu_ns(container), 1)
+            container.spec.name: Usage(self.host.memory_bytes(container), self.host.cpu_ns(container), 1)
             for container in self.host.running()
         }
 
     def allow_devices(self, _rules: Sequence[str]) -> None:
         """Do nothing, because simulated containers open no devices."""
 
-    def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
-        raise EnterError(name, "a simulated container cannot be entered")
+    def image_roots(self, name: str) -> tuple[Path, ...]:
+        raise EnterError(name, NO_OTHER_USER)
 
-    image_roots = attach_command
+    @property
+    def throttler(self) -> Throttler | None:
+        return Throttler(self.host) if self._name == "lxc" else None
+
+
+class Throttler:
+    """Measures the memory of a host without swap. Restrictions have no effect."""
+
+    def __init__(self, workloads: Workloads) -> None:
+        self._workloads = workloads
+
+    def used_bytes(self) -> int:
+        return sum(map(self._workloads.memory_bytes, self._workloads.running()))
+
+    def needed_bytes(self, name: str) -> int:
+        container = self._workloads.containers.get(name)
+        if container is None or container.started_s is None:
+            raise FileNotFoundError(name)
+        return self._workloads.memory_bytes(container)
+
+    def swap_free_bytes(self) -> int:
+        return 0
+
+    def cap(self, *_: object, **__: object) -> None:
+        """Ignore the restriction."""
+
+    set_total_limit = swap_out = scale_weight = cap
 
 
 async def open_runtime(kind: str, root: Path, *_: object) -> SimulatedRuntime:

@@ -63,6 +63,7 @@ def _time(clock: Clock) -> dict[str, object]:
         "time:time_ns": lambda: int(unix_s() * 1e9),
         "time:monotonic": clock.monotonic,
         "time:perf_counter": clock.monotonic,
+        "time:thread_time": returning(0.0),
         "time:clock_gettime": lambda _: clock.now_s,
         "trio:current_time": clock.monotonic,
         "trio:sleep": clock.sleep,
@@ -135,6 +136,7 @@ STORAGE = {
     "os:posix_fallocate": _fallocate,
     "os:chown": nothing,
     "os:fchown": nothing,
+    "tempfile:gettempdir": lambda: str(current_host().disk.root),
     "fcntl:flock": _flock,
     "sqlite3:connect": partial(REAL.connect, factory=Database),
     "node.images.disk_layout:_sync_file_system": lambda path: current_host().disk.sync_tree(path),
@@ -162,6 +164,8 @@ HOST = {
     "node.base.host.cgroups:Cgroups": returning(SimpleNamespace(names=list)),
     "node.containers.runtime.shutdown:running_containers": lambda _: current_host().workloads.running(),
     "node.containers.allocations.monitoring.probes:_probe_command": runtime.probe_command,
+    "node.containers.allocations.monitoring.memory_watch:_stall_fraction": returning(0.0),
+    "node.containers.allocations.sessions.exec_process:SessionHolders": programs.SessionHolders,
     "node.ledger.managed_etcd.etcd_program:installed_version": returning(etcd.VERSION),
 }
 CONTAINER_NETWORK = {
