@@ -117,6 +117,10 @@ class InstanceAnnouncer(Component):
     def of_service(self, key: str) -> list[AllocationId]:
         return list(self._by_service.get(key, ()))
 
+    def services(self) -> list[str]:
+        """Return the keys of the services that have instances on this node."""
+        return [key for key, ids in self._by_service.items() if ids]
+
     # --- Announcements
 
     @property

@@ -220,7 +220,7 @@ class ServiceController(Component):
 
     def on_settled_timer(self, fx: Effects) -> None:
         """Start reconciling services once all instances are known after startup."""
-        self.table.on_settled_timer(fx.now, self.definitions.peers())
+        self.table.on_settled_timer(fx.now, self.definitions.peers(), self._executor.instances.services())
         if self.table.settled:
             self._dirty.update({each.key: True for each in self.definitions.all()})
 

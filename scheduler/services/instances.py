@@ -53,9 +53,14 @@ class InstanceTable(Component):
         self.started_s = now
         self._timers.set(("instances_settled", None), now + SETTLE_MIN_S)
 
-    def on_settled_timer(self, now: float, peers: list[str]) -> None:
-        """Mark the instance table as complete once all peers have announced their instances, or after a timeout."""
+    def on_settled_timer(self, now: float, peers: list[str], local_services: list[str]) -> None:
+        """Mark the instance table as complete once all nodes have announced their instances, or after a timeout.
+
+        This node can be the last one, because it must first recover the containers of `local_services`.
+        """
         missing = set(peers) - self._synced_nodes
+        if any(self._me not in self._announcements.get(key, {}) for key in local_services):
+            missing.add(self._me)
         if missing and now < self.started_s + SETTLE_MAX_S:
             self._timers.set(("instances_settled", None), now + 0.5)
         else:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from scheduler.executor.instances import InstanceAnnouncer
 from scheduler.model.events import Drain, GossipReceived, ResourcesMeasured, ScaleService, SetAccepting, SetSetting
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import Resources
@@ -14,6 +16,7 @@ from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.placement import Placement
 from scheduler.placement import image_locality
+from scheduler.services.instances import SETTLE_MAX_S
 from tests.scheduler.services.test_services import KEY, ServiceCluster, version
 
 
@@ -99,3 +102,31 @@ def test_healthy_version_clears_the_failure_of_an_earlier_one():
     service = Service("ana", "web", 1, "n1", (), 3, failed=2, why="no answer")
     assert (service.with_proven_version(3).failed, service.with_proven_version(3).why) == (0, "")
     assert service.with_proven_version(1).failed == 2
+
+
+def test_restarted_controller_waits_for_the_instances_on_its_own_node(monkeypatch):
+    cluster = ServiceCluster()
+    spec = replace(version(1), deploy=Deploy(is_global=True), placement=Placement(per_node=1))
+    cluster.request(cluster.deploy_event(spec, 1))
+    cluster.until(lambda: cluster.healthy(1) and len(cluster.show().instances) == 3)
+    first = cluster.show().service.keeper
+    second = next(name for name in ("n1", "n2") if name != first)
+    # After a change of controller, only the nodes' announcements show the instances.
+    for name in ("n1", "n2", "n3"):
+        definitions = cluster.agent(name).parts.services.definitions
+        entry = definitions.map.entries()[0]
+        moved = replace(entry, version=entry.version + 1, value=replace(entry.value, keeper=second))
+        definitions.map.merge([moved], 0.0)
+        cluster.world.hosts[name].disk["services"][KEY] = msgspec.msgpack.encode(moved)
+    announce = InstanceAnnouncer._announce_if_changed
+    monkeypatch.setattr(
+        InstanceAnnouncer, "_announce_if_changed", lambda self, key: self._me == second or announce(self, key)
+    )
+
+    cluster.world.hosts[second].crash()
+    cluster.world.hosts[second].start()
+    cluster.advance(SETTLE_MAX_S - 2)
+
+    assert cluster.agent(second).parts.services.local_jobs(KEY) == []
+    cluster.advance(10)
+    assert cluster.agent(second).parts.services.table.settled
