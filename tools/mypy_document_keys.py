@@ -17,12 +17,23 @@ from mypy.types import Type, TypedDictType
 
 class DocumentKeys(Plugin):
     def get_method_hook(self, fullname: str) -> Callable[[MethodContext], Type] | None:
-        return {"typing.Mapping.get": _check_get, "typing.Mapping.__contains__": _check_key}.get(fullname)
+        return {"typing.Mapping.get": _check_get, "typing.Mapping.__contains__": _check_contains}.get(fullname)
 
 
 def _check_get(context: MethodContext) -> Type:
     _check_key(context)
     return typed_dict_get_callback(context)
+
+
+def _check_contains(context: MethodContext) -> Type:
+    # mypy discards the errors of `__contains__` and tries iteration instead, so its error filters are suspended.
+    errors = context.api.msg.errors
+    filters = errors._watchers
+    errors._watchers = []
+    try:
+        return _check_key(context)
+    finally:
+        errors._watchers = filters
 
 
 def _check_key(context: MethodContext) -> Type:
