@@ -110,8 +110,9 @@ async def check_learners(etcd, peer_url):
 
 def test_member_needs_a_cluster_key_and_a_quorum_and_recovers_alone(check):
     async def contract(edges, directory, address):
-        port = free_ports(address, 3)
+        port = free_ports(address, 4)
         absent_peer = f"https://{address}:{port + 2}"
+        absent_voter = f"https://{address}:{port + 3}"
         process = edges.etcd(directory / "etcd", "n1", address, address, port)
         etcd = client_of(process, directory / "etcd", bytes(32), address)
         outsider = client_of(process, directory / "other", b"k" * 32, address)
@@ -123,7 +124,7 @@ def test_member_needs_a_cluster_key_and_a_quorum_and_recovers_alone(check):
                 await member_calls.require_quorum(outsider)
             await check_leases(etcd)
             await check_learners(etcd, absent_peer)
-            await etcd.call("/v3/cluster/member/add", {"peerURLs": [absent_peer], "isLearner": False})
+            await etcd.call("/v3/cluster/member/add", {"peerURLs": [absent_voter], "isLearner": False})
             with pytest.raises(EtcdError):
                 await member_calls.require_quorum(etcd)
             await etcd.close()

@@ -17,6 +17,7 @@ from tests.simulation.edges.process import current_process
 START_UNIX_S = 2_020_000_000.0
 UPTIME_S = 100_000.0
 """The initial monotonic time. trio's real clock also starts far from zero."""
+IDLE_POLLS_MAX = 100
 LATENESS_S = 1e-6
 """Real timers fire slightly late. Code that waits until a deadline has passed relies on that."""
 
@@ -32,6 +33,7 @@ class Clock:
         self._wall_offsets = [(0.0, START_UNIX_S - UPTIME_S)]
         """The wall clock's offsets, each with the monotonic time from which it applies."""
         self._timers: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
+        self._idle_polls = itertools.count()
         self._order = itertools.count()
 
     def monotonic(self) -> float:
@@ -56,7 +58,10 @@ class Clock:
         if timers:
             deadline_s = min(deadline_s, timers[0][0])
         if deadline_s == math.inf:
-            raise RuntimeError("The simulation is deadlocked: every task waits, and no timer is set.")
+            # trio wakes one of its own tasks through a real socket when it exits.
+            if next(self._idle_polls) > IDLE_POLLS_MAX:
+                raise RuntimeError("The simulation is deadlocked: every task waits, and no timer is set.")
+            return 0.0
         self.mock.jump(max(0.0, deadline_s - self.now_s) + LATENESS_S)
         self.now_s = self.mock.current_time()
         while timers and timers[0][0] <= self.now_s:
