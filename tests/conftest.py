@@ -95,6 +95,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: (suites.start_rank(item.path), item.path not in slow))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Iterator[None]:
+    """Restore the reason of an async test's skip, which pytest-trio drops when it unwraps the exception group."""
+    try:
+        return (yield)
+    except pytest.skip.Exception as skip:
+        original = skip.__context__
+        while isinstance(original, BaseExceptionGroup):
+            original = original.exceptions[0]
+        if isinstance(original, pytest.skip.Exception):
+            skip.msg = original.msg
+        raise
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the first failure of each rerun test, because a test that passes on the second try still indicates a
     fault.

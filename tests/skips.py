@@ -30,7 +30,7 @@ ALLOWED = (
     ),
     AllowedSkip(
         "test_lxc_extra_limits.py",
-        "this kernel has no (swappiness|oom-group|high|hugetlb-2MB|disk-weight)|this host has no swap .*",
+        "this kernel has no (soft|swappiness|oom-group|high|hugetlb-2MB|disk-weight)|this host has no swap .*",
         ON_EMULATED_HOSTS,
     ),
     AllowedSkip("test_lxc_systemd.py", "the kernel has no AppArmor", ON_EMULATED_HOSTS),

@@ -23,17 +23,18 @@ def test_every_allowed_skip_names_a_test_file() -> None:
 @pytest.mark.parametrize(
     ("source", "exit_code"),
     [
-        ("def test_one(): pytest.skip('no tcc')", 0),
+        ("@pytest.mark.trio\nasync def test_one(): pytest.skip('no tcc')", 0),
         ("def test_one(): pytest.skip('no gcc')", 1),
         ("pytest.skip('no gcc', allow_module_level=True)", 1),
     ],
 )
 def test_only_an_unlisted_skip_fails_ci(tmp_path: Path, source: str, exit_code: int) -> None:
-    (tmp_path / "conftest.py").write_text("from tests.conftest import pytest_configure\n")
+    (tmp_path / "conftest.py").write_text("from tests.conftest import pytest_configure, pytest_runtest_call\n")
     (tmp_path / "test_compiler.py").write_text(f"import pytest\n{source}\n")
     (tmp_path / "test_other.py").write_text("def test_passes(): pass\n")
     environment = {**os.environ, "CI": "true", "PYTHONPATH": str(TESTS.parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "xdist.plugin", "-n1", f"--basetemp={tmp_path}/temporary"]
+    plugins = ("-p", "xdist.plugin", "-p", "pytest_trio.plugin")
+    command = [sys.executable, "-m", "pytest", *plugins, "-n1", f"--basetemp={tmp_path}/temporary"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == exit_code, done.stdout + done.stderr
     assert done.stdout.count("UNLISTED SKIP test_compiler.py") == exit_code
