@@ -1011,6 +1011,16 @@ class ServiceDocument(TypedDict):
 class SessionDocument(TypedDict):
     session: str
 
+class SettingChangeBody(TypedDict):
+    kind: str
+    name: str
+    fields: Mapping[str, Any] | None
+    replace: NotRequired[bool]
+    expected: NotRequired[Mapping[str, Any]]
+
+class SettingChangesBody(TypedDict):
+    changes: Sequence[SettingChangeBody]
+
 SettingDocument: TypeAlias = PartitionDocument | AccountDocument | UserDocument | LicenceDocument | ReservationDocument | RankingDocument | PreemptionDocument | AssociationDocument | QosDocument | SafetyDocument | PolicyDocument | VolumeQuotaDocument
 
 class SettingNameDocument(TypedDict):

@@ -374,6 +374,9 @@ class _Routes(BaseApi):
     def list_settings(self, /, **query):
         return self.get("/v1/settings", **query)
 
+    def update_settings(self, body, /, **query):
+        return self.patch("/v1/settings", body, **query)
+
     def list_settings_of_kind(self, kind, /, **query):
         return self.get(f"/v1/settings/{segment(kind)}", **query)
 

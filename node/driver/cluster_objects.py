@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
@@ -32,7 +33,7 @@ class ClusterObjects:
     def __init__(self, driver: SchedulerDriver, store: Store) -> None:
         self._driver, self._store = driver, store
         self._changes: dict[str, _Change] = {}
-        driver.change_object = self._change
+        driver.change_objects = self._change
 
     def follow(self) -> None:
         """Pass the stored objects to the scheduler, now and after each change."""
@@ -42,31 +43,43 @@ class ClusterObjects:
     def share(self, action: ShareObjects) -> None:
         self._store.offer_soon((Record(*each) for each in action.objects), announce=action.announce)
 
-    async def _change(self, key: str, request: Callable[[], Event]) -> object:
-        """Commit a user's change, apply it, and return the scheduler's answer. See `Store.commit` for the errors.
+    async def _change(self, requests: Mapping[str, Callable[[], Event]], others: Sequence[Change]) -> list[object]:
+        """Commit a user's changes and `others` in one transaction, and return the scheduler's answers.
 
-        `request` is called again if another change of the same kind commits first, because the scheduler checks ports,
-        quotas and references against all objects.
+        `requests` has a function for each key. They are called again if another change of the same kind commits first,
+        because the scheduler checks ports, quotas and references against all objects. See `Store.commit` for errors.
         """
-        change = _Change()
+        changes = {key: _Change() for key in requests}
+        first_key = next(iter(requests), None)
 
-        def decide() -> Record | None:
-            change.event, stored = self._driver.machine.propose(trio.current_time(), request())
-            change.record = Record(*stored) if stored is not None else None
-            self._changes[key] = change
-            return change.record
+        def decide(key: str) -> Record | None:
+            if key == first_key:
+                self._propose(requests, changes)
+            return changes[key].record
 
+        own = [Change(key, partial(decide, key), reads_kind=True) for key in requests]
         try:
-            # On a full disk, the ledger's reserve can still make the change durable.
-            await self._store.commit(Change(key, decide, reads_kind=True), frees_space=True)
+            # On a full disk, the ledger's reserve can still make the scheduler's changes durable.
+            await self._store.commit(*own, *others, frees_space=not others)
         finally:
-            if self._changes.get(key) is change:
-                del self._changes[key]
-        outcome = self._apply(change)
+            for key, change in changes.items():
+                if self._changes.get(key) is change:
+                    del self._changes[key]
+        answers = [self._apply(change).answer for change in changes.values()]
         blocker = await self._driver.wait_durable()
         if blocker is not None and not self._store.has_quorum_writes and await self._store.cache.save():
             raise OutcomeUnknown(f"{blocker} The change is in effect, but is lost if this agent stops too soon.")
-        return outcome.answer
+        return answers
+
+    def _propose(self, requests: Mapping[str, Callable[[], Event]], changes: Mapping[str, _Change]) -> None:
+        machine = self._driver.machine
+        with ExitStack() as stack:
+            if len(requests) > 1:  # A draft copies all settings.
+                stack.enter_context(machine.parts.settings.draft())
+            for key, change in changes.items():
+                change.event, stored = machine.propose(trio.current_time(), requests[key]())
+                change.record = Record(*stored) if stored is not None else None
+                self._changes[key] = change
 
     def _apply(self, change: _Change) -> Outcome:
         if change.outcome is None:

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
 import trio
 
+from cluster.store import quorum
 from node.base import logs
 from node.base.errors import LedgerUnreachable, NodeError, OutcomeUnknown
 from node.driver.timings import Timings
@@ -62,6 +63,7 @@ WITHDRAWN = (
     "job list before you submit it again."
 )
 """etcd may have executed a write that it did not confirm."""
+ChangeObjects = Callable[[Mapping[str, Callable[[], Event]], Sequence[quorum.Change]], Awaitable[list[object]]]
 
 log = logs.get("effects")
 
@@ -109,7 +111,7 @@ class SchedulerDriver:
         self._timer_scope = trio.CancelScope()
         """The cancel scope of the wait for the scheduler's next timer. Moving its deadline does not wake the task."""
         self.timings = Timings()
-        self.change_object: Callable[[str, Callable[[], Event]], Awaitable[object]] | None = None
+        self.change_objects: ChangeObjects | None = None
         """Builds a request for a setting, service or schedule within the store's transaction, and then applies it."""
 
     def post(self, event: Event) -> None:
@@ -158,8 +160,9 @@ class SchedulerDriver:
         unreachable. The request then has no effect, and submitted jobs are withdrawn and never run. Raises
         OutcomeUnknown if any other decision was made but cannot be written, because a failover would discard it.
         """
-        if self.change_object is not None and (key := object_key(event)):
-            return await self.change_object(key, lambda: event)
+        if self.change_objects is not None and (key := object_key(event)):
+            (answer,) = await self.change_objects({key: lambda: event}, ())
+            return answer
         is_submission = isinstance(event, SubmitJob | SubmitJobs)
         if isinstance(blocker := self._write_error(), LedgerUnreachable):
             raise LedgerUnreachable(f"{blocker} Nothing was {'submitted' if is_submission else 'changed'}.")

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import msgspec
 import trio
 from trio.lowlevel import ParkingLot
 
+from cluster.store.quorum import Change
 from node.base.errors import Busy, Conflict, InvalidValue, PeerError
 from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
@@ -260,10 +262,19 @@ class HomeService:
             await self.on_submitted([msgspec.structs.replace(spec, queueing=held)])
         return view
 
-    async def change_setting(self, name: str, value: Callable[[], AnySetting | None], by: str) -> None:
-        """Set a setting to the result of `value`, which runs within the store's transaction. None removes it."""
-        assert self._driver.change_object is not None
-        await self._driver.change_object(f"{SETTINGS}/{name}", lambda: SetSetting(name, value(), time.time(), by))
+    async def change_settings(
+        self, values: Mapping[str, Callable[[], AnySetting | None]], by: str, others: Sequence[Change] = ()
+    ) -> None:
+        """Change settings in order, and `others`, in one transaction.
+
+        Each function in `values` runs within the transaction, and returns a setting's value or None to remove it.
+        """
+
+        def request(name: str) -> SetSetting:
+            return SetSetting(name, values[name](), time.time(), by)
+
+        assert self._driver.change_objects is not None
+        await self._driver.change_objects({f"{SETTINGS}/{name}": partial(request, name) for name in values}, others)
 
     async def deploy(self, event: DeployService) -> ServiceView:
         """Deploy a service whose spec is resolved, or only plan that. Raises the same errors in both cases."""

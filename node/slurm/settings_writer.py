@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
+from fofoca.documents import SettingChangeBody
+from fofoca.errors import ApiProblem
+from fofoca.routes import DocumentApi
 from node.base.errors import InvalidValue
+
+if TYPE_CHECKING:
+    from fofoca.transport.agents import Agents
 
 Named = Mapping[tuple[str, str], Mapping[str, Any]]
 _ORDER = ("qos", "account", "association", "user")
@@ -59,3 +65,32 @@ def changes(settings: Named, existing: Named) -> Iterator[tuple[tuple[str, str],
         value = checked(kind, name, fields)
         if (kind, name) not in existing or setting(kind, dict(existing[kind, name])) != value:
             yield (kind, name), fields
+
+
+def replace_all(api: Agents | DocumentApi, settings: Iterable[tuple[tuple[str, str], dict[str, Any]]]) -> None:
+    write(api, [{"kind": kind, "name": name, "fields": fields, "replace": True} for (kind, name), fields in settings])
+
+
+def write(api: Agents | DocumentApi, bodies: Sequence[SettingChangeBody]) -> None:
+    """Make changes in as few transactions as possible. Raises ApiProblem."""
+    from scheduler.model.settings import CHANGES_MAX
+
+    for first in range(0, len(bodies), CHANGES_MAX):
+        batch = list(bodies[first : first + CHANGES_MAX])
+        try:
+            api.update_settings({"changes": batch})
+        except ApiProblem as problem:
+            if problem.status != 405:
+                raise
+            _write_singly(api, batch)
+
+
+def _write_singly(api: Agents | DocumentApi, bodies: Sequence[SettingChangeBody]) -> None:
+    """Make changes through a node of release 0.5, which has no transactions."""
+    for body in bodies:
+        if body["fields"] is None:
+            api.remove_setting(body["kind"], body["name"])
+        elif body.get("replace"):
+            api.put_setting(body["kind"], body["name"], body["fields"])
+        else:
+            api.update_setting(body["kind"], body["name"], body["fields"])

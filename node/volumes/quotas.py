@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from cluster.store.quorum import Change
 from node.base.errors import Busy
 from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
@@ -79,18 +80,15 @@ class VolumeQuotas(Table[QuotaEntry]):
         """Return the quotas that apply to a node with these labels."""
         return [each for each in self.settings().values() if first_unmet(each.constraints, labels) is None]
 
-    async def set_quota(self, name: str, value: Callable[[], VolumeQuota | None]) -> None:
-        """Set a quota to the result of `value`, which runs within the store's transaction. None removes it.
-
-        Raises InvalidSpec, or an error of `Store.commit`.
-        """
+    def quota_change(self, name: str, value: Callable[[], VolumeQuota | None]) -> Change:
+        """Return the change of a quota to the result of `value`. None removes it. Its commit can raise InvalidSpec."""
 
         def decide(_current: QuotaEntry | None) -> QuotaEntry:
             if (quota := value()) is not None:
                 self._check(name, quota)
             return QuotaEntry(name, quota)
 
-        await self.update(name, decide)
+        return self.change(name, decide)
 
     def _check(self, name: str, quota: VolumeQuota) -> None:
         """Validate a quota. Raises InvalidSpec if it is invalid, and Busy if there are too many."""

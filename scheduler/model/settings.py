@@ -32,6 +32,8 @@ _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
 _RESOURCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,126}")
 _RESERVED = re.compile(r"(user-)?(jobs|submitted)|tasks|time|job-.*|.*-minutes")
 """Matches the names of quota dimensions that are not resources."""
+CHANGES_MAX = 100
+"""The number of settings that one transaction can change. etcd allows 128 operations."""
 
 
 class Setting(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

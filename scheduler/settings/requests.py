@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import msgspec
 
 from scheduler.core.effects import Effects
@@ -21,6 +24,16 @@ class SettingsTable(ObjectTable[SettingEntry]):
         super().__init__(shared, SETTINGS, SettingEntry, shared.settings)
         self.settings = shared.settings
 
+    @contextmanager
+    def draft(self) -> Iterator[None]:
+        """Check each change within this context as if the earlier ones had been applied. None is applied."""
+        applied = self.settings
+        self.settings = applied.copy()
+        try:
+            yield
+        finally:
+            self.settings = applied
+
     def on_set(self, fx: Effects, event: SetSetting) -> Proposal:
         """Check an operator's change. Raises InvalidSpec if the setting is invalid."""
         known = self.settings.entry(event.name)
@@ -37,6 +50,8 @@ class SettingsTable(ObjectTable[SettingEntry]):
         else:
             text = format_notice_text(f"{event.name} set", _describe_changes(old, event.value))
             fx.notify(Notice(NoticeKind.SETTING_CHANGED, text, by=event.by))
+        if self.settings is not self.map:  # This is a draft.
+            self.settings.merge([entry], event.unix_s)
         return Proposal(self, entry)
 
     def _check_nodes(self, value: Reservation, old: AnySetting | None) -> None:

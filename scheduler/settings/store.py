@@ -40,6 +40,11 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         self.cache: dict[object, dict[Hashable, Any]] = {}
         """The results of `derived` functions for the current entries."""
 
+    def copy(self) -> ClusterSettings:
+        settings = ClusterSettings(self._entries_max)
+        settings.store_newer(self.entries(), lambda _: True)
+        return settings
+
     def merge(self, entries: Iterable[SettingEntry], unix_s: float) -> list[SettingEntry]:
         merged = super().merge(entries, unix_s)
         if merged:

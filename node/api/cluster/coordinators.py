@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from node.base.errors import NotPermitted
-from scheduler.model.settings import Association, Setting
+from scheduler.model.settings import Account, Association, Setting
 from scheduler.settings.associations import account_path, is_closed
 from scheduler.settings.store import ClusterSettings
 
 FIELDS = ("shares", "shares_parent", "resources_max", "running_jobs_max", "submitted_jobs_max", "minutes_max")
 """These only divide what the account has. The other fields of an association override those of the account."""
+
+
+def require_any_account(settings: ClusterSettings, user: str) -> None:
+    """Raise NotPermitted unless the user coordinates some account."""
+    if not any(user in account.coordinators for _, account in settings.of_kind(Account)):
+        raise NotPermitted("Only operators can change cluster settings.")
 
 
 def require_coordinator(settings: ClusterSettings, user: str, name: str) -> None:

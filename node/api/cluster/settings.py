@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -17,7 +17,7 @@ from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
 from node.api.schema.job_schema import decode
 from node.api.schema.setting_fields import KINDS, setting
-from node.base.errors import InvalidValue, NotFound, PeerUnreachable
+from node.base.errors import Conflict, InvalidValue, NotFound, PeerUnreachable
 from node.volumes import quotas
 from node.volumes.quotas import VolumeQuota
 from scheduler.model import settings
@@ -54,6 +54,27 @@ DOCUMENTS = tuple(_struct(kind, ("kind", Literal[kind]), ("name", str)) for kind
 """The setting types for the OpenAPI description."""
 
 
+class SettingChangeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The change of one setting.
+
+    `fields`: the fields to set, of which null resets one. If `fields` itself is null, the setting is removed.
+    `replace`: whether omitted fields are reset.
+    `expected`: values that the setting must still have, with null for an empty one.
+    """
+
+    kind: str
+    name: str
+    fields: dict[str, Any] | None
+    replace: bool = False
+    expected: dict[str, Any] = {}
+
+
+class SettingChangesBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Changes of different settings. Each may refer to the settings that earlier ones create."""
+
+    changes: Annotated[list[SettingChangeBody], msgspec.Meta(max_length=settings.CHANGES_MAX)]
+
+
 @route("GET /v1/settings", responses=(ResponseType([DOCUMENTS]),))
 async def show(context: RequestContext) -> list[dict[str, Any]]:
     """List the cluster's settings."""
@@ -63,7 +84,7 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
 @route("GET /v1/settings/{kind}", responses=(ResponseType([DOCUMENTS]),))
 async def show_kind(context: RequestContext) -> list[dict[str, Any]]:
     """List the settings of one kind, such as `partition`."""
-    prefix = f"{_kind(context)}/"
+    prefix = f"{_checked_kind(context.path('kind'))}/"
     return [document(name, value) for name, value in _all(context).items() if name.startswith(prefix)]
 
 
@@ -75,7 +96,7 @@ async def show_kind(context: RequestContext) -> list[dict[str, Any]]:
 async def put(context: RequestContext) -> dict[str, Any]:
     """Create or replace a setting. Changes need the operator role, except for those of an account's coordinator."""
     body = await _permitted_body(context)
-    return await _set(context, lambda _: body)
+    return await _set(context, body, replace=True)
 
 
 @route(
@@ -86,11 +107,19 @@ async def put(context: RequestContext) -> dict[str, Any]:
 async def patch(context: RequestContext) -> Any:
     """Create a setting, or change some of its fields. A null value resets a field to its default."""
     body = await _permitted_body(context)
+    return await _atomically(context, partial(_set, context, body, replace=False))
 
-    def merged(old: dict[str, Any]) -> dict[str, Any]:
-        return {field: each for field, each in (old | body).items() if each is not None}
 
-    merge = partial(_set, context, merged)
+@route("PATCH /v1/settings", responses=(ResponseType([DOCUMENTS]),), body_type=SettingChangesBody)
+async def patch_several(context: RequestContext) -> Any:
+    """Make all of the changes or none, and list the settings that were set."""
+    if not context.principal.operator:
+        coordinators.require_any_account(context.services.job_policy.settings, context.principal.name)
+    body = decode(msgspec.json.Decoder(SettingChangesBody).decode, await context.body(), SettingChangesBody)
+    return await _atomically(context, partial(_apply, context, body.changes))
+
+
+async def _atomically(context: RequestContext, merge: Callable[[], Awaitable[Any]]) -> Any:
     if context.services.store is not None and context.services.store.has_quorum_writes:
         return await merge()
     # Without high availability, a transaction is atomic only on one node.
@@ -102,71 +131,90 @@ async def patch(context: RequestContext) -> Any:
 @route("DELETE /v1/settings/{kind}/{name}", status=202)
 async def remove(context: RequestContext) -> SettingNameDocument:
     """Remove a setting."""
-    name = f"{context.path('kind')}/{context.path('name')}"
-    _require_permission(context)
-    known = _all(context)
-    if name not in known:
-        raise NotFound(f"Setting {name} not found.{did_you_mean(name, known)}")
-    await _change(context, lambda: None)
+    await _apply(context, [SettingChangeBody(context.path("kind"), context.path("name"), None)])
     return SettingNameDocument(context.path("kind"), context.path("name"))
 
 
-def _kind(context: RequestContext) -> str:
-    if (kind := context.path("kind")) not in KINDS:
+def _checked_kind(kind: str) -> str:
+    if kind not in KINDS:
         raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
     return kind
 
 
 async def _permitted_body(context: RequestContext) -> dict[str, Any]:
     """Check the caller's permission first, so that the refusal does not depend on the body."""
-    _require_permission(context)
+    _require_permission(context, f"{context.path('kind')}/{context.path('name')}")
     body: dict[str, Any] = decode(_decode, await context.body(), dict[str, Any])  # type: ignore[arg-type]
     return body
 
 
-def _require_permission(context: RequestContext) -> None:
+def _require_permission(context: RequestContext, name: str) -> None:
     if not context.principal.operator:
-        name = f"{context.path('kind')}/{context.path('name')}"
         coordinators.require_coordinator(context.services.job_policy.settings, context.principal.name, name)
 
 
-async def _set(context: RequestContext, fields: Callable[[dict[str, Any]], dict[str, Any]]) -> dict[str, Any]:
-    """Store a setting, and return its document. `fields` derives the new fields from the stored ones."""
-    kind, name = _kind(context), f"{context.path('kind')}/{context.path('name')}"
-    values: list[Setting] = []
-
-    def decide() -> Setting:
-        old = _fields(stored) if (stored := _all(context).get(name)) is not None else {}
-        values.append(setting(kind, fields(old)))
-        return values[-1]
-
-    await _change(context, decide)
-    return document(name, values[-1])
+async def _set(context: RequestContext, fields: dict[str, Any], *, replace: bool) -> dict[str, Any]:
+    (stored,) = await _apply(context, [SettingChangeBody(context.path("kind"), context.path("name"), fields, replace)])
+    return stored
 
 
-async def _change(context: RequestContext, decide: Callable[[], Any]) -> None:
-    """Change a setting, and warn about the services whose instances can no longer be replaced because of that.
+async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> list[dict[str, Any]]:
+    """Make changes in one transaction, and return the documents of the settings that were set."""
+    values: dict[str, Setting | None] = {}
 
-    `decide` returns the new value, or None to remove the setting. It runs within the store's transaction.
-    """
-    jobs, name = context.services.jobs, f"{context.path('kind')}/{context.path('name')}"
-    if context.path("kind") == quotas.KIND:
-        await context.services.volumes.quotas.set_quota(context.path("name"), decide)
+    def decide(name: str, change: SettingChangeBody) -> Setting | None:
+        values[name] = _new_value(name, change, _all(context))
+        if not context.principal.operator:
+            coordinators.check_change(context.services.job_policy.settings, name, values[name])
+        return values[name]
+
+    decisions = {}
+    for change in changes:
+        name = f"{change.kind}/{change.name}"
+        _require_permission(context, name)
+        if name in decisions:
+            raise InvalidValue("changes", name, "Change each setting only once.")
+        decisions[name] = partial(decide, name, change)
+    if decisions:
+        await _commit(context, decisions)
+    return [document(name, value) for name, value in values.items() if value is not None]
+
+
+def _new_value(name: str, change: SettingChangeBody, known: Mapping[str, Setting]) -> Setting | None:
+    old = _fields(known[name]) if name in known else {}
+    for field, expected in change.expected.items():
+        stored = msgspec.json.decode(msgspec.json.encode(old.get(field)))
+        if (stored or None) != (expected or None):
+            raise Conflict(f"Nothing was changed, because another command has just changed {name}. Try again.")
+    if change.fields is None:
+        if name not in known:
+            raise NotFound(f"Setting {name} not found.{did_you_mean(name, known)}")
+        return None
+    fields = change.fields
+    if not change.replace:
+        fields = {field: value for field, value in (old | fields).items() if value is not None}
+    return setting(_checked_kind(change.kind), fields)
+
+
+async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], Any]]) -> None:
+    """Change settings, and warn about the services whose instances can no longer be replaced because of that."""
+    jobs = context.services.jobs
+    of_scheduler = {}
+    of_volumes = {}
+    for name, decide in decisions.items():
+        kind, _, short_name = name.partition("/")
+        if kind == quotas.KIND:
+            of_volumes[name] = context.services.volumes.quotas.quota_change(short_name, decide)
+        else:
+            of_scheduler[name] = decide
+    refused = partial(jobs.machine.refused_services, time.time())
+    before = refused()
+    await jobs.change_settings(of_scheduler, context.principal.name, list(of_volumes.values()))
+    for name in of_volumes:
         if name in _all(context):
             context.record_event(NoticeKind.SETTING_CHANGED, f"{name} is set")
         else:
             context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
-        return
-
-    def decide_as_caller() -> Any:
-        value = decide()
-        if not context.principal.operator:
-            coordinators.check_change(context.services.job_policy.settings, name, value)
-        return value
-
-    refused = partial(jobs.machine.refused_services, time.time())
-    before = refused()
-    await jobs.change_setting(name, decide_as_caller, context.principal.name)
     if reasons := {key: reason for key, reason in refused().items() if key not in before}:
         names, reason = abbreviate_list(list(reasons), SERVICES_NAMED_MAX), next(iter(reasons.values()))
         danger = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."

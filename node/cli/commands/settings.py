@@ -153,9 +153,7 @@ def load_settings(file: Any) -> None:
         raise CommandError(expected) from None
     for (kind, name), fields in named.items():  # An invalid entry must not leave the file half applied.
         settings_writer.checked(kind, name, fields)
-    agents = connect.agents()
-    for kind, name in settings_writer.in_order(named):
-        agents.put_setting(*_kind_and_name(f"{kind}/{name}"), named[kind, name])
+    settings_writer.replace_all(connect.agents(), [(key, named[key]) for key in settings_writer.in_order(named)])
 
 
 @settings.command("remove", short_help="Remove a setting.")

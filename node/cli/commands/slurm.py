@@ -68,9 +68,9 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     changes = list(settings_writer.changes(settings, tree.settings))
     for each in skipped:
         print(printable(f"not imported: {each}"), file=sys.stderr)
+    if not plan:
+        settings_writer.replace_all(agents, changes)
     for key, fields in changes:
-        if not plan:
-            agents.put_setting(*key, fields)
         reopened = " (it was closed)" * (fields.get("open") is True and tree.fields(*key).get("open") is False)
         verb = "change" if tree.has(*key) else "create"
         print(printable(f"{verb} {'/'.join(key)} {format_fields(fields)}{reopened}"))

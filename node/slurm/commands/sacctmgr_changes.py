@@ -10,7 +10,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from fofoca.documents import SettingChangeBody
 from node.base.errors import ApiProblem, InvalidValue
+from node.slurm import settings_writer
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import GENERIC_NAME, cluster_name
 from node.slurm.commands.agent_client import AgentClient
@@ -20,6 +22,7 @@ from scheduler.model.user_names import USER_NAME, USER_NAME_EXPECTED
 
 _ASSIGNMENT = re.compile(r"([^=]*?)([+-]?=)(.*)", re.DOTALL)
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
+RETRIES_MAX = 20
 
 
 class Change(NamedTuple):
@@ -97,6 +100,16 @@ def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
     """Add, modify or delete accounts, users or QOS, and return the exit code."""
     if kind not in ("account", "user", "qos", "coordinator"):
         raise OptionError(f"error: Cannot change {kind} entries. Use account, user, coordinator or qos.")
+    for _ in range(RETRIES_MAX):
+        try:
+            return _change_once(verb, kind, words, quiet=quiet)
+        except ApiProblem as problem:
+            if problem.status != 409:  # A conflict means that another command has changed the same list.
+                raise
+    return _change_once(verb, kind, words, quiet=quiet)
+
+
+def _change_once(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
     agent = AgentClient()
     command = Command(verb, kind, words, AccountTree(agent.list_settings()))
     if not command.names and not (command.accounts and verb != "add"):
@@ -111,8 +124,8 @@ def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
         return 1
     if verb == "delete" and kind in ("account", "user"):
         _require_no_jobs(agent, command)
-    for each in changes:
-        if _send(agent, each, command.tree) and not quiet:
+    for each in _send(agent, changes, command.tree):
+        if not quiet:
             # A deletion also modifies the settings that refer to the deleted entry.
             action = "modify" if verb == "delete" and each.fields is not None else verb
             print(f" {action.capitalize()} {each.kind} {each.name}")
@@ -150,19 +163,36 @@ def _changed_fields(old: Fields, new: Fields) -> Fields:
     return {field: new.get(field) for field in old | new if old.get(field) != new.get(field)}
 
 
-def _send(agent: AgentClient, each: Change, tree: AccountTree) -> bool:
-    """Make a change, and return whether it was made."""
+def _bodies(changes: Sequence[Change], tree: AccountTree) -> list[SettingChangeBody]:
+    """Return the last change of each setting. Lists and maps are edited here, so their old values must still hold."""
+    bodies: dict[tuple[str, str], SettingChangeBody] = {}
+    for kind, name, new, _ in changes:
+        body: SettingChangeBody = {"kind": kind, "name": name, "fields": None}
+        if new is not None:
+            old = tree.fields(kind, name)
+            fields = _changed_fields(old, new)
+            edited = [field for field, value in fields.items() if isinstance(value, list | dict)]
+            body["fields"] = fields
+            body["expected"] = {field: old.get(field) for field in edited}
+        bodies.pop((kind, name), None)
+        bodies[kind, name] = body
+    return list(bodies.values())
+
+
+def _send(agent: AgentClient, changes: list[Change], tree: AccountTree) -> list[Change]:
+    """Make the changes together, without the optional ones if those are not permitted. Return those that were made."""
     try:
-        if each.fields is None:
-            agent.remove_setting(each.kind, each.name)
-        else:
-            agent.update_setting(each.kind, each.name, _changed_fields(tree.fields(each.kind, each.name), each.fields))
+        settings_writer.write(agent, _bodies(changes, tree))
     except ApiProblem as problem:
-        if not each.is_optional or problem.code not in ("not-permitted", "version-too-low", "invalid-value"):
+        required = [change for change in changes if not change.is_optional]
+        if required == changes or problem.code not in ("not-permitted", "invalid-value"):
             raise
-        print(f"sacctmgr: warning: {each.kind} {each.name} was not changed: {problem}", file=sys.stderr)
-        return False
-    return True
+        settings_writer.write(agent, _bodies(required, tree))
+        for kind, name, _, is_optional in changes:
+            if is_optional:
+                print(f"sacctmgr: warning: {kind} {name} was not changed: {problem}", file=sys.stderr)
+        return required
+    return changes
 
 
 def _coordinators(command: Command) -> Iterator[Change]:

@@ -49,8 +49,8 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
         raise OptionError(f"error: {paths[0]}: {error}") from None
     for each in skipped:
         print(f"sacctmgr: not imported: {each}", file=sys.stderr)
-    for key, fields in changes:
-        agent.put_setting(*key, fields)
+    settings_writer.replace_all(agent, changes)
+    for key, _ in changes:
         if not quiet:
             print(f" {'Modify' if tree.has(*key) else 'Add'} {key[0]} {key[1]}")
     if not changes and not quiet:

@@ -6,7 +6,7 @@ The API, the calls between peers and their encryption are real. Jobs and contain
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -134,10 +134,12 @@ class FakeJobs:
             await self.submit(owner, spec, f"{key} [{position}]" if key else "") for position, spec in enumerate(specs)
         ]
 
-    async def change_setting(self, name: str, decide: Callable[[], AnySetting | None], by: str) -> None:
+    async def change_settings(self, values, by, others=()) -> None:
         await trio.lowlevel.checkpoint()
-        check_setting(name, value := decide())
-        changed = self.stored_settings | {name: value}
+        changed = dict(self.stored_settings)
+        for name, decide in values.items():
+            changed[name] = decide()
+            check_setting(name, changed[name])
         self.stored_settings = {key: each for key, each in changed.items() if each is not None}
 
     async def request(self, order: Event) -> object:

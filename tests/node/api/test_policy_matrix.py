@@ -123,7 +123,7 @@ class World:
             post(ContainerEnded(action.id, Result(exit_code=0)))
 
     async def set_policy(self, **fields):
-        await self.home.change_setting("policy/default", lambda: msgspec.structs.replace(LENIENT, **fields), "root")
+        await self.home.change_settings({"policy/default": lambda: msgspec.structs.replace(LENIENT, **fields)}, "root")
 
     async def send(self, method, path, body=None, user="ana", role="user"):
         async with self.api.client(user, role) as client:

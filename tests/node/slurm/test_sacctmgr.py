@@ -35,6 +35,11 @@ def store(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
         if method == "GET":
             entries = [document(each.name, each.value) for each in settings.entries() if each.value is not None]
             return entries if path.startswith("/v1/settings") else []
+        if path == "/v1/settings":
+            for change in body["changes"]:
+                single = "PUT" if change["fields"] is None or change.get("replace") else "PATCH"
+                request(_, single, f"{path}/{change['kind']}/{change['name']}", change["fields"])
+            return []
         name = path.removeprefix("/v1/settings/")
         if method == "PATCH":
             stored = settings.entry(name)

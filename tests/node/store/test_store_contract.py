@@ -158,7 +158,7 @@ async def test_concurrent_changes_of_a_setting_on_several_nodes_build_on_each_ot
         def decide():
             return User(shares=dict(home.machine.settings()).get("user/ana", User(shares=0)).shares + 1)
 
-        await home.change_setting("user/ana", decide, "root")
+        await home.change_settings({"user/ana": decide}, "root")
 
     async with running(CountingLedger()) as first, running(CountingLedger()) as second:
         for name, node in (("n1", first), ("n2", second)):
@@ -290,7 +290,7 @@ async def test_undecodable_setting_does_not_hide_the_others_after_a_restart():
     objects = lone_store()
     async with running(CountingLedger()) as first, running(CountingLedger()) as restarted:
         ClusterObjects(first.effects, objects).follow()
-        await home_of(first).change_setting("user/ana", lambda: User(shares=3), "root")
+        await home_of(first).change_settings({"user/ana": lambda: User(shares=3)}, "root")
         valid = objects.cache.replica.get("settings/user/ana").value
         objects.offer_soon([Record("settings/user/bad", 1, 0, b"\xc1")])
         objects.offer_soon([Record("settings/user/text", 1, 0, valid.replace(b"ana", b"\xff\xff\xff"))])
