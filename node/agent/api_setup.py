@@ -85,6 +85,7 @@ def services(
         notify_warning=parts.notifier.warning,
         members=base.gossip.document,
         remove_host=parts.host_removal.remove,
+        host_names=base.hosts.names,
         is_known_host=base.hosts.is_known,
         removed_hosts=base.hosts.removed(),
         member_states=base.gossip.states,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from node.api.framework.node_documents import other_nodes
+from node.api.framework.node_documents import host_state, is_taken_over, other_nodes
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -61,12 +61,28 @@ async def change(context: RequestContext) -> KeysDocument:
         raise InvalidValue(operation, "(not shown)", "Use a key ID of four hex digits, such as 3fa9.")
     if operation == "remove" and keys.is_secondary(value):
         risks = await _reencrypt_secrets(context.services, value)
+        risks += _lockout_risks(context, await keys.table(), value)
         context.check_risks(*([] if context.flag("force") else risks))
     table = await (keys.use if operation == "use" else keys.remove)(value)
     context.record_event(
         NoticeKind.KEYS_CHANGED, f"key {value} {'is now the primary key' if operation == 'use' else 'was removed'}"
     )
     return _keys_document(context, table, value)
+
+
+def _lockout_risks(context: RequestContext, table: KeyTable, key_id: str) -> list[Risk]:
+    """Return the risk that a host still encrypts with a key. Without that key, no node can send it the new one."""
+    services = context.services
+    primaries = {row.name: row.seals for row in _keys_document(context, table).nodes}
+    hosts = [name for name in services.host_names() if primaries.get(name) in (None, key_id)]
+    if not hosts:
+        return []
+    danger = f"Without key {key_id}, these hosts may be unable to rejoin the cluster: {abbreviate_list(hosts, 5)}."
+    remedy = (
+        "Wait until `fofoca keys list` shows the new primary key for them, or copy the key file of a running host to "
+        "them afterwards."
+    )
+    return [Risk(RiskCode.IN_USE, danger, remedy, "--force")]
 
 
 async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
@@ -140,10 +156,13 @@ def _is_loopback(host: str) -> bool:
 
 
 def _keys_document(context: RequestContext, table: KeyTable, key_id: str = "") -> KeysDocument:
-    rows = [NodeKeysDocument(row.node, row.ids[0] if row.ids else None, row.ids, row.why) for row in table.nodes]
-    named = {row.node for row in table.nodes}
+    # A failover agent responds with the keys of the host that runs it.
+    hosts = [row for row in table.nodes if not is_taken_over(context.services, row.node)]
+    rows = [NodeKeysDocument(row.node, row.ids[0] if row.ids else None, row.ids, row.why) for row in hosts]
+    named = {row.node for row in hosts}
     for member in context.services.members():
-        name, state = str(member["name"]), str(member["state"])
+        name = str(member["name"])
+        state = host_state(context.services, name)
         if name not in named and state != "left":
             rows.append(NodeKeysDocument(name, None, (), f"not contacted (state: {state})"))
     return KeysDocument(key_id, table.version, sorted(rows, key=lambda row: row.name), table.lacking)

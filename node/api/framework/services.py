@@ -130,6 +130,8 @@ class Services:
     """Returns the gossip state of every node."""
     member_state: Callable[[str], str]
     """Returns the gossip state of one node, or "" if it is unknown."""
+    host_names: Callable[[], list[str]] = list
+    """Returns the hosts that have not been removed, including those that gossip has forgotten."""
     is_known_host: Callable[[str], bool] = lambda name: False
     """Returns whether a host belongs or has belonged to the cluster."""
     removed_hosts: Mapping[str, Host] = field(default_factory=dict)

@@ -1,0 +1,31 @@
+"""Key rotation in a highly available cluster with failed hosts."""
+
+from __future__ import annotations
+
+import trio
+
+from tests.simulation.cluster import HostSpec, simulated
+
+
+async def change(cluster, **operation):
+    return await cluster.request("n1", "POST", "/v1/keys", json=operation)
+
+
+@simulated
+async def test_failover_agent_does_not_hide_that_its_host_lacks_the_new_key(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    await cluster.request("n1", "PUT", "/v1/settings/safety/default", json={"refuse_risky": True})
+    cluster.hosts["n3"].power_cut()
+    await trio.sleep(45)
+    added = (await change(cluster, add="new")).json()
+    former = added["nodes"][0]["seals"]
+    assert added["nodes"][2] == {"name": "n3", "seals": None, "ids": [], "why": "not contacted (state: failed)"}
+    await trio.sleep(30)
+    assert (await change(cluster, use=added["id"])).is_success
+    refused = await change(cluster, remove=former)
+    assert not refused.is_success
+    assert "unable to rejoin the cluster: n3" in refused.text
+    cluster.heal()
+    await trio.sleep(30)
+    assert (await change(cluster, remove=former)).is_success
+    assert cluster.hosts["n3"].keys == cluster.hosts["n1"].keys
