@@ -12,7 +12,7 @@ from node.backup.volumes.catalogue import BackupCatalogue
 from node.backup.volumes.restic import Restic
 from node.backup.volumes.runner import VolumeBackups
 from node.base import logs
-from node.base.errors import NodeError
+from node.base.errors import ApiProblem, NodeError
 from node.base.security.tokens import Principal, Role
 from node.operations.runner import Caller, Send
 
@@ -68,5 +68,5 @@ async def restore_automatically(base: BaseParts, backups: VolumeBackups, send: S
                 if (owner, name) not in restoring:
                     # As in any failover, the services start again even if the bounds for users have changed since.
                     await send(Caller(Principal(owner, Role.OPERATOR)), request)
-            except NodeError as error:
+            except (ApiProblem, NodeError) as error:
                 log.warning("cannot restore a volume automatically", volume=key, why=str(error))
