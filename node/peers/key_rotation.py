@@ -29,6 +29,7 @@ CALL_TIMEOUT_S = 5.0
 RETRIES_S = (0.5, 1.0, 2.0, 4.0, 8.0)
 ROUNDS_MAX = 3
 SYNC_INTERVAL_S = 1.0
+REPAIR_INTERVAL_S = 30.0
 
 log = logs.get("keys")
 
@@ -158,11 +159,19 @@ class KeyRotation:
     # --- Synchronization between nodes
 
     async def run(self) -> None:
-        """Synchronize with all nodes whenever a peer uses an unknown key, which suggests a missed rotation."""
+        """Repair missed changes until cancelled.
+
+        If a peer uses an unknown key, this node synchronizes with all nodes. A missed addition or removal causes no
+        such error, so a node whose keys have ever changed also synchronizes with the next node by name periodically.
+        """
         while True:
-            await self._peers.unknown_key.wait()
-            self._peers.unknown_key = trio.Event()
-            await call_all(self._alive(), self._compare)
+            with trio.move_on_after(REPAIR_INTERVAL_S):
+                await self._peers.unknown_key.wait()
+            if self._peers.unknown_key.is_set():
+                self._peers.unknown_key = trio.Event()
+                await call_all(self._alive(), self._compare)
+            elif self._keys.version and (nodes := self._alive()):
+                await self._compare(min(nodes, key=lambda node: (node < self._peers.name, node)))
             await trio.sleep(SYNC_INTERVAL_S)
 
     async def sync_with(self, node: str) -> None:

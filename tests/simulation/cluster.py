@@ -204,7 +204,8 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
                 await test(cluster, **arguments)
             finally:
                 print(*cluster.logs, sep="\n")
-            assert not [failure.traceback for failure in (*cluster.crashes, *cluster.errors())]
+            failures = [*cluster.crashes, *cluster.errors()]
+            assert not failures, failures[0].traceback
 
         simulate(arguments.get("seed", 0), scenario)
 

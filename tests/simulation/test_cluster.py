@@ -120,6 +120,10 @@ async def test_slow_disk_delays_jobs_and_full_disk_refuses_them(cluster):
     assert trio.current_time() - started_s >= 3.0
     host.disk.is_full = True
     await trio.sleep(10)
+    host.crash()
+    host.start()
+    await trio.sleep(10)
+    assert not cluster.exits, cluster.exits[0].traceback
     assert "disk" in (await submit(cluster, "n1", "exit", "0")).text
     cluster.heal()
     await trio.sleep(10)

@@ -29,3 +29,28 @@ async def test_failover_agent_does_not_hide_that_its_host_lacks_the_new_key(clus
     await trio.sleep(30)
     assert (await change(cluster, remove=former)).is_success
     assert cluster.hosts["n3"].keys == cluster.hosts["n1"].keys
+
+
+@simulated
+async def test_node_that_could_not_store_a_change_catches_up(cluster):
+    await cluster.start([HostSpec()] * 3)
+    added = (await change(cluster, add="new")).json()
+    cluster.hosts["n3"].disk.is_full = True
+    assert (await change(cluster, remove=added["id"])).json()["lacking"] == ["n3"]
+    cluster.heal()
+    await trio.sleep(35)
+    assert cluster.hosts["n3"].keys == cluster.hosts["n1"].keys
+
+
+@simulated
+async def test_full_disk_only_delays_the_renewal_of_etcd_certificates(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    added = (await change(cluster, add="new")).json()
+    await change(cluster, use=added["id"])
+    assert (await change(cluster, remove=added["nodes"][0]["seals"])).is_success
+    cluster.hosts["n1"].disk.is_full = True
+    await trio.sleep(30)
+    cluster.heal()
+    await trio.sleep(60)
+    assert cluster.exits == []
+    assert (await cluster.request("n1", "GET", "/v1/cluster")).json()["hosts_that_may_be_lost"] == 1

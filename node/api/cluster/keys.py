@@ -79,7 +79,7 @@ def _lockout_risks(context: RequestContext, table: KeyTable, key_id: str) -> lis
         return []
     danger = f"Without key {key_id}, these hosts may be unable to rejoin the cluster: {abbreviate_list(hosts, 5)}."
     remedy = (
-        "Wait until `fofoca keys list` shows the new primary key for them, or copy the key file of a running host to "
+        "Wait until `fofoca key ls` shows the new primary key for them, or copy the key file of a running host to "
         "them afterwards."
     )
     return [Risk(RiskCode.IN_USE, danger, remedy, "--force")]

@@ -188,14 +188,26 @@ class HighAvailability:
         waits for the last restart. Otherwise, removing the old key would yield a certificate that members still refuse.
         """
         async with self._rotating:
-            if not await trio.to_thread.run_sync(self._local.update_certificates):
+            if not await self._update_certificates():
                 return
             self.place.refresh()
             members, began = [name for name, _ in self.place.now.members], trio.current_time()
             if self._me in members:
                 await trio.sleep(members.index(self._me) * RESTARTS_APART_S)
-                await trio.to_thread.run_sync(self._process.restart)
+                try:
+                    await trio.to_thread.run_sync(self._process.restart)
+                except (OSError, NodeError) as error:  # The supervisor starts a stopped member.
+                    log.warning("cannot restart the local etcd member", why=str(error))
             await trio.sleep_until(began + len(members) * RESTARTS_APART_S)
+
+    async def _update_certificates(self) -> bool:
+        """Write the certificates, retrying until that succeeds. Return whether they changed."""
+        while True:
+            try:
+                return await trio.to_thread.run_sync(self._local.update_certificates)
+            except (OSError, NodeError) as error:
+                log.warning("cannot write the etcd certificates; retrying", why=str(error))
+            await trio.sleep(RECONCILE_INTERVAL_S)
 
     # --- Commands between hosts
 

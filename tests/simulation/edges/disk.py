@@ -77,7 +77,7 @@ class Disk:
 
     def on_write(self, path: Path, flags: int) -> None:
         exists = path.is_file()
-        if not exists or flags & (os.O_TRUNC | os.O_APPEND):
+        if not exists or flags & os.O_TRUNC:
             self.require_space()
         if exists and not flags & os.O_TRUNC and self._is_written_back(path) and not path.name.endswith(".spare"):
             self._synced[path.stat().st_ino] = path.read_bytes()

@@ -78,7 +78,8 @@ class Socket:
 
     def bind(self, address: Any) -> None:
         if self.family == socket.AF_UNIX:
-            Path(address).resolve().touch()
+            with acting_as(None):  # A socket needs no disk space.
+                Path(address).touch()
             self.address = address
             return
         address = (address[0], address[1] or next(self.network.ports))
