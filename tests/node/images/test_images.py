@@ -56,11 +56,18 @@ def make_source(directory: Path) -> Path:
     return source
 
 
+def as_imported(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    """Assign a regular user's files to root, as the import of a directory does."""
+    if os.geteuid() != 0:
+        entry.uid = entry.gid = 0
+    return entry
+
+
 def tar_of(source: Path, names: list[str] | None = None) -> bytes:
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w", errors="surrogateescape", encoding="utf-8") as archive:
         for name in names or sorted(os.listdir(source)):
-            archive.add(source / name, name)
+            archive.add(source / name, name, filter=as_imported)
     return file.getvalue()
 
 

@@ -94,6 +94,7 @@ def test_symlink_cannot_escape_volume(tmp_path: Path, lure: str) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["root"]
 
 
+@pytest.mark.root
 def test_directories_are_created_only_if_allowed(tmp_path: Path) -> None:
     with pytest.raises(VolumeError, match="does not exist"):
         resolve_directory(VolumeRoot("x", tmp_path), "a/b")
@@ -105,6 +106,7 @@ def test_directories_are_created_only_if_allowed(tmp_path: Path) -> None:
         resolve_directory(VolumeRoot("x", tmp_path, by_owner=True), "", owner="bob")
 
 
+@pytest.mark.root
 def test_owner_at_option_restricts_volume_directory_to_user_named_in_path(tmp_path: Path) -> None:
     root = VolumeRoot("x", tmp_path, create=True, owner_at=2)
     assert resolve_directory(root, "pool/ana/home") == str(tmp_path / "pool" / "ana" / "home")
