@@ -23,8 +23,9 @@ from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import earliest_assignment, members_in
 from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.node import Node
-from scheduler.placement.topology import choose_gang_nodes, choose_nodes, rule_in, shortest_prefix
+from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.quotas import UNBOUNDED
@@ -71,16 +72,12 @@ def places_now(
 ) -> dict[str, int]:
     """Return the number of tasks that would start on each node now, if the quotas allow `units` tasks or gangs."""
     request, gang = job.spec.request, job.spec.gang
+    images = image_prefixes(job.spec.image_digest)
     if gang is None:
-        return view.place(request, constraints, min(job.placeable, units), seed)
-    amount = request * gang.tasks_per_node
-    candidates = [
-        node
-        for node in view.nodes()
-        if node.usable and fits(amount, node.free) and first_unmet(constraints, node.labels) is None
-    ]
-    candidates.sort(key=lambda node: (view.sort_key(amount, node, seed), node.name))
-    return {node.name: gang.tasks_per_node for node in choose_gang_nodes(candidates, gang.nodes, constraints)}
+        count = min(job.placeable, units)
+        return view.place(request, constraints, count, seed, images, per_node=job.spec.placement.per_node)
+    nodes = view.place(request * gang.tasks_per_node, constraints, 1, seed, images, gang_nodes=gang.nodes)
+    return dict.fromkeys(nodes, gang.tasks_per_node)
 
 
 def earliest_start(

@@ -15,8 +15,8 @@ from scheduler.held_jobs import held_jobs
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import explain, unschedulable_reasons
 from scheduler.home.history import EndedPage, ended_tasks
+from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
-from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.home.usage import JobUsage
 from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
 from scheduler.listed_reasons import ListedReasons
@@ -360,7 +360,7 @@ class Queries:
         job.exclusive_demand = self.parts.job_policy.exclusive_demand(owner, spec)
         job.pending_reasons = tuple(self.parts.home.eligibility.preview_reasons(owner, spec, now))
         job.queue_status.quota, job.queue_status.quota_dimension = headroom.exhausted, headroom.dimension
-        constraints = (*self.parts.job_policy.constraints(spec, now), *exclude_unfit_nodes(job))
+        constraints = next_task_constraints(job, self.parts.job_policy.constraints(spec, now), self.parts.view)
         leader, client = self.parts.leader, self.parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
         placements = {}

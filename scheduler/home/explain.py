@@ -13,9 +13,9 @@ from math import inf
 import msgspec
 
 from scheduler.core.clock import format_time
+from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals
@@ -231,9 +231,8 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
 
 def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap) -> Diagnosis:
     """Diagnose the placement of one task, or of a gang's tasks for one node."""
-    spread = TopologySpread(job, diagnoses.view).constraints() if job.spec.placement.depends_on_siblings else ()
     amount = job.spec.request * (job.spec.gang.tasks_per_node if job.spec.gang is not None else 1)
-    return diagnoses.diagnose(amount, (*requirements(job.spec), *spread, *exclude_unfit_nodes(job)), reserved)
+    return diagnoses.diagnose(amount, next_task_constraints(job, requirements(job.spec), diagnoses.view), reserved)
 
 
 def unschedulable_reasons(

@@ -13,13 +13,12 @@ from scheduler.core.effects import Effects
 from scheduler.core.report_interval import busy_interval_s
 from scheduler.home.attempts import DEFAULT_OPTIONS
 from scheduler.home.gangs import Gangs
+from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
-from scheduler.home.topology_spread import TopologySpread
-from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.config import CONTENDED_S
 from scheduler.model.job import Constraint
 from scheduler.model.messages import BATCH_MAX
@@ -58,16 +57,15 @@ class FastPath(HomeComponent):
         A job that is subject to a quota is not placed.
         """
         count = min(self._directly_placeable(job), BATCH_MAX)
+        if job.live and job.spec.placement.depends_on_siblings:
+            return  # The view may not show these tasks. The leader's directives are checked against the exact counts.
         if not count:
             return
         if job.spec.gang is not None:
             self._gangs.place_now(fx, job)
             return
         images = image_prefixes(job.spec.image_digest)
-        required = (*self._job_policy.constraints(job.planning_spec, fx.now), *exclude_unfit_nodes(job))
-        if job.spec.placement.depends_on_siblings:
-            self._place_evenly(fx, job, required, count, images)
-            return
+        required = next_task_constraints(job, self._job_policy.constraints(job.planning_spec, fx.now), self._view)
         placements = self._view.place(job.spec.request, required, count, job.id, images)
         explanation = self._explain_choice(job, required, placements, images) if count == 1 and placements else ""
         all_slots = sum(placements.values())
@@ -92,18 +90,3 @@ class FastPath(HomeComponent):
         """Explain the choice of node for a single task, and name the next best nodes."""
         others = self._view.runners_up(job.spec.request, required, job.id, images, placements)
         return chosen_by_policy(self._config.policy, others, required)
-
-    def _place_evenly(
-        self, fx: Effects, job: Job, required: tuple[Constraint, ...], count: int, images: tuple[bytes, ...]
-    ) -> None:
-        """Place tasks one at a time, because each placement depends on where the job's other tasks are."""
-        topology_spread = TopologySpread(job, self._view)
-        for _ in range(count):
-            placements = self._view.place(
-                job.spec.request, (*required, *topology_spread.constraints()), 1, job.id, images
-            )
-            for node in placements:
-                self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")
-                topology_spread.add(node)
-            if not placements:
-                return

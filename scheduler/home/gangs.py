@@ -25,18 +25,19 @@ import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.home.attempts import AdmitOptions
+from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
-from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.allocated import task_request
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
 from scheduler.model.job import OnLost
 from scheduler.model.messages import DirectiveDeclined, PlaceGang
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
-from scheduler.placement.fit import first_unmet, fits
-from scheduler.placement.topology import choose_gang_nodes, choose_nodes, rule_in, topology_constraints
+from scheduler.placement.fit import fits
+from scheduler.placement.image_locality import image_prefixes
+from scheduler.placement.topology import choose_nodes, rule_in, topology_constraints
 
 REPLACEMENTS_MAX = 2
 NO_RESULTS: Mapping[int, Result | None] = {}
@@ -307,18 +308,9 @@ class Gangs(HomeComponent):
     def _choose(self, job: Job, count: int, exclude: Iterable[str]) -> list[str]:
         """Choose `count` nodes from the local view, each with capacity for `tasks_per_node` members, or none."""
         amount = job.spec.request * _gang(job).tasks_per_node
-        constraints = (*self._job_policy.constraints(job.spec, self._wall.now), *exclude_unfit_nodes(job))
-        taken = frozenset(exclude)
-        candidates = [
-            node
-            for node in self._view.nodes()
-            if node.usable
-            and fits(amount, node.free)
-            and node.name not in taken
-            and first_unmet(constraints, node.labels) is None
-        ]
-        candidates.sort(key=lambda node: (self._view.sort_key(amount, node, job.id), node.name))
-        return [node.name for node in choose_gang_nodes(candidates, count, constraints)]
+        constraints = next_task_constraints(job, self._job_policy.constraints(job.spec, self._wall.now), self._view)
+        images = image_prefixes(job.spec.image_digest)
+        return list(self._view.place(amount, constraints, 1, job.id, images, gang_nodes=count, avoid=set(exclude)))
 
     def _is_suitable(self, job: Job, names: Sequence[str]) -> bool:
         """Return whether nodes in rank order satisfy a gang's topology rule and have capacity for its components."""

@@ -12,10 +12,9 @@ from collections.abc import Callable, Mapping
 from math import inf
 
 from scheduler.core.effects import Effects
+from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.quota_reporter import QuotaReporter
-from scheduler.home.topology_spread import TopologySpread
-from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.gossip import LeaderStatus
 from scheduler.model.job import Constraint
@@ -23,6 +22,7 @@ from scheduler.model.messages import DirectiveDeclined, PendingJob, PendingJobSt
 from scheduler.model.resources import Resources
 from scheduler.model.task_range import occupancy_s
 from scheduler.placement import image_locality
+from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import claim_key
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account
@@ -218,14 +218,6 @@ class QueueClient(Component):
         if count:
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, count))
 
-    def _dynamic_constraints(self, job: Job) -> tuple[Constraint, ...]:
-        """Return the constraints that depend on the job's current tasks and unfit nodes.
-
-        They are recomputed for every report.
-        """
-        spread = TopologySpread(job, self._view).constraints() if job.spec.placement.depends_on_siblings else ()
-        return (*spread, *exclude_unfit_nodes(job))
-
     def _send_pending(self, fx: Effects, leader: str, job_ids: list[int]) -> None:
         for job_id in job_ids:
             job = self._jobs.get(job_id)
@@ -246,7 +238,7 @@ class QueueClient(Component):
                 since_s=job.since_s,
                 clock_s=fx.now,
                 request=spec.request,
-                constraints=(*self._job_policy.constraints(spec, fx.now), *self._dynamic_constraints(job)),
+                constraints=next_task_constraints(job, self._job_policy.constraints(spec, fx.now), self._view),
                 estimate_s=occupancy_s(spec, self._config),
                 nodes=spec.gang.nodes if spec.gang else 0,
                 per_node=spec.gang.tasks_per_node if spec.gang else 1,
@@ -256,5 +248,6 @@ class QueueClient(Component):
                 owner=job.record.owner,
                 account=charged_account(self._job_policy.settings, job.record.owner, spec.queueing.account),
                 tier=self._job_policy.tier(spec),
+                tags=tags_in_flight(job_id, spec),
             )
             fx.send(leader, item)

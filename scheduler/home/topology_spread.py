@@ -33,10 +33,6 @@ class TopologySpread:
             for node, count in self._by_node.items():
                 self._count(node, count)
 
-    def add(self, node: str) -> None:
-        self._by_node[node] += 1
-        self._count(node, 1)
-
     def _count(self, node: str, count: int) -> None:
         value = self._value(node)
         if value in self._by_value:

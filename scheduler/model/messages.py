@@ -242,6 +242,8 @@ class PendingJob(Item, frozen=True, tag="wait"):
     owner: Text = ""
     account: Text = ""
     tier: int = 0
+    tags: tuple[Text, ...] = ()
+    """The affinity tags of one task, which the leader counts on a node until that node reports the task."""
 
 
 class PendingJobStatus(Item, frozen=True, tag="heard"):

@@ -8,10 +8,9 @@ double bookings, because every node decides about its own resources.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Container, Hashable, Iterator
+from collections.abc import Collection, Container, Hashable, Iterator, Mapping
 from math import inf
 
-import msgspec
 from sortedcontainers import SortedList
 
 from scheduler.model.gossip import OverflowLabels, with_labels
@@ -19,7 +18,7 @@ from scheduler.model.job import Constraint
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.timeline import HomeIndex, Timeline
-from scheduler.placement.affinity_search import ExcludedNodes, place_with_affinity, static_constraints
+from scheduler.placement.choice import NodeChoice, static_constraints
 from scheduler.placement.engine import NO_NODES, PlacementEngine
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import UNKNOWN, Membership, Node
@@ -312,16 +311,26 @@ class ClusterView:
         *,
         per_node: int = 0,
         avoid: Container[str] = NO_NODES,
+        gang_nodes: int = 0,
+        usable: Mapping[str, Resources] | None = None,
+        held: Collection[str] = NO_NODES,
     ) -> dict[str, int]:
         """Choose nodes for up to `count` identical tasks, and return the number of tasks for each node.
 
         The best node by the policy comes first, and `seed` breaks ties. Nodes that have `images` are preferred (see
         `scheduler.placement.image_locality`). A node gets at most `per_node` tasks, or as many as fit if that is 0.
         Nodes in `avoid` get none. The cost is O(log nodes) per chosen node.
+
+        With `gang_nodes`, the result has that many nodes or none, and `request` is the amount for one node. The queue
+        describes its reservations in `usable` and `held` (see `NodeChoice`).
         """
-        if constraints and any(each.soft or each.operator.depends_on_tasks for each in constraints):
-            return place_with_affinity(self._engine, self._nodes, request, constraints, count, seed, images)
-        return self._engine.place(request, constraints, count, seed, images, per_node=per_node, avoid=avoid)
+        if not gang_nodes and usable is None and (not constraints or constraints == static_constraints(constraints)):
+            return self._engine.place(request, constraints, count, seed, images, per_node=per_node, avoid=avoid)
+        choice = NodeChoice(self._engine, self._nodes, request, constraints, seed, images, avoid, usable, held)
+        if gang_nodes:
+            return dict.fromkeys(choice.gang(gang_nodes), 1)
+        static = static_constraints(constraints)
+        return choice.place(count, per_node, lambda label: self.label_values(label, request, static))
 
     def best(
         self,
@@ -337,17 +346,7 @@ class ClusterView:
 
         Nodes that violate a preference come last.
         """
-        static, names = static_constraints(constraints), list[str]()
-        rules = tuple(each for each in constraints if each.operator.depends_on_tasks and not each.soft)
-        preferences = tuple(msgspec.structs.replace(each, soft=False) for each in constraints if each.soft)
-        if preferences:
-            not_preferred = ExcludedNodes(self._nodes, request, (*rules, *preferences), avoid)
-            names = self._engine.best(request, static, seed, images, count=count, avoid=not_preferred)
-        if len(names) < count:
-            excluded = ExcludedNodes(self._nodes, request, rules, avoid) if rules else avoid
-            more = self._engine.best(request, static, seed, images, count=count + len(names), avoid=excluded)
-            names += [name for name in more if name not in names][: count - len(names)]
-        return names
+        return NodeChoice(self._engine, self._nodes, request, constraints, seed, images, avoid).best(count)
 
     def runners_up(
         self,
@@ -356,11 +355,14 @@ class ClusterView:
         seed: int,
         images: tuple[bytes, ...],
         chosen: Collection[str],
+        usable: Mapping[str, Resources] | None = None,
     ) -> list[str]:
         """Return the next best nodes for one such task, excluding the `chosen` nodes."""
+        if usable is not None and len(usable) <= len(chosen):
+            return []
         # The chosen nodes are among the best. Filtering them afterward is cheaper than a search that checks node names.
-        best = self.best(request, constraints, seed, images, count=RUNNERS_UP + len(chosen))
-        return [name for name in best if name not in chosen][:RUNNERS_UP]
+        choice = NodeChoice(self._engine, self._nodes, request, constraints, seed, images, usable=usable)
+        return [name for name in choice.best(RUNNERS_UP + len(chosen)) if name not in chosen][:RUNNERS_UP]
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
         """Return the sort key of a node on which a request fits. `place` prefers the smallest key."""

@@ -185,7 +185,7 @@ class PlacementEngine:
             if whole_nodes and count > 1:
                 # Under best fit, a node that received a task remains the fullest, so the next tasks go there while they
                 # fit.
-                times = min(count, _fit_count(request, self._free[slot]), per_node or count)
+                times = min(count, fit_count(request, self._free[slot]), per_node or count)
             placements[slot] = placements.get(slot, 0) + times
             count -= times
             if whole_nodes or placements[slot] == per_node:
@@ -222,7 +222,7 @@ class PlacementEngine:
         for slot in slots:
             node = self._nodes[slot]
             assert node is not None, "the index returned a removed node"
-            times = placements[node.name] = min(count, _fit_count(request, self._free[slot]), per_node or count)
+            times = placements[node.name] = min(count, fit_count(request, self._free[slot]), per_node or count)
             count -= times
             if count <= 0:
                 break
@@ -479,7 +479,8 @@ def _is_plain(request: Resources) -> bool:
     return not request.extra and request.cpu_milli > 0 and request.memory_bytes > 0
 
 
-def _fit_count(request: Resources, free: Resources) -> int:
+def fit_count(request: Resources, free: Resources) -> int:
+    """Return how many times a request fits into free capacity."""
     if _is_plain(request):
         return min(free.cpu_milli // request.cpu_milli, free.memory_bytes // request.memory_bytes)
     have = dict(free.items())

@@ -46,11 +46,12 @@ def fits(request: Resources, free: Resources) -> bool:
 
 def first_unmet(constraints: tuple[Constraint, ...], labels: Mapping[str, str]) -> Constraint | None:
     """Return the first mandatory constraint that the labels do not satisfy, or None."""
-    return next((each for each in constraints if not each.soft and not _meets(each, labels)), None)
+    return next((each for each in constraints if not each.soft and not meets(each, labels)), None)
 
 
-def _meets(constraint: Constraint, labels: Mapping[str, str]) -> bool:
-    if constraint.others and any(_meets(each, labels) for each in constraint.others):
+def meets(constraint: Constraint, labels: Mapping[str, str]) -> bool:
+    """Return whether a node's labels satisfy a constraint or a preference."""
+    if constraint.others and any(meets(each, labels) for each in constraint.others):
         return True
     value = labels.get(constraint.label)
     match constraint.operator:

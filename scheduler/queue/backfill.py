@@ -32,8 +32,7 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes, earliest_assignment
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
-from scheduler.placement.reasons import RUNNERS_UP
-from scheduler.placement.topology import choose_gang_nodes, choose_nodes, rule_in, shortest_prefix
+from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.priority_queue import EquivalenceClass
 from scheduler.queue.rank import Rank
 from scheduler.queue.releases import ReleaseEstimates
@@ -186,8 +185,8 @@ class BackfillPlan:
         self._last_window: tuple[float, list[str]] | None = None
         """The shadow time and the nodes of the last reservation."""
         self.reservations: list[BackfillReservation] = []
-        self.considered: list[str] = []
-        """The nodes of the latest placement, followed by the runners-up."""
+        self.usable: dict[str, Resources] = {}
+        """The capacity that the reservations left for the latest placement, on each node where it was sufficient."""
 
     def clear(self) -> None:
         self.reservations = []
@@ -371,29 +370,26 @@ class BackfillPlan:
         eq_class = queued.eq_class
         if len(self.free_nodes) < eq_class.nodes:
             return {}
-        candidates = self._candidates(queued, now + eq_class.estimate_s)
-        if not eq_class.nodes:
-            return self._fill(queued, candidates, count)
-        if len(candidates) < eq_class.nodes:
+        self.usable = self._usable_capacity(queued, now + eq_class.estimate_s)
+        if len(self.usable) < max(1, eq_class.nodes):
             return {}
-        best = [node for _, node, _ in sorted(candidates, key=lambda each: each[0])]
-        usable = {node.name: free for _, node, free in candidates}
-        nodes = choose_gang_nodes(
-            best, eq_class.nodes, eq_class.constraints, lambda size, node: fits(size, usable[node.name])
+        held = {name for name in self.usable if self.holds.get(name)}
+        return self._view.place(
+            eq_class.amount,
+            eq_class.constraints,
+            count,
+            queued.job,
+            queued.images,
+            gang_nodes=eq_class.nodes,
+            usable=self.usable,
+            held=held,
         )
-        chosen = {node.name: 1 for node in nodes}
-        others = [node.name for node in best[: eq_class.nodes + RUNNERS_UP] if node.name not in chosen]
-        self.considered = [*chosen, *others[:RUNNERS_UP]]
-        return chosen
 
-    def _candidates(self, queued: QueuedJob, end_s: float) -> list[tuple[tuple[bool, int, int], Node, Resources]]:
-        """Return (sort key, node, usable capacity) for each node that can run its part of a job from now until `end_s`.
-
-        The smallest key is best.
-        """
+    def _usable_capacity(self, queued: QueuedJob, end_s: float) -> dict[str, Resources]:
+        """Return the unreserved capacity of each node that can run its part of a job from now until `end_s`."""
         amount, constraints = queued.eq_class.amount, queued.eq_class.constraints
         cpu_milli, memory_bytes = amount.cpu_milli, amount.memory_bytes
-        candidates = []
+        usable = {}
         for node in self._free_eligible_nodes(constraints):
             free = node.free
             if cpu_milli > free.cpu_milli or memory_bytes > free.memory_bytes:  # Inlined: most nodes fail here.
@@ -405,10 +401,8 @@ class BackfillPlan:
                 free = beside
                 if not fits(amount, free):
                     continue
-            candidates.append(
-                ((held is None, *self._view.sort_key(amount, node, queued.job, queued.images)), node, free)
-            )
-        return candidates
+            usable[node.name] = free
+        return usable
 
     def _free_eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:
         if not constraints:
@@ -417,20 +411,6 @@ class BackfillPlan:
             return (node for node in self.free_nodes.values() if first_unmet(constraints, node.labels) is None)
         eligible = self._eligible_nodes(constraints)
         return map(eligible.__getitem__, filter(eligible.__contains__, self.free_nodes))
-
-    def _fill(
-        self, queued: QueuedJob, candidates: list[tuple[tuple[bool, int, int], Node, Resources]], count: int
-    ) -> dict[str, int]:
-        amount = queued.eq_class.amount
-        placements: dict[str, int] = {}
-        best = sorted(candidates, key=lambda each: each[0])
-        self.considered = [node.name for _, node, _ in best[: 1 + RUNNERS_UP]]
-        for _, node, free in best:
-            while count > 0 and fits(amount, free):
-                placements[node.name] = placements.get(node.name, 0) + 1
-                free = free - amount
-                count -= 1
-        return placements
 
 
 def _is_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:

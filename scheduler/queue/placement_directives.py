@@ -63,15 +63,17 @@ class PlacementDirectives(Component):
         requests: Mapping[str, Resources],
         placements: Mapping[str, int],
         estimate_s: float,
+        tags: tuple[str, ...] = (),
     ) -> int:
         """Record a directive to place a job's tasks, count their resources as taken, and return the directive's number.
 
         `placements` maps each node to its number of tasks. `units` is the total number of tasks, or 1 for a gang.
+        `tags` are the affinity tags of one task.
         """
         number = next(self.numbers)
         directive = self._directives[number] = Directive(job, units, requests, dict(placements), fx.now + estimate_s)
         for node, tasks in directive.placements.items():
-            self._view.claim(self._key(number, node), node, requests[node] * tasks, directive.end_s)
+            self._view.claim(self._key(number, node), node, requests[node] * tasks, directive.end_s, tags * tasks)
         timeout_s = max(self._config.go_timeout_s, self._response_times.longest_s(fx.now))
         self._timers.set(("directive_timeout", number), fx.now + timeout_s)
         self._unanswered[number] = fx.now

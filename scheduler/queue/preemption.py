@@ -21,6 +21,7 @@ from scheduler.model.messages import Preempt, PreemptResponse
 from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
+from scheduler.placement.choice import unmet_preferences
 from scheduler.placement.components import assign_nodes
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
@@ -163,11 +164,13 @@ class PreemptionPlanner(Component):
 
         The result maps each node to whether tasks must be preempted on it. It is empty if there are too few nodes.
         """
-        candidates: list[tuple[tuple[int, int, int], str]] = []
+        candidates: list[tuple[tuple[int, tuple[bool, ...], int, int], str]] = []
         for node in self._view.nodes():
             cost = self._cost(queued, queued.eq_class.amount, tier, node)
             if cost is not None and node.name not in self._paused:
-                candidates.append(((*cost, node.number), node.name))
+                victim_tier, shortfall = cost
+                unmet = unmet_preferences(queued.eq_class.constraints, node)
+                candidates.append(((victim_tier, unmet, shortfall, node.number), node.name))
         needed = queued.eq_class.nodes or 1
         if len(candidates) < needed:
             return {}

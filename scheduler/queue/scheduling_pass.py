@@ -197,17 +197,17 @@ class SchedulingPass(Component):
         if entry.pending.wanted != 1:
             return ""
         first = self._waitlist.queue.first(1)[0]
-        if first != job or eq_class.nodes:
-            others = [name for name in self._plan.considered if name not in placements]
-            if first != job:
-                return backfilled_past(first, others)
-        else:
-            others = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements)
+        usable = self._plan.usable if first != job or eq_class.nodes else None
+        others = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements, usable)
+        if first != job:
+            return backfilled_past(first, others)
         return chosen_by_policy(self._config.policy, others, eq_class.constraints)
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
-        number = self._directives.issue(fx, job, count, {node: eq_class.amount}, {node: count}, eq_class.estimate_s)
+        number = self._directives.issue(
+            fx, job, count, {node: eq_class.amount}, {node: count}, eq_class.estimate_s, entry.pending.tags
+        )
         self._record_directive(entry, number, count, (node,))
         message = PlaceTasks(self._directives.epoch, number, job, node, count, tuple(rank), reason)
         self._directives.send(number, entry.home, message)
@@ -216,7 +216,7 @@ class SchedulingPass(Component):
         job, rank, eq_class, _ = entry.queued
         tasks = dict.fromkeys(placements, entry.pending.per_node)
         requests = eq_class.amounts_on(tasks) if eq_class.members else dict.fromkeys(tasks, entry.pending.request)
-        number = self._directives.issue(fx, job, 1, requests, tasks, eq_class.estimate_s)
+        number = self._directives.issue(fx, job, 1, requests, tasks, eq_class.estimate_s, entry.pending.tags)
         self._record_directive(entry, number, 1, tuple(placements))
         message = PlaceGang(self._directives.epoch, number, job, tuple(placements), tuple(rank), reason)
         self._directives.send(number, entry.home, message)

@@ -44,7 +44,14 @@ from scheduler.placement.node import Membership
 from scheduler.placement.requirements import IMAGES, PREFETCH, requirements
 from scheduler.services.definitions import SERVICE_KIND, Definitions
 from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global
-from scheduler.services.instance_spec import fits_in_place_of, instance_spec, share_files, spread_over
+from scheduler.services.instance_spec import (
+    fits_in_place_of,
+    instance_spec,
+    is_unplaced,
+    must_wait_for,
+    share_files,
+    spread_over,
+)
 from scheduler.services.instances import InstanceTable
 from scheduler.services.observation import ServiceObserver
 from scheduler.services.shared_volumes import rolled_back
@@ -477,14 +484,21 @@ class ServiceController(Component):
         nodes = [each.node for each in same if each.node]
         earlier_versions = {service.proven, *(each.version for each in existing)}
         fits_in_place = any(fits_in_place_of(spec, service.spec_of(each)) for each in earlier_versions)
+        jobs = (self._jobs.get(instance.job) for instance in same)
+        unplaced = next((job for job in jobs if job is not None and is_unplaced(job)), None)
         for number in range(len(same), len(same) + count):
+            is_replacement = number < progress.placed_peak
+            if unplaced is not None and must_wait_for(
+                unplaced, spec, self._view, fx.now, is_replacement=is_replacement
+            ):
+                return
             constraints = spread_over(self._as_placed(service.owner, spec), self._view, nodes)
             if spec.files.has_writable_volume:
                 constraints += self._volume_affinity(progress.vacated_nodes, service, constraints)
             elif spec.deploy.private_paths:
                 constraints += self._volume_affinity([], service, constraints)
             job_spec = instance_spec(service, service.version, constraints, conflicting_versions(service, existing))
-            is_replacement, unix_s = number < progress.placed_peak, self._wall.unix_s(fx.now)
+            unix_s = self._wall.unix_s(fx.now)
             if fits_in_place and is_replacement:  # No other job may take the capacity that was freed for it.
                 job_spec = replace(job_spec, priority=PRIORITY_MAX)
             try:
@@ -500,6 +514,8 @@ class ServiceController(Component):
             progress.jobs[job_id] = None
             job = self._jobs.get(job_id)
             nodes.append(job.task(0).node if job is not None else "")
+            if unplaced is None and job is not None and is_unplaced(job):
+                unplaced = job
 
     def _volume_affinity(
         self, vacated_nodes: list[str], service: Service, constraints: list[Constraint]

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from scheduler.home.jobs import Job
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.service import IMPLICIT_RULES, Service
 from scheduler.model.spec.health import Health, OnUnhealthy
@@ -20,8 +21,11 @@ from scheduler.model.spec.networking import Protocol
 from scheduler.model.spec.service import ServiceMember
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Node
+from scheduler.placement.requirements import requirements
 
 RACK, NODE = "rack", "node"
+QUEUE_WAIT_S = 2.0
+"""How long a queued instance delays the next one for the sake of a spread that is only preferred."""
 PORT_CHECK_INTERVAL_S = 5.0
 """The check interval for a service that publishes a port and defines no health check."""
 PROJECT_START_S = 120.0
@@ -112,6 +116,31 @@ def overlap(first: str, second: str) -> bool:
     """Return whether one of two directories in a volume contains the other."""
     first_parts, second_parts = (each.split("/") if each else [] for each in (first, second))
     return all(each == same for each, same in zip(first_parts, second_parts, strict=False))
+
+
+def is_unplaced(instance: Job) -> bool:
+    """Return whether an instance is waiting for its first node."""
+    task = instance.task(0)
+    return not (task.node or task.tries or instance.finished)
+
+
+def must_wait_for(unplaced: Job, spec: JobSpec, view: ClusterView, now: float, *, is_replacement: bool) -> bool:
+    """Return whether to delay the next instance, because `spread_over` needs the node of a queued instance.
+
+    A preference never delays a replacement, because other jobs could take the capacity that was freed for it.
+    """
+    if spec.placement.spread:
+        return True
+    if is_replacement or now - unplaced.since_s > QUEUE_WAIT_S:
+        return False
+    return bool(view.best(spec.request, requirements(unplaced.spec), unplaced.id, count=1))
+
+
+def shared_node_warnings(service: Service, nodes: Sequence[str], view: ClusterView) -> tuple[str, ...]:
+    """Return a warning if all of a service's instances, which run on `nodes`, share one node of several."""
+    if service.replicas < 2 or len(nodes) < service.replicas or len(set(nodes)) > 1 or view.alive_count < 2:
+        return ()
+    return (f"all {len(nodes)} instances run on {nodes[0]}, so the service stops if that node fails",)
 
 
 def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[Constraint]:

@@ -42,7 +42,7 @@ from scheduler.model.service import (
 from scheduler.model.spec.part import require
 from scheduler.services.controller import ServiceController, conflicting_versions, emit_service_event
 from scheduler.services.global_mode import ignored_replicas, replicas_for_request
-from scheduler.services.instance_spec import instance_spec, share_files
+from scheduler.services.instance_spec import instance_spec, share_files, shared_node_warnings
 from scheduler.services.projects import (
     alias_conflicts,
     belongs_to_other_project,
@@ -178,7 +178,8 @@ class ServiceRequests(Component):
             activity = "stopping all instances"
         if service.owner in self._job_policy.suspended:
             activity = OWNER_SUSPENDED
-        return ServiceView(service, state, instances, leaving, activity, progress.revision)
+        warnings = shared_node_warnings(service, [instance.node for instance in instances if instance.node], self._view)
+        return ServiceView(service, state, instances, leaving, activity, progress.revision, warnings=warnings)
 
     def views(self, owner: str, now: float) -> list[ServiceView]:
         """Return the status of `owner`'s services, or of all services if `owner` is empty, sorted by key."""

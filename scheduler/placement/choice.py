@@ -1,0 +1,180 @@
+"""Choose the nodes for tasks and gangs. Home nodes, the queue leader and forecasts all use this search.
+
+Mandatory constraints filter the nodes. Each preference in turn then narrows the remaining nodes, unless that would
+leave none. The placement policy chooses among the rest. The engine's indexes cover only the static properties of nodes,
+so the other rules are tested on each node that the engine proposes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from scheduler.model.job import Constraint, Operator
+from scheduler.model.resources import NOTHING, Resources
+from scheduler.placement.affinity import RUNNING_TAGS, counts_itself, is_satisfied
+from scheduler.placement.engine import NO_NODES, PlacementEngine, fit_count
+from scheduler.placement.fit import first_unmet, fits, meets
+from scheduler.placement.node import Node
+from scheduler.placement.topology import choose_gang_nodes
+
+Rules = tuple[Constraint, ...]
+
+
+def static_constraints(constraints: Rules) -> Rules:
+    """Return the mandatory constraints that do not depend on running tasks."""
+    return tuple(rule for rule in constraints if not rule.soft and not rule.operator.depends_on_tasks)
+
+
+def unmet_preferences(constraints: Rules, node: Node) -> tuple[bool, ...]:
+    """Return a sort key that orders nodes by a job's preferences. The smallest key is best."""
+    return tuple(not meets(rule, node.labels) for rule in constraints if rule.soft)
+
+
+@dataclass(slots=True)
+class _Excluded:
+    """A lazy set of node names."""
+
+    is_eligible: Callable[[str], bool]
+
+    def __contains__(self, name: object) -> bool:
+        return not self.is_eligible(str(name))
+
+
+@dataclass(slots=True)
+class NodeChoice:
+    """One search for nodes. Its rules count the tasks that it has already placed. It claims no capacity."""
+
+    engine: PlacementEngine
+    nodes: Mapping[str, Node]
+    request: Resources
+    constraints: Rules
+    seed: int
+    images: tuple[bytes, ...] = ()
+    avoid: Container[str] = NO_NODES
+    usable: Mapping[str, Resources] | None = None
+    """The capacity that the queue's reservations leave on each node. None allows all free capacity."""
+    held: Collection[str] = NO_NODES
+    """The usable nodes that have a reservation. They are the last preference, which saves the others for long jobs."""
+    _placed: Counter[str] = field(default_factory=Counter)
+
+    def place(self, count: int, per_node: int, values_of: Callable[[str], Iterable[str]]) -> dict[str, int]:
+        """Return the number of tasks for each node. `values_of` lists a label's values on the feasible nodes."""
+        static = static_constraints(self.constraints)
+        dynamic = [rule for rule in self.constraints if rule not in static]
+        is_spread = any(rule.operator is Operator.EVEN for rule in dynamic)
+        while count > 0:
+            current = tuple(self._after_placed(rule, values_of) for rule in dynamic)
+            rules = self._satisfiable(static, current, per_node)
+            batch = self.engine.place(
+                self.request,
+                static,
+                1 if is_spread else count,
+                self.seed,
+                self.images,
+                per_node=1 if any(map(counts_itself, rules)) else per_node,
+                avoid=self._excluded(rules, per_node),
+            )
+            if not batch:
+                break
+            for name, proposed in batch.items():
+                tasks = min(proposed, self._slots(name, per_node))
+                self._placed[name] += tasks
+                count -= tasks
+        return dict(self._placed)
+
+    def best(self, count: int) -> list[str]:
+        """Return up to `count` nodes on which one task fits, best first."""
+        static = static_constraints(self.constraints)
+        dynamic = tuple(rule for rule in self.constraints if rule not in static)
+        if not dynamic and self.usable is None:
+            return self.engine.best(self.request, static, self.seed, self.images, count=count, avoid=self.avoid)
+        while len(self._placed) < count:
+            excluded = self._excluded(self._satisfiable(static, dynamic, per_node=1), per_node=1)
+            missing = count - len(self._placed)
+            names = self.engine.best(self.request, static, self.seed, self.images, count=missing, avoid=excluded)
+            if not names:
+                break
+            self._placed.update(names)
+        return list(self._placed)
+
+    def gang(self, count: int) -> list[str]:
+        """Return the `count` nodes of a gang, or [] if it does not fit. `request` is the amount for one node."""
+        names = self.nodes if self.usable is None else self.usable
+        candidates = [self.nodes[name] for name in names if self._can_join_gang(self.nodes[name])]
+        if len(candidates) < count:
+            return []
+        candidates.sort(key=self._sort_key)
+        chosen = choose_gang_nodes(candidates, count, self.constraints, self._has_capacity)
+        # The topology ignores the order across domains, so it is applied to the preferred nodes alone if they suffice.
+        for rule in self.constraints:
+            if chosen and rule.soft:
+                preferred = [node for node in candidates if meets(rule, node.labels)]
+                better = choose_gang_nodes(preferred, count, self.constraints, self._has_capacity)
+                if better:
+                    candidates = preferred
+                    chosen = better
+        return [node.name for node in chosen]
+
+    def _can_join_gang(self, node: Node) -> bool:
+        if not node.usable or node.name in self.avoid or not self._has_capacity(self.request, node):
+            return False
+        return first_unmet(self.constraints, node.labels) is None
+
+    def _sort_key(self, node: Node) -> tuple[tuple[bool, ...], bool, tuple[int, int]]:
+        score = self.engine.sort_key(self.request, node, self.seed, self.images)
+        return unmet_preferences(self.constraints, node), node.name not in self.held, score
+
+    def _has_capacity(self, amount: Resources, node: Node) -> bool:
+        return fits(amount, self._capacity(node.name))
+
+    def _capacity(self, name: str) -> Resources:
+        return self.nodes[name].free if self.usable is None else self.usable.get(name, NOTHING)
+
+    def _slots(self, name: str, per_node: int) -> int:
+        """Return the number of further tasks that a node can receive."""
+        slots = fit_count(self.request, self._capacity(name))
+        return min(slots, per_node or slots) - self._placed[name]
+
+    def _satisfiable(self, static: Rules, dynamic: Rules, per_node: int) -> Rules:
+        """Return the mandatory rules, and each preference that some node meets together with the earlier ones."""
+        rules = tuple(rule for rule in dynamic if not rule.soft)
+        preferences = [rule for rule in dynamic if rule.soft]
+        if self.held:
+            preferences.append(Constraint("node", Operator.IN, tuple(self.held), soft=True))
+        for preference in preferences:
+            excluded = self._excluded((*rules, preference), per_node)
+            if self.engine.best(self.request, static, self.seed, self.images, count=1, avoid=excluded):
+                rules += (preference,)
+        return rules
+
+    def _excluded(self, rules: Rules, per_node: int) -> _Excluded:
+        def is_eligible(name: str) -> bool:
+            if name in self.avoid or self._slots(name, per_node) <= 0:
+                return False
+            return all(self._meets(rule, self.nodes[name]) for rule in rules)
+
+        return _Excluded(is_eligible)
+
+    def _meets(self, rule: Constraint, node: Node) -> bool:
+        if counts_itself(rule):
+            return is_satisfied(rule, node.labels.get(RUNNING_TAGS, ""), self._placed[node.name])
+        return meets(rule, node.labels)
+
+    def _after_placed(self, rule: Constraint, values_of: Callable[[str], Iterable[str]]) -> Constraint:
+        """Update a spread rule, which lists the label values with the fewest tasks, for the tasks placed so far.
+
+        The other values are assumed to have one more task. The home node has the exact counts, and enforces them.
+        """
+        if rule.operator is not Operator.EVEN or not self._placed:
+            return rule
+        counts = dict.fromkeys(values_of(rule.label), 1) | dict.fromkeys(rule.values, 0)
+        for name, tasks in self._placed.items():
+            value = self.nodes[name].labels.get(rule.label, "")
+            if value in counts:
+                counts[value] += tasks
+        fewest = min(counts.values(), default=0)
+        return replace(rule, values=tuple(value for value, tasks in counts.items() if tasks == fewest))
