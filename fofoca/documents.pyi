@@ -573,6 +573,7 @@ class NodeDocument(TypedDict):
     accepting: bool
     draining: bool
     trouble: str
+    suspect: str
     closed_for: str
     closed_by: str
     closed_unix_s: int
@@ -633,6 +634,7 @@ class PartialNodeDocument(TypedDict, total=False):
     accepting: ReadOnly[bool]
     draining: ReadOnly[bool]
     trouble: ReadOnly[str]
+    suspect: ReadOnly[str]
     closed_for: ReadOnly[str]
     closed_by: ReadOnly[str]
     closed_unix_s: ReadOnly[int]

@@ -411,6 +411,8 @@ class Scheduler(Queries):
         return {
             messages.Admit: self._on_admit,
             messages.Stop: node.on_stop,
+            messages.StartCommand: node.on_start_command,
+            messages.TasksFailHere: node.reporter.on_tasks_fail_here,
             messages.Reconcile: node.on_reconcile,
             messages.EndedAck: node.on_ended_ack,
             messages.BindRange: self._on_bind_range,

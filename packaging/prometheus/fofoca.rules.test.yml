@@ -11,6 +11,7 @@ tests:
       - {series: 'fofoca_protected{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_hosts_that_may_be_lost{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_etcd_member_broken{instance="n1", member="n2"}', values: "0x60"}
+      - {series: 'fofoca_node_suspect{instance="n1"}', values: "0x60"}
       - {series: 'fofoca_node_unfit{instance="n1"}', values: "0x60"}
       - {series: 'fofoca_queue_leader{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n2"}', values: "0x60"}
@@ -30,6 +31,7 @@ tests:
       - {eval_time: 60m, alertname: FofocaNoHostToLose, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaEtcdMemberBroken, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaAgentDown, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaNodeSuspect, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaNodeUnfit, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaClusterSplit, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaQueueStuck, exp_alerts: []}
@@ -50,6 +52,7 @@ tests:
       - {series: 'fofoca_protected{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_hosts_that_may_be_lost{instance="n1"}', values: "0x60"}
       - {series: 'fofoca_etcd_member_broken{instance="n1", member="n2"}', values: "1x60"}
+      - {series: 'fofoca_node_suspect{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_node_unfit{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n2"}', values: "1x60"}
@@ -77,6 +80,7 @@ tests:
           - {labels: '{alertname="FofocaLedgerSlow"}', value: 1}
           - {labels: '{alertname="FofocaMemoryPressure"}', value: 1}
           - {labels: '{alertname="FofocaNodeLost"}', value: 1}
+          - {labels: '{alertname="FofocaNodeSuspect"}', value: 1}
           - {labels: '{alertname="FofocaNodeUnfit"}', value: 1}
           - {labels: '{alertname="FofocaNoHostToLose"}', value: 1}
           - {labels: '{alertname="FofocaQueueStuck"}', value: 1}

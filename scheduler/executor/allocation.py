@@ -15,7 +15,15 @@ def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
     """Return the allocation of one task of an admission request."""
     restarts, checkpoint = dict(request.restarts).get(id_.index), dict(request.checkpoints).get(id_.index, "")
     return Allocation(
-        id_, home, request.owner, request.spec, request.gang_nodes, request.timeline, restarts, checkpoint
+        id_,
+        home,
+        request.owner,
+        request.spec,
+        request.gang_nodes,
+        request.timeline,
+        restarts,
+        checkpoint,
+        request.awaits_gang,
     )
 
 

@@ -38,7 +38,7 @@ from scheduler.executor.sleeping_sites import SleepingSites
 from scheduler.executor.task_health import restarts_when_unhealthy
 from scheduler.executor.task_ranges import NodeRanges
 from scheduler.executor.updates import ContainerUpdates
-from scheduler.model.actions import RemoveContainer, StartContainer, StopContainer
+from scheduler.model.actions import RemoveContainer, RunCommand, StartContainer, StopContainer
 from scheduler.model.condition import NO_CONDITION, HealthState
 from scheduler.model.config import RESULT_RETENTION_S, SETTLE_S, expected_run_s
 from scheduler.model.events import (
@@ -66,6 +66,7 @@ from scheduler.model.messages import (
     Reconcile,
     Refused,
     Reserved,
+    StartCommand,
     Started,
     Stop,
 )
@@ -239,6 +240,11 @@ class Executor(Component):
         else:
             local.is_preempted |= request.is_preempted  # The exit of another member of its gang repeats the request.
             self._stop(fx, local, request.reason)
+
+    def on_start_command(self, fx: Effects, home: str, request: StartCommand) -> None:
+        local = self._allocations.get(request.id)
+        if local is not None and local.live and self._belongs_to(home, local):
+            fx.act(RunCommand(request.id))
 
     def on_reconcile(self, fx: Effects, home: str, expected: Reconcile) -> None:
         gone = []

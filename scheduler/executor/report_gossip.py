@@ -115,7 +115,7 @@ class ReportGossip(Component):
 
 def _urgent_fields(report: Report) -> tuple[object, ...]:
     """Return the fields whose changes must be published at once."""
-    return report.largest, report.labels, report.accepting, report.draining, report.trouble
+    return report.largest, report.labels, report.accepting, report.draining, report.trouble, report.failing
 
 
 def _non_load_fields(report: Report) -> tuple[object, ...]:

@@ -27,7 +27,7 @@ from scheduler.executor.report_gossip import ReportGossip
 from scheduler.executor.report_size import split_labels
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import ResourcesMeasured
-from scheduler.model.messages import GangMemberEnded, ReportUpdate
+from scheduler.model.messages import GangMemberEnded, ReportUpdate, TasksFailHere
 from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import RunningTags
@@ -37,6 +37,8 @@ CLOCK_GRACE_FACTOR = 1.2
 """Clock skew counts after this many report intervals."""
 RELEASES_MAX = 16
 """Maximum number of expected releases in a report, which must stay small enough for gossip."""
+FAILING_REPORTED_S = 900.0
+"""How long the report mentions that an array has avoided this node."""
 SHORTAGE_REPORTED_S = 60.0
 """How long the report mentions that a task could not get a resource here."""
 
@@ -88,12 +90,13 @@ class NodeReporter(Component):
         self.measured: ResourcesMeasured | None = None
         self.clock_check = ClockCheck(shared.number, grace_s=CLOCK_GRACE_FACTOR * shared.config.report_interval_s)
         self._recent_shortage = ""
+        self._failing: tuple[int, int] | None = None
         self.accepting = True
         self.draining = False
         self.cordon_reason = NO_REASON
         self.tiers: tuple[PreemptibleCapacity, ...] = ()
         self.epoch = 0
-        self._timers.handle(report=self.on_timer, shortage=self.on_shortage_timer)
+        self._timers.handle(report=self.on_timer, shortage=self.on_shortage_timer, failing=self._on_failing_timer)
 
     @property
     def version(self) -> int:
@@ -144,6 +147,7 @@ class NodeReporter(Component):
             clock_off_s=self.clock_check.offset_s,
             orphans=self._hooks.orphans(),
             closed_for=self.cordon_reason,
+            failing=self._failing,
             outlook=overcommit.outlook(measured.pressure),
         )
         return msgspec.structs.replace(report, committed=report.permitted) if self._capacity.exclusive else report
@@ -211,6 +215,16 @@ class NodeReporter(Component):
 
     def on_shortage_timer(self, fx: Effects) -> None:
         self._recent_shortage = ""
+        self._changed = True
+
+    def on_tasks_fail_here(self, fx: Effects, home: str, evidence: TasksFailHere) -> None:
+        """Publish for a limited time that an array avoids this node. The node continues to accept all tasks."""
+        self._failing = evidence.failed, evidence.succeeded
+        self._changed = True
+        self._timers.set(("failing", None), fx.now + FAILING_REPORTED_S)
+
+    def _on_failing_timer(self, fx: Effects) -> None:
+        self._failing = None
         self._changed = True
 
     def set_accepting(self, accepting: bool, *, draining: bool = False) -> None:

@@ -188,7 +188,7 @@ class NodeRanges(NodePart):
             self._close(bind.id, str(refusal[0]))
             return
         self._holds.on_started(request.job, 1)
-        work = replace(work, slots=slots)
+        work = replace(work, slots=slots, failures_max=bind.failures_max)
         self._ranges[bind.id] = _LocalRange(home, work, slots, size(bind.positions), sent_s=fx.now)
         fx.act(StartRange(work))
 

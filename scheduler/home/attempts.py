@@ -122,8 +122,12 @@ class Attempts(Component):
         return Admit(
             job.id, job.record.owner, _as_sent(spec), tasks, boot_epoch,
             epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id), restarts,
-            checkpoints_of(job, [index for index, _ in tasks]),
+            checkpoints_of(job, [index for index, _ in tasks]), self.uses_barrier(job),
         )  # fmt: skip
+
+    def uses_barrier(self, job: Job) -> bool:
+        """Return whether a job's commands wait until all its nodes are ready (see `gang_barrier.py`)."""
+        return job.spec.gang is not None and job.spec.gang.nodes > 1 and self._cluster_version.allows(6)
 
     def _response_deadline_s(self, fx: Effects) -> float:
         return fx.now + self.response_timeout_s

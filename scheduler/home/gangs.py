@@ -26,7 +26,7 @@ import msgspec
 from scheduler.core.effects import Effects
 from scheduler.home.attempts import AdmitOptions
 from scheduler.home.job_constraints import next_task_constraints
-from scheduler.home.jobs import Job
+from scheduler.home.jobs import GangBarrier, Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.allocated import task_request
@@ -96,6 +96,7 @@ class Gangs(HomeComponent):
     ) -> None:
         gang = _gang(job)
         self._exiting.pop(job.id, None)
+        job.gang_barrier = GangBarrier.CLOSED if self._attempts.uses_barrier(job) else GangBarrier.UNKNOWN
         reserve_s = self._config.reserve_s * min(2 ** self._timeouts.get(job.id, 0), GANG_RESERVE_FACTOR_MAX)
         options = options._replace(reserve_s=reserve_s)
         nodes = _in_natural_order(gang, nodes)
@@ -326,10 +327,10 @@ class Gangs(HomeComponent):
 def may_restart(job: Job, never_started: Sequence[int]) -> bool:
     """Return whether a gang may start again after some of its members failed to start.
 
-    The other members may have started already, so a job that must run at most once restarts only if no member that
-    runs a command is among those others.
+    Unless the barrier is closed, the other members may have started already. A job that must run at most once then
+    restarts only if no member that runs a command is among those others.
     """
-    if job.spec.on_lost is not OnLost.FAIL:
+    if job.spec.on_lost is not OnLost.FAIL or job.gang_barrier is GangBarrier.CLOSED:
         return True
     with_command = range(1 if job.spec.has_leader else _gang(job).size)
     return all(index in never_started for index in with_command)

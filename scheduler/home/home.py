@@ -28,6 +28,7 @@ from scheduler.core.records import (
     read_tasks_by_job,
 )
 from scheduler.home.attempts import AdmitOptions, Attempts
+from scheduler.home.broken_nodes import BrokenNodes
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs, may_restart
@@ -113,7 +114,8 @@ class Home(Component):
         self.queue_client = QueueClient(shared, jobs, self.quotas)
         self.gangs = Gangs(actions)
         self._unfit_nodes = UnfitNodes(shared.config, shared.timers)
-        self._restarts = RestartPolicy(actions, self.gangs, self.leases, self._unfit_nodes)
+        self._broken_nodes = BrokenNodes(actions)
+        self._restarts = RestartPolicy(actions, self.gangs, self.leases, self._unfit_nodes, self._broken_nodes)
         self.ranges = HomeRanges(actions, self._restarts, self.quotas)
         self._fast_path = FastPath(actions, self.queue_client, self.quotas, self.gangs, self.ranges)
         self.handovers: Handovers = Handovers(actions, self._fast_path)
@@ -543,6 +545,7 @@ class Home(Component):
             job = self._jobs.get(job_id)
             if job is None:
                 continue
+            self._broken_nodes.review(fx, job)
             self.ranges.review(job)
             self.quotas.update_job(job)
             self.queue_client.update(job)
@@ -573,11 +576,13 @@ class Home(Component):
 
     # --- Placement
 
-    def _allowed(self, fx: Effects, job: Job, leader: str, directive: PlaceTasks, count: int) -> int:
-        """Return how many of the `count` tasks that the queue leader placed on a node satisfy the job's spread rules.
+    def _allowed(self, fx: Effects, job: Job, leader: str, directive: PlaceTasks, offered: int) -> int:
+        """Return how many of the tasks that the queue leader placed on a node the job's spread and failures allow.
 
         The remaining placements are declined.
         """
+        count = self._broken_nodes.allowed_on(fx, job, directive.node, offered)
+        self.queue_client.decline(fx, leader, directive, offered - count)
         if not job.spec.placement.depends_on_siblings:
             return count
         allowed = TopologySpread(job, self._view).allowed_on(directive.node, count)

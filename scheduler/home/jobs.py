@@ -7,6 +7,7 @@ No event for one task iterates over all tasks of the job.
 
 from __future__ import annotations
 
+import enum
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ import msgspec
 
 from scheduler.core.records import JOBS, Rows, read_table, read_tasks_by_job
 from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
+from scheduler.home.failure_streaks import FailureStreaks
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
@@ -85,6 +87,14 @@ class UnfitNode:
     excluded: bool = True
 
 
+class GangBarrier(enum.Enum):
+    """The state of a gang's latest start (see `gang_barrier.py`). While it is CLOSED, no command has run."""
+
+    UNKNOWN = enum.auto()
+    CLOSED = enum.auto()
+    OPEN = enum.auto()
+
+
 def _failures(index: int, record: TaskRecord) -> Iterator[Failure]:
     """Yield the failed attempts in a task's record. An attempt that was stopped on request is not a failure."""
     for each in record.previous:
@@ -116,6 +126,8 @@ class Job:
     last_end_unix_s: float = 0.0
     queue_status: QueueStatus = field(default_factory=QueueStatus)
     unfit: dict[str, UnfitNode] = field(default_factory=dict)
+    streaks: FailureStreaks | None = None
+    gang_barrier: GangBarrier = GangBarrier.UNKNOWN
     refusals: int = 0
     exclusive_demand: ExclusiveDemand = AS_REQUESTED
     paused_until_s: float = 0.0
@@ -325,6 +337,14 @@ class Job:
     @property
     def has_retries(self) -> bool:
         return bool(self._retries)
+
+    def next_retries(self, count: int) -> list[TaskRecord]:
+        """Return the records of up to `count` tasks that are ready for a retry, starting with the next one."""
+        return [self.task(index) for index in self._retries[:count]]
+
+    def resend_to_leader(self) -> None:
+        """Force a new report to the queue leader, because the job's constraints have changed."""
+        self.queue_status.wanted = -1
 
     @property
     def placeable(self) -> int:

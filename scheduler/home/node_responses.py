@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from scheduler.core.effects import Effects
 from scheduler.home.fast_path import FastPath
+from scheduler.home.gang_barrier import member_is_ready
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
 from scheduler.home.lifecycle import Phase, Transition, phase_of
@@ -18,7 +19,7 @@ from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model import released_reasons
-from scheduler.model.condition import NO_CONDITION, Condition
+from scheduler.model.condition import AWAITING_GANG, NO_CONDITION, Condition
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.messages import (
     ANSWERED_BEFORE,
@@ -144,6 +145,8 @@ class NodeResponses(HomeComponent):
             notify_condition(fx, job, id_.index, old, condition)
             fx.job_changed(job.id)
             self._handovers.task_changed(job, id_.index)
+        if condition.activity == AWAITING_GANG:
+            member_is_ready(fx, job, id_.index)
 
     def on_ended(self, fx: Effects, node: str, ended: Ended) -> None:
         """Record the result of a current attempt, and acknowledge it unless the job belongs to another ledger."""

@@ -12,6 +12,7 @@ import enum
 import msgspec
 
 from scheduler.core.effects import Effects
+from scheduler.home.broken_nodes import BrokenNodes, failed_start_nodes
 from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
@@ -98,16 +99,30 @@ def workload_kind(spec: JobSpec, result: Result) -> WorkloadKind:
 
 
 class RestartPolicy(HomeComponent):
-    def __init__(self, actions: TaskActions, gangs: Gangs, leases: LeaseGranter, unfit_nodes: UnfitNodes) -> None:
+    def __init__(
+        self,
+        actions: TaskActions,
+        gangs: Gangs,
+        leases: LeaseGranter,
+        unfit_nodes: UnfitNodes,
+        broken_nodes: BrokenNodes,
+    ) -> None:
         super().__init__(actions)
         self._gangs = gangs
         self._leases = leases
         self._unfit_nodes = unfit_nodes
+        self._broken_nodes = broken_nodes
 
     def attempt_ended(self, fx: Effects, job: Job, index: int, result: Result) -> None:
         """Handle the exit of a task's latest attempt, including a setup failure or a stop for rescheduling."""
         record = job.tasks[index]
         outcome = classify_exit(record, job.spec.on_lost, result)
+        if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED, AttemptOutcome.NEVER_RAN):
+            self._broken_nodes.record(fx, job, record.node, result)
+            if result.not_started and self._may_move(fx, job, index):
+                outcome = AttemptOutcome.UNFIT
+            elif result.not_started and job.streaks is not None:
+                job.unfit.clear()  # No node is better than another, so the job's other tasks need not wait.
         if outcome not in (AttemptOutcome.LEFT, AttemptOutcome.UNFIT) and (
             not result.success or job.spec.kind is JobKind.SERVICE
         ):
@@ -117,12 +132,12 @@ class RestartPolicy(HomeComponent):
             case NextStep.ON_LOST:
                 self.attempt_lost(fx, job, index, record.leaving or result.describe(), result)
             case NextStep.OTHER_NODE:
-                self.node_unfit(fx, job, index, result.describe(), result)
+                self.node_unfit(fx, job, index, result.describe_cause(), result)
             case NextStep.WITH_GANG:
-                self._gangs.ended(fx, job, index, result, self._may_retry(job, index))
+                self._gangs.ended(fx, job, index, result, self._may_repeat(job, index, result))
             case NextStep.RESTART:
                 self._restart_after_backoff(fx, job, index, result, result.run_s >= STABLE_S)
-            case NextStep.RETRY if self._may_retry(job, index):
+            case NextStep.RETRY if self._may_repeat(job, index, result):
                 self._restart_after_backoff(fx, job, index, result, False)
             case NextStep.RETRY_COMMAND if record.retried < job.spec.retries:
                 job.put(index, msgspec.structs.replace(record, retried=record.retried + 1))
@@ -191,6 +206,18 @@ class RestartPolicy(HomeComponent):
         job.put(index, msgspec.structs.replace(record, reason=reason))
         return True
 
+    def _may_move(self, fx: Effects, job: Job, index: int) -> bool:
+        """Return whether to treat a failure before a command's start as a fault of the node."""
+        if job.spec.gang is not None and (job.has_finished_task or not may_restart(job, (index,))):
+            return False
+        return self._broken_nodes.may_start_elsewhere(fx, job, index)
+
+    def _may_repeat(self, job: Job, index: int, result: Result) -> bool:
+        """Return whether a task has attempts left. A start that has failed on several nodes is not repeated."""
+        if result.not_started and len(failed_start_nodes(job, index)) > 1:
+            return False
+        return self._may_retry(job, index)
+
     def _may_retry(self, job: Job, index: int) -> bool:
         record = job.tasks[index]
         if job.spec.kind is JobKind.SERVICE or record.again:
@@ -201,7 +228,8 @@ class RestartPolicy(HomeComponent):
     def _restart_after_backoff(self, fx: Effects, job: Job, index: int, result: Result, stable: bool) -> None:
         tries = 0 if stable else min(job.tasks[index].tries, 30)
         pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
-        if result.error is not None and result.exit_code is None:  # The node may be at fault, so prefer others.
+        has_no_better_node = result.not_started and job.spec.kind is JobKind.BATCH
+        if result.error is not None and result.exit_code is None and not has_no_better_node:
             self._unfit_nodes.exclude(fx, job, job.tasks[index].node, result.describe(), pause_s)
         self._task_actions.advance(fx, job, index, Transition.RETRY, reason=result.describe(), result=result)
         self._task_actions.retry_later(fx, job, index, pause_s)

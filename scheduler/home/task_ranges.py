@@ -127,7 +127,8 @@ class HomeRanges(HomeComponent):
         if self._may_extend(job, fx.now):
             self._extended[id_] = bound
         request = self._attempts.make_admit_request(job, (), bound.boot_epoch, options)
-        bound.request = BindRange(id_, request, positions, slots, id_ in self._extended)
+        failures_max = job.streaks.range_failures_max(job.succeeded_count) if job.streaks is not None else 1
+        bound.request = BindRange(id_, request, positions, slots, id_ in self._extended, failures_max)
         end_s = fx.now + occupancy_s(job.spec, self._config)
         self._view.claim(("range", id_), node, job.spec.request * slots, end_s)
         self._track(fx, job, bound)

@@ -11,6 +11,7 @@ from itertools import islice
 
 from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
+from scheduler.home.failure_streaks import Streak
 from scheduler.home.jobs import Job, UnfitNode
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.formatting import abbreviate_list
@@ -44,13 +45,13 @@ class UnfitNodes:
         job.unfit[node] = UnfitNode(reason, fx.now + pause_s, times)
         while len(job.unfit) > EXCLUDED_MAX:
             del job.unfit[next(iter(job.unfit))]
-        job.queue_status.wanted = -1  # Forces a new report to the leader.
+        job.resend_to_leader()
         self._set_timer(job)
 
     def on_timer(self, fx: Effects, job: Job) -> None:
         for each in job.unfit.values():
             each.excluded = each.excluded and each.until_s > fx.now
-        job.queue_status.wanted = -1
+        job.resend_to_leader()
         self._set_timer(job)
 
     def _set_timer(self, job: Job) -> None:
@@ -65,10 +66,18 @@ def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
     It also excludes the nodes that are too large for the limits of an exclusive job.
     """
     oversized = job.exclusive_demand.oversized_nodes
-    if not job.unfit and not oversized:
+    if not job.unfit and not oversized and job.streaks is None:
         return ()
-    excluded = tuple(sorted({*oversized, *(name for name, each in job.unfit.items() if each.excluded)}))
+    unfit = (name for name, node in job.unfit.items() if node.excluded)
+    excluded = tuple(sorted({*oversized, *unfit, *_avoided(job)}))
     return (Constraint("node", Operator.NOT_IN, excluded),) if excluded else ()
+
+
+def _avoided(job: Job) -> dict[str, Streak]:
+    """Return the nodes that an array avoids (see `broken_nodes.py`)."""
+    if job.streaks is None:
+        return {}
+    return {name: streak for name, streak in job.streaks.long.items() if streak.is_avoided}
 
 
 def describe_unfit(job: Job, now: float) -> list[str]:
@@ -81,6 +90,8 @@ def describe_unfit(job: Job, now: float) -> list[str]:
         if each.excluded:
             by_reason.setdefault(each.why, []).append(name)
     descriptions, more = [], sum(map(len, by_reason.values()))
+    for name, streak in islice(_avoided(job).items(), DESCRIBED_MAX):
+        descriptions.append(f"{name} is avoided after {streak.length} failures in a row: {streak.reason}")
     for reason, names in islice(by_reason.items(), DESCRIBED_MAX):
         until_s = min(job.unfit[name].until_s for name in names)
         retry = f" (retrying in {until_s - now:.0f} s)" if now < until_s else ""

@@ -65,6 +65,12 @@ class StartContainer(Action, frozen=True, gc=False):
     """
 
 
+class RunCommand(Action, frozen=True, gc=False):
+    """Let a container that waits for the rest of its gang run its command. This action is idempotent."""
+
+    id: AllocationId
+
+
 class RenewLease(Action, frozen=True, gc=False):
     """Extend a container's lease to `until_s` on this node's monotonic clock."""
 

@@ -63,6 +63,8 @@ class Condition(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 NO_CONDITION = Condition()
+AWAITING_GANG = "waiting for the other nodes of the gang"
+"""The activity of a member that is set up. Homes compare it, so it must not change."""
 
 
 def shorten_text(text: str) -> str:

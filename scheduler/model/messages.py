@@ -70,6 +70,24 @@ class Admit(Item, frozen=True, tag="admit"):
     """The (index, `Allocation.restarts`) pairs of the tasks that had earlier attempts."""
     checkpoints: tuple[tuple[int, Text], ...] = ()
     """The (index, `Allocation.checkpoint`) pairs of the tasks that resume."""
+    awaits_gang: bool = False
+    """See `Allocation.awaits_gang`."""
+
+
+class StartCommand(Item, frozen=True, tag="start command"):
+    """Home to node: all members of this attempt's gang are set up. Requires cluster version 6."""
+
+    id: AllocationId
+
+
+class TasksFailHere(Item, frozen=True, tag="failing"):
+    """Home to node: publish that an array avoids the node. Requires cluster version 6.
+
+    The item does not identify the job, because every user can read a node's report.
+    """
+
+    failed: int
+    succeeded: int
 
 
 class Reserved(Item, frozen=True, tag="reserved"):
@@ -532,6 +550,8 @@ class BindRange(Item, frozen=True, tag="range"):
     slots: int
     extended: bool = False
     """Whether the range may start tasks for `EXTENDED_RANGE_S`."""
+    failures_max: int = 0
+    """See `TaskRange.failures_max`."""
 
 
 class CheckRange(Item, frozen=True, tag="range?"):

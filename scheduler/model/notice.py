@@ -24,6 +24,7 @@ class NoticeKind(enum.StrEnum):
     JOB_RELEASED = "job.released"
     JOB_REQUEUED = "job.requeued"
     JOB_CHANGED = "job.changed"  # Its limits changed.
+    JOB_AVOIDS_NODE = "job.avoids"  # Its tasks fail on one node and succeed on others.
     TASK_PLACED = "task.placed"  # A node admitted the task.
     TASK_STARTED = "task.started"
     TASK_HEALTHY = "task.healthy"

@@ -100,6 +100,8 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The node's demand forecast, or None if it is not reported."""
     closed_for: tuple[str, str, int] = NO_REASON
     """The reason, the operator and the time of a cordon."""
+    failing: tuple[int, int] | None = None
+    """If an array recently avoided the node, its consecutive failures here and its successes in total."""
 
     @property
     def permitted(self) -> Resources:

@@ -42,6 +42,8 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The number of earlier attempts that were not refused. None means all of them."""
     checkpoint: str = ""
     """The digest of the earlier attempt's artifacts from which this attempt resumes, if any."""
+    awaits_gang: bool = False
+    """Whether the command starts only after the home has confirmed that all members of the gang are set up."""
 
     @property
     def single(self) -> bool:
@@ -113,6 +115,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """Whether the home gave the attempt up and recorded the time that it charged. The attempt may still be running."""
     last_request: tuple[int, int] | None = None
     """The final millicores and memory of an attempt that was resized."""
+    not_started: bool = False
+    """Whether the attempt certainly failed before its command started, so that a retry cannot run it twice."""
 
     @property
     def success(self) -> bool:
@@ -139,6 +143,12 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     def held_s(self) -> float:
         """The time for which the attempt is charged, which excludes suspension and freezes by its node."""
         return max(0.0, self.run_s - self.stood.sum_s) if self.stood is not None else self.run_s
+
+    def describe_cause(self) -> str:
+        """Describe the result, with the launcher's message instead of its exit code if the command never started."""
+        if self.not_started and self.error is None and self.last_lines:
+            return self.last_lines.removeprefix("fofoca: ")
+        return self.describe()
 
     def describe(self) -> str:
         if self.error is not None:

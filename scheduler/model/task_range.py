@@ -63,6 +63,8 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
     slots: int
     timeline: str = ""
     extended: bool = False
+    failures_max: int = 0
+    """The number of consecutive failures after which a slot starts no more tasks, or 0 for no limit."""
 
     @property
     def duration_s(self) -> float:

@@ -56,7 +56,10 @@ class NodeChoice:
     images: tuple[bytes, ...] = ()
     avoid: Container[str] = NO_NODES
     usable: Mapping[str, Resources] | None = None
-    """The capacity that the queue's reservations leave on each node. None allows all free capacity."""
+    """The eligible nodes on which the request fits beside the queue's reservations, with that capacity.
+
+    None allows the free capacity of all nodes.
+    """
     held: Collection[str] = NO_NODES
     """The usable nodes that have a reservation. They are the last preference, which saves the others for long jobs."""
     _placed: Counter[str] = field(default_factory=Counter)
@@ -103,11 +106,15 @@ class NodeChoice:
 
     def gang(self, count: int) -> list[str]:
         """Return the `count` nodes of a gang, or [] if it does not fit. `request` is the amount for one node."""
-        names = self.nodes if self.usable is None else self.usable
-        candidates = [self.nodes[name] for name in names if self._can_join_gang(self.nodes[name])]
+        if self.usable is None:
+            candidates = [node for node in self.nodes.values() if self._can_join_gang(node)]
+        else:
+            candidates = [self.nodes[name] for name in self.usable if name not in self.avoid]
         if len(candidates) < count:
             return []
         candidates.sort(key=self._sort_key)
+        if any(rule.soft for rule in self.constraints):
+            candidates.sort(key=lambda node: unmet_preferences(self.constraints, node))
         chosen = choose_gang_nodes(candidates, count, self.constraints, self._has_capacity)
         # The topology ignores the order across domains, so it is applied to the preferred nodes alone if they suffice.
         for rule in self.constraints:
@@ -124,9 +131,8 @@ class NodeChoice:
             return False
         return first_unmet(self.constraints, node.labels) is None
 
-    def _sort_key(self, node: Node) -> tuple[tuple[bool, ...], bool, tuple[int, int]]:
-        score = self.engine.sort_key(self.request, node, self.seed, self.images)
-        return unmet_preferences(self.constraints, node), node.name not in self.held, score
+    def _sort_key(self, node: Node) -> tuple[bool, int, int]:
+        return node.name not in self.held, *self.engine.sort_key(self.request, node, self.seed, self.images)
 
     def _has_capacity(self, amount: Resources, node: Node) -> bool:
         return fits(amount, self._capacity(node.name))

@@ -373,6 +373,8 @@ class BackfillPlan:
         self.usable = self._usable_capacity(queued, now + eq_class.estimate_s)
         if len(self.usable) < max(1, eq_class.nodes):
             return {}
+        if len(self.usable) == count == 1 and not eq_class.nodes:  # In a full cluster, there is usually no choice.
+            return dict.fromkeys(self.usable, 1)
         held = {name for name in self.usable if self.holds.get(name)}
         return self._view.place(
             eq_class.amount,

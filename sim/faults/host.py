@@ -30,6 +30,7 @@ from scheduler.model.actions import (
     RemoveContainer,
     RemoveRange,
     RenewLease,
+    RunCommand,
     Send,
     ShareObjects,
     ShortenRange,
@@ -39,8 +40,10 @@ from scheduler.model.actions import (
     ThawContainer,
     UpdateContainer,
 )
+from scheduler.model.condition import AWAITING_GANG, NO_CONDITION, Condition
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import (
+    ContainerCondition,
     ContainerEnded,
     ContainerEvent,
     ContainerEvents,
@@ -85,6 +88,7 @@ class Container:
     frozen: bool = False
     stopping: bool = False
     """Whether the container has been signalled to stop."""
+    awaits_gang: bool = False
     untracked: bool = False
     """Whether the container has left a range and is not yet tracked by an agent."""
     left_s: float = 0.0
@@ -225,6 +229,8 @@ class Host:
                 self.post(ContainerEnded(id_, container.result))
             elif container.running:
                 self.post(ContainerStarted(id_, container.started_unix_s))
+            elif container.awaits_gang:
+                self._await_gang(id_)
 
     def crash(self) -> None:
         """Kill the agent as SIGKILL would, discarding uncommitted changes and unexecuted actions."""
@@ -437,6 +443,8 @@ class Host:
                 if lease_until_s is None or lease_until_s > self.clock():
                     self._start_container(allocation)
                     self._lease(allocation.id, lease_until_s)
+            case RunCommand(id_):
+                self._run_command(id_)
             case RenewLease(id_, until_s):
                 self._lease(id_, until_s)
             case UpdateContainer(allocation, revision):
@@ -458,7 +466,10 @@ class Host:
         existing = self.containers.get(allocation.id)
         if existing is not None and existing.untracked:
             existing.untracked = False
-            self.post(ContainerStarted(allocation.id, existing.started_unix_s))
+            if existing.awaits_gang:
+                self._await_gang(allocation.id)
+            else:
+                self.post(ContainerStarted(allocation.id, existing.started_unix_s))
             if existing.result is not None:
                 self.post(ContainerEnded(allocation.id, existing.result))
         if existing is not None or allocation.id in self._exited:
@@ -476,7 +487,19 @@ class Host:
             result = Result(error="the image is unavailable")
             container.timer = self.world.kernel.after(delay_s, self._end_container, allocation.id, result)
         else:
-            container.timer = self.world.kernel.after(delay_s, self._run_container, allocation.id)
+            when_set_up = self._await_gang if allocation.awaits_gang else self._run_container
+            container.timer = self.world.kernel.after(delay_s, when_set_up, allocation.id)
+
+    def _await_gang(self, id_: AllocationId) -> None:
+        self.containers[id_].awaits_gang = True
+        self.post(ContainerCondition(id_, Condition(activity=AWAITING_GANG)))
+
+    def _run_command(self, id_: AllocationId) -> None:
+        container = self.containers.get(id_)
+        if container is not None and container.awaits_gang and container.result is None:
+            container.awaits_gang = False
+            self.post(ContainerCondition(id_, NO_CONDITION))
+            self._run_container(id_)
 
     def _lease(self, id_: AllocationId, until_s: float | None) -> None:
         """Set a container's lease.

@@ -48,13 +48,15 @@ class InstantOrders(PlacementDirectives):
         requests: Mapping[str, Resources],
         placements: Mapping[str, int],
         estimate_s: float,
+        tags: tuple[str, ...] = (),
     ) -> int:
         number = next(self.numbers)
         end_s = fx.now + estimate_s
         self._directives[number] = Directive(job, units, requests, dict(placements), end_s)
         for node, tasks in placements.items():
             request = requests[node]
-            self._view.claim(claim_key(0, number, node), node, request if tasks == 1 else request * tasks, end_s)
+            amount = request if tasks == 1 else request * tasks
+            self._view.claim(claim_key(0, number, node), node, amount, end_s, tags * tasks)
             self._running[node] = running = self._running.get(node, 0) + 1
             if running == 1:
                 self._view.claim(node, node, WHOLE)

@@ -37,9 +37,10 @@ class PoolOrders(InstantOrders):
         requests: Mapping[str, Resources],
         placements: Mapping[str, int],
         estimate_s: float,
+        tags: tuple[str, ...] = (),
     ) -> int:
         self.releases.add(fx.now + estimate_s, sum(each.cpu_milli for each in requests.values()))
-        return super().issue(fx, job, units, requests, placements, estimate_s)
+        return super().issue(fx, job, units, requests, placements, estimate_s, tags)
 
     def expire(self, number: int) -> Directive | None:
         order = super().expire(number)
@@ -71,7 +72,7 @@ class PoolPlan(BackfillPlan):
         super().__init__(view, releases)
         self._pool = releases
 
-    def _candidates(self, queued: QueuedJob, end_s: float) -> list[tuple[tuple[bool, int, int], Node, Resources]]:
+    def _usable_capacity(self, queued: QueuedJob, end_s: float) -> dict[str, Resources]:
         """Return the pool if the job fits.
 
         A job that runs past a reservation's start can use only the surplus at that time.
@@ -86,5 +87,5 @@ class PoolPlan(BackfillPlan):
                     shadow_s, surplus = self._pool.after(node, held)
                     available = min(available, surplus) if end_s > shadow_s else available
             if amount.cpu_milli <= available and fits(amount, node.free):
-                return [((False, 0, 0), node, amount)]
-        return []
+                return {node.name: amount}
+        return {}

@@ -79,6 +79,7 @@ class NodeCollector:
         yield _gauge("node_permitted_memory_bytes", "Maximum memory that the node may commit.", memory_bytes)
         yield _gauge("node_containers", "Containers on the node.", local_node.containers)
         yield _gauge("node_accepting", "Whether the node accepts new tasks.", int(local_node.accepting))
+        yield _gauge("node_suspect", "Whether an array recently avoided the node.", int(bool(local_node.suspect)))
         yield _gauge("node_draining", "Whether the node is draining.", int(local_node.draining))
         yield _gauge(
             "node_unfit",

@@ -216,6 +216,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         labels=dict(report.labels),
         leader=facts.leads,
         closed_for=report.closed_for[0],
+        suspect=_describe_failing(*report.failing) if report.failing else "",
         closed_by=report.closed_for[1],
         closed_unix_s=report.closed_for[2],
         orphans=dict(report.orphans),
@@ -252,3 +253,7 @@ def _amounts(resources: Resources) -> Amounts:
 
 def _ratio(committed: int, allocatable: int) -> float:
     return round(committed / allocatable, 3) if allocatable else 0.0
+
+
+def _describe_failing(failed: int, succeeded: int) -> str:
+    return f"{failed:,} tasks of an array failed here in a row, while {succeeded:,} others succeeded"

@@ -44,6 +44,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `state`: alive, suspect, down, failed or left.
     - `trouble`: a description of what the node currently cannot do. If it can do nothing, `accepting` is false.
     - `closed_for`: the operator's reason for cordoning or draining the node.
+    - `suspect`: the evidence, if an array recently avoided the node because its tasks failed only there.
     - `orphans`: the number of running tasks whose home node has lost their record, by home node.
     - `peak`: the predicted worst-case combined usage of its tasks, or null if the node does not report it.
     - `sure`: the confidence of that prediction, from 0 to 1.
@@ -69,6 +70,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     accepting: bool
     draining: bool = False
     trouble: str = ""
+    suspect: str = ""
     closed_for: str = ""
     closed_by: str = ""
     closed_unix_s: int = 0

@@ -254,6 +254,8 @@ def _node_row(node: NodeDocument) -> list[Any]:
         notes[-1] += f": {node['trouble']}"
     elif node.get("trouble"):
         notes.append(f"{'recent error' if node.get('accepting', True) else 'unhealthy'}: {node['trouble']}")
+    if node.get("suspect"):
+        notes.append(f"suspect: {node['suspect']}")
     notes += [_format_reservation(each) for each in node.get("reservations") or ()]
     notes += [f"orphans of {home}: {count}" for home, count in (node.get("orphans") or {}).items()]
     if labels.get(RUNTIME) == PLAIN_PROCESSES:

@@ -38,7 +38,7 @@ from node.containers.allocations.ranges.range_runner import RangeRunner
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.last_lines import last_lines, with_last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
-from node.containers.runtime.errors import ContainerError, UnknownContainerError
+from node.containers.runtime.errors import ContainerError, StartError, UnknownContainerError
 from node.containers.runtime.protocol import Exit, RecoveredContainer
 from node.containers.runtime.spec import ContainerSpec, without_unsupported
 from node.images.errors import ImageUnreachable
@@ -47,7 +47,7 @@ from node.images.stack import ImageStack
 from node.network import repair
 from scheduler.executor.task_health import effective_check, uses_image_check
 from scheduler.model.allocated import has_all_gpus
-from scheduler.model.condition import HealthState
+from scheduler.model.condition import AWAITING_GANG, HealthState
 from scheduler.model.events import ContainerEnded, ContainerEvent, ContainerStarted, ContainerUpdated
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.health import Health
@@ -81,6 +81,8 @@ class _LiveContainer:
     committed: trio.Event = field(default_factory=trio.Event)
     fetching: trio.CancelScope = field(default_factory=trio.CancelScope)
     watching: trio.CancelScope = field(default_factory=trio.CancelScope)
+    gang_wait_over: trio.Event = field(default_factory=trio.Event)
+    may_have_run: bool = False
     started: bool = False
     stop_grace_s: float | None = None
     lease_until_s: float | None = None
@@ -194,6 +196,12 @@ class AllocationRunner:
             self._services.output.forget(str(allocation.id))
             live.committed.set()
 
+    def run_command(self, id: AllocationId) -> None:
+        """Let a container that waits for the rest of its gang run its command."""
+        live = self._live.get(id)
+        if live is not None:
+            live.gang_wait_over.set()
+
     def _ensure_live(self, allocation: Allocation) -> _LiveContainer | None:
         live = self._live.get(allocation.id)
         if live is None and allocation.id not in self._exited:
@@ -238,6 +246,7 @@ class AllocationRunner:
             self._report_exit(id, Result(error="the node has no container for this allocation"))
             return
         live.stop_grace_s = grace_s
+        live.gang_wait_over.set()
         live.fetching.cancel()
         live.watching.cancel()
         if live.started:
@@ -262,7 +271,9 @@ class AllocationRunner:
         except NoCommand as error:
             ended = Result(exit_code=NOT_FOUND, error=str(error))
         except EXPECTED_ERRORS as error:
-            ended = Result(error=str(getattr(error, "reason", error)), unfit=is_node_fault(error))
+            not_started = live.stop_grace_s is None and (isinstance(error, StartError) or not live.may_have_run)
+            reason = str(getattr(error, "reason", error))
+            ended = Result(error=reason, unfit=is_node_fault(error), not_started=not_started)
             error_code = error.error_code if isinstance(error, NodeError) else ""
         except Exception as bug:
             log.exception("a container failed with an internal error", allocation=str(id))
@@ -320,6 +331,7 @@ class AllocationRunner:
         if recovered is None:
             await self._set_up(live)
         else:
+            live.may_have_run = True
             live.needs_epilog = True
             self._hold_images(live.allocation)
             await self._take_over(live.allocation, recovered)
@@ -520,19 +532,33 @@ class AllocationRunner:
         runtime, timeout_s = self._services.runtime, self._services.settings.start_timeout_s
         with trio.move_on_after(timeout_s) as limit:
             await runtime.prepare(spec)
-            if not live.committed.is_set():
-                limit.deadline = math.inf  # waiting for the ledger does not count
+            if not live.committed.is_set() or live.allocation.awaits_gang:
+                limit.deadline = math.inf  # waiting for the ledger or the gang does not count
                 await live.committed.wait()
+                await self._await_gang(live)
                 limit.deadline = trio.current_time() + timeout_s
             if live.stop_grace_s is not None:
                 raise NodeError("stopped before it started")
             if live.allocation.spec.attached:
                 self.logs.await_owner(live.allocation.id)
             await self._send_lease(live)
+            live.may_have_run = True
             await runtime.start(spec)
             return
         await runtime.remove(spec.name)  # so that it cannot start after the failure is reported
         raise NodeError(f"its setup took longer than {timeout_s:g} s (runtime.start_timeout_s)")
+
+    async def _await_gang(self, live: _LiveContainer) -> None:
+        if not live.allocation.awaits_gang:
+            return
+        self.conditions.set(live.allocation.id, activity=AWAITING_GANG)
+        self._starting.release()  # Other members may need this turn for their own setup.
+        try:
+            await live.gang_wait_over.wait()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._starting.acquire()
+        self.conditions.set(live.allocation.id, activity="")
 
     async def _image(self, live: _LiveContainer) -> ImageStack | None:
         """Fetch the job's images if necessary and hold them.

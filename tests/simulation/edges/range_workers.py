@@ -66,6 +66,7 @@ class SimulatedRange(RangeDirectory):
         self._networks = workers.networks
         self._runtime = workers.runtime
         self._counts = workers.runtime.host.range_workers
+        self._failures: dict[int, int] = {}
         self._all_left = trio.Event()
 
     def is_locked(self) -> bool:
@@ -92,7 +93,8 @@ class SimulatedRange(RangeDirectory):
         is_in_range = True
         while is_in_range:
             is_expired = trio.current_time() * 1000 >= self._directives["until_ms"]
-            record = b"" if is_expired else os.read(tasks, self._task_bytes)
+            is_failing = 0 < self._directives.get("failures_max", 0) <= self._failures.get(worker, 0)
+            record = b"" if is_expired or is_failing else os.read(tasks, self._task_bytes)
             if record:
                 is_in_range = await self._run_task(worker, int(record[1 : record.index(b"\0")]))
             else:
@@ -123,6 +125,7 @@ class SimulatedRange(RangeDirectory):
         if waiting.cancelled_caught:
             self._record(JournalStep.LASTS, worker, position)
             return False
+        self._failures[worker] = 0 if ending.exit_code == 0 else self._failures.get(worker, 0) + 1
         await self._runtime.remove(spec.name)
         self._record(JournalStep.ENDED, worker, position, _describe(ending))
         return True

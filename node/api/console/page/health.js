@@ -63,6 +63,8 @@ function findings(nodes, health) {
 
   ofNodes('critical', 'lost', 'unreachable', named);
   ofNodes('critical', 'unfit', 'unhealthy', (chosen) => shortList(chosen.map((node) => `${node.name}: ${node.trouble}`)));
+  const suspects = nodes.filter((node) => node.suspect);
+  add('warning', suspects.length, `suspect ${suspects.length === 1 ? 'node' : 'nodes'}`, shortList(suspects.map((node) => `${node.name}: ${node.suspect}`)), link('cluster'));
   if (cluster.protected && !cluster.hosts_that_may_be_lost) {
     const unreachable = cluster.members.filter((member) => !member.well).map((member) => member.node);
     add('critical', '0', 'further host failures tolerated', unreachable.length ? `unreachable: ${shortList(unreachable)}` : `not highly available: ${shortList(cluster.unprotected)}`, link('cluster'));

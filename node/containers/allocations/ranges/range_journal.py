@@ -129,7 +129,7 @@ class RangeJournal:
             self._output.forget(name)
         if exit_.started_unix_s is None:
             error = start_error_for(name, exit_)
-            return Result(error=error.reason, unfit=is_node_fault(error))
+            return Result(error=error.reason, unfit=is_node_fault(error), not_started=True)
         ended = result(self._workers.explain(common, exit_), self.work.spec)
         if ended.success or entry.step is JournalStep.ENDED:
             return ended

@@ -268,7 +268,7 @@ class RangeRunner:
             run.until_s = min(run.until_s, trio.current_time() + run.journal.work.duration_s)
             until_ms = int((time.clock_gettime(time.CLOCK_BOOTTIME) + run.until_s - trio.current_time()) * 1000)
             directives += [("until_ms", until_ms), ("lasting_ms", int(LONG_RUNNING_S * 1000))]
-            directives += [("containers", self._workers.containers)]
+            directives += [("containers", self._workers.containers), ("failures_max", run.journal.work.failures_max)]
             spawned = run.journal.directory.start(self._workers.program, workers, directives)
         except EXPECTED_ERRORS as error:
             self._leave(run, name, clean=True)

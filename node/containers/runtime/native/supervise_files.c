@@ -99,6 +99,7 @@ static void apply_setting(const char *key, const char *value) {
         {"task_bytes", &config.task_bytes, 0},
         {"until_ms", &config.until_ms, 0},
         {"lasting_ms", &config.lasting_ms, 0},
+        {"failures_max", &config.failures_max, 0},
         {"starts_at_once", &config.starts_at_once, 0},
         {"placeholder", 0, config.placeholder},
         {"shape", 0, config.shape},

@@ -142,6 +142,7 @@ static int read_task(void) {
 static void run_tasks(void) {
     static struct task_state initial;
     struct head head = request.head;
+    long long failures = 0;
     initial = self;
     while (range.active && read_task()) {
         if (config.placeholder[0] && !self.error[0]) {
@@ -158,6 +159,11 @@ static void run_tasks(void) {
         }
         supervise();
         if (!finish() || self.error[0] || self.is_last) {
+            break;
+        }
+        /* A broken node would otherwise fail the whole range before the home node receives the first result. */
+        failures = self.status ? failures + 1 : 0;
+        if (config.failures_max && failures >= config.failures_max) {
             break;
         }
         /* The writer is blocked on this task's file. */

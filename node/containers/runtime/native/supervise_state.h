@@ -37,7 +37,7 @@ struct config {
         writer, native, guest, first, label_fd, terminal, stdin_open;
     char cgroups[CGROUPS_MAX][TEXT_MAX], memory[TEXT_MAX], cpu[TEXT_MAX], join[TEXT_MAX], workdir[TEXT_MAX],
         label[TEXT_MAX];
-    long long task_bytes, until_ms, lasting_ms; /* range workers only */
+    long long task_bytes, until_ms, lasting_ms, failures_max; /* range workers only */
     long long starts_at_once; /* this line and the next: workers that create a container for each task */
     char placeholder[TEXT_MAX], shape[TEXT_MAX], lxc_lock[TEXT_MAX];
     /* The parent of all container directories; the warm container's name. */

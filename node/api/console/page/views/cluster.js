@@ -63,7 +63,7 @@ export function cluster(context) {
     return sorted(found, param('sort'), BY).map((node) => ({ key: node.name, cells: [
       toNode(node.name), badge(`${statusText(node)}${isStale(node) ? ', figures are stale' : ''}`, condition(node)),
       ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), node.containers,
-      h('span', { class: 'why' }, node.trouble),
+      h('span', { class: 'why' }, node.trouble || node.suspect),
     ] }));
   }
 

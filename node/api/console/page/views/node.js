@@ -61,6 +61,7 @@ export function node(context, name) {
         + ` ${plural(found.containers, 'container')}${isStale(found) ? ' at its last report' : ''};`
         + ` ${found.draining ? 'draining' : found.accepting && found.state === 'alive' ? 'accepting tasks' : 'not accepting tasks'}${found.leader ? '; queue leader' : ''}`),
       found.trouble && h('p', { class: 'bad' }, found.trouble),
+      found.suspect && h('p', { class: 'bad' }, found.suspect),
       isStale(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), 'This node is unreachable. The amounts below are from its last report.'),
       buttons(),
       h('section', { class: `card${isStale(found) ? ' stale' : ''}`, 'aria-label': `Node ${name}` },

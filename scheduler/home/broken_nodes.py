@@ -1,0 +1,150 @@
+"""Keep a job away from nodes on which only that job's failures show a fault, such as a missing mount.
+
+Bin packing favors such a node, because its tasks exit at once and leave it empty. All decisions apply to one job, so
+one user's failures never take a node away from other users. `failure_streaks.py` weighs the evidence.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from math import inf
+
+from scheduler.core.effects import Effects
+from scheduler.home.failure_streaks import FailureStreaks, Streak
+from scheduler.home.jobs import Job
+from scheduler.home.task_actions import HomeComponent, TaskActions
+from scheduler.home.unfit_nodes import EXCLUDED_MAX
+from scheduler.model.job import Constraint, JobKind, Operator
+from scheduler.model.messages import TasksFailHere
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
+from scheduler.model.task import ATTEMPT_HISTORY_MAX, Result
+from scheduler.placement.engine import fit_count
+from scheduler.placement.fit import fits
+from scheduler.placement.topology import choose_gang_nodes
+
+AVOID_BELOW = 0.1
+REPORT_BELOW = 0.001
+"""The thresholds for `expected_by_chance`. Avoiding a healthy node costs less than alerting an operator."""
+RUNNING_SAMPLE = 64
+"""The number of running tasks that count as evidence, because failures arrive long before the first success."""
+REVIEW_S = 5.0
+REPORT_S = 60.0
+PROBE_S = 600.0
+PROBE_FACTOR = 4
+"""An avoided node receives one task after `PROBE_S`. Each further interval is this many times longer."""
+IDLE_PROBE_S = 30.0
+"""The interval between probes while the job runs nowhere else."""
+
+
+class BrokenNodes(HomeComponent):
+    """Records the results of batch tasks, and decides which nodes each job avoids."""
+
+    def __init__(self, actions: TaskActions) -> None:
+        super().__init__(actions)
+        self._timers.handle(broken_nodes=self._on_timer)
+
+    def record(self, fx: Effects, job: Job, name: str, result: Result) -> None:
+        """Count the result of an attempt on the node `name`."""
+        if result.success:
+            if job.streaks is not None and job.streaks.succeeded(name):
+                job.unfit.pop(name, None)
+                job.resend_to_leader()
+            return
+        node = self._view.get(name)
+        exceeded_limit = result.timed_out or result.oom_killed
+        if node is None or job.spec.kind is not JobKind.BATCH or exceeded_limit:
+            return
+        job.streaks = job.streaks or FailureStreaks()
+        streak = job.streaks.failed(name, fit_count(job.spec.request, node.largest))
+        streak.reason = result.describe_cause()
+        streak.cannot_start = result.not_started
+        streak.tried_s = fx.now
+        if job.placeable:
+            job.resend_to_leader()
+
+    def may_start_elsewhere(self, fx: Effects, job: Job, index: int) -> bool:
+        """Return whether another node is worth trying for a task that has just failed before its command started."""
+        if job.streaks is None:
+            return False
+        broken = {name: streak for name, streak in job.streaks.by_node.items() if streak.cannot_start}
+        tried = failed_start_nodes(job, index)
+        # A node on which other tasks cannot start either is no evidence against this task.
+        otherwise_healthy = [name for name in tried if name not in broken or broken[name].length == 1]
+        if len(otherwise_healthy) >= ATTEMPT_HISTORY_MAX or len(broken) > EXCLUDED_MAX:
+            return False
+        return self._is_feasible_without(fx, job, tried.union(broken))
+
+    def allowed_on(self, fx: Effects, job: Job, node: str, count: int) -> int:
+        """Return how many of `count` tasks a node may receive. The leader's constraints for the job can be outdated."""
+        if job.streaks is None or node not in job.streaks.long:
+            return count
+        self.review(fx, job)
+        streak = job.streaks.long[node]
+        if not streak.is_probe_due:
+            return 0 if streak.is_avoided else count
+        streak.tried_s = fx.now
+        if job.slots:
+            streak.probes += 1
+        return 1
+
+    def review(self, fx: Effects, job: Job) -> None:
+        """Decide again which nodes an array avoids, and report those against which the evidence is strong."""
+        streaks = job.streaks
+        if streaks is None or not streaks.long or job.spec.array is None:
+            return
+        suspects = dict(islice(streaks.long.items(), EXCLUDED_MAX))
+        has_alternative = self._is_feasible_without(fx, job, set(suspects))
+        healthy_tasks = job.succeeded_count + _running_on_healthy_nodes(job, streaks)
+        for node, streak in suspects.items():
+            is_suspect = has_alternative and streaks.expected_by_chance(streak, healthy_tasks) < AVOID_BELOW
+            probe_s = PROBE_S * PROBE_FACTOR**streak.probes if job.slots else IDLE_PROBE_S
+            streak.is_probe_due = is_suspect and fx.now >= streak.tried_s + probe_s
+            is_avoided = is_suspect and not streak.is_probe_due
+            if is_avoided != streak.is_avoided:
+                streak.is_avoided = is_avoided
+                job.resend_to_leader()
+            is_report_due = is_suspect and fx.now >= streak.reported_s + REPORT_S
+            if is_report_due and streaks.expected_by_chance(streak, job.succeeded_count) < REPORT_BELOW:
+                self._report(fx, job, node, streak)
+        if not job.finished:
+            self._timers.set_if_unset(("broken_nodes", job.id), fx.now + REVIEW_S)
+
+    def _report(self, fx: Effects, job: Job, node: str, streak: Streak) -> None:
+        has_tasks = any(attempt.job == job.id for attempt in self._attempts.on_node(node))
+        if has_tasks or any(bound.node == node for bound in job.ranges.values()):
+            return  # They may still succeed.
+        if streak.reported_s == -inf:
+            text = format_notice_text(f"avoiding {node} after {streak.length} failures in a row", streak.reason)
+            fx.notify(Notice(NoticeKind.JOB_AVOIDS_NODE, text, node=node, job=job.id, owner=job.record.owner))
+        streak.reported_s = fx.now
+        if self._cluster_version.allows(6):
+            fx.send(node, TasksFailHere(streak.length, job.succeeded_count))
+
+    def _on_timer(self, fx: Effects, job_id: int) -> None:
+        job = self._jobs.get(job_id)
+        if job is not None and not job.finished:
+            self._task_actions.mark_changed(fx, job)
+
+    def _is_feasible_without(self, fx: Effects, job: Job, excluded: set[str]) -> bool:
+        elsewhere = Constraint("node", Operator.NOT_IN, tuple(sorted(excluded)))
+        constraints = (*self._job_policy.constraints(job.spec, fx.now), elsewhere)
+        gang = job.spec.gang
+        if gang is None:
+            return self._view.is_feasible(job.spec.request, constraints)
+        amount = job.spec.request * gang.tasks_per_node
+        nodes = [node for node in self._view.nodes() if self._view.is_feasible_on(node.name, amount, constraints)]
+        return bool(choose_gang_nodes(nodes, gang.nodes, constraints, lambda size, node: fits(size, node.largest)))
+
+
+def failed_start_nodes(job: Job, index: int) -> set[str]:
+    """Return the node of a task's current attempt, and the nodes on which its earlier attempts could not start."""
+    record = job.tasks[index]
+    earlier = {attempt.node for attempt in record.previous if attempt.result and attempt.result.not_started}
+    return earlier | {record.node}
+
+
+def _running_on_healthy_nodes(job: Job, streaks: FailureStreaks) -> int:
+    nodes = [job.tasks[index].node for index in islice(job.live, RUNNING_SAMPLE)]
+    for bound in islice(job.ranges.values(), RUNNING_SAMPLE):
+        nodes += [bound.node] * bound.slots
+    return sum(node not in streaks.by_node for node in nodes)

@@ -1,0 +1,124 @@
+"""Whole agents keep jobs away from a node on which their tasks cannot start or always fail."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from node.containers.runtime.errors import StartError
+from tests.node.containers.runtime.fake_runtime import FakeRuntime
+from tests.simulation.cluster import IMAGE, HostSpec, simulate
+from tests.simulation.edges.runtime import SimulatedRuntime
+
+SLOTS = 4
+ON_N2 = "node=n2"
+
+
+async def run_job(cluster, *argv, user="ana", within_s=300, **options):
+    body = {"argv": argv, "image": IMAGE, "cpu_milli": 1000, **options}
+    submitted = await cluster.request("n1", "POST", "/v1/jobs", user=user, json=body)
+    assert submitted.is_success, submitted.text
+    with trio.fail_after(within_s):
+        while True:
+            await trio.sleep(2)
+            job = (await cluster.request("n1", "GET", f"/v1/jobs/{submitted.json()['id']}")).json()
+            if job["state"] not in ("pending", "running"):
+                return job
+
+
+async def start(cluster, nodes):
+    await cluster.start([HostSpec(cpus=SLOTS)] * nodes)
+    await trio.sleep(5)
+
+
+async def suspects(cluster):
+    await trio.sleep(3)
+    nodes = (await cluster.request("n1", "GET", "/v1/nodes")).json()
+    return [node["name"] for node in nodes if node["suspect"]]
+
+
+@pytest.fixture
+def sleep_fails_on_n2(monkeypatch):
+    run = FakeRuntime._run
+
+    def run_or_fail(runtime, container, now_s):
+        if runtime.host.machine.name == "n2" and container.spec.argv[0] == "sleep":
+            container.spec = replace(container.spec, argv=("exit", "127"))
+        run(runtime, container, now_s)
+
+    monkeypatch.setattr(FakeRuntime, "_run", run_or_fail)
+
+
+SIZES = [(3, 80), pytest.param(10, 1000, marks=pytest.mark.long)]
+
+
+@pytest.mark.parametrize(("nodes", "elements"), SIZES)
+def test_no_element_is_lost_to_a_failed_start(nodes, elements):
+    async def scenario(cluster):
+        await start(cluster, nodes)
+        cluster.hosts["n2"].start_error = "mount failed"
+        job = await run_job(cluster, "sleep", "1", array=f"1-{elements}", on_lost="fail")
+        assert job["state"] == "succeeded"
+        assert len(cluster.runs()) == elements
+        assert await suspects(cluster) == ["n2"]
+
+    simulate(1, scenario)
+
+
+@pytest.mark.usefixtures("sleep_fails_on_n2")
+@pytest.mark.parametrize("seconds", ["0.1", "1"])
+@pytest.mark.parametrize(("nodes", "elements"), SIZES)
+def test_array_avoids_node_where_its_command_fails_but_other_users_do_not(nodes, elements, seconds):
+    async def scenario(cluster):
+        await start(cluster, nodes)
+        await run_job(cluster, "sleep", seconds, array=f"1-{elements}")
+        lost = sum(run.host == "n2" for run in cluster.runs())
+        print(f"{lost} of {elements} elements failed")
+        assert 0 < lost <= 2 * SLOTS
+        assert await suspects(cluster) == ["n2"]
+        other = await run_job(cluster, "exit", "0", user="bob", constraints=[ON_N2], within_s=5)
+        assert other["state"] == "succeeded"
+
+    simulate(1, scenario)
+
+
+def test_jobs_that_fail_everywhere_end_quickly_and_blame_no_node():
+    async def scenario(cluster):
+        await start(cluster, 3)
+        await run_job(cluster, "exit", "1", retries=2)
+        assert sorted(run.host for run in cluster.runs()) == ["n1", "n2", "n3"]
+        await run_job(cluster, "exit", "1", array="1-100", within_s=15)
+        for host in cluster.hosts.values():
+            host.start_error = "mount failed"
+        for options in ({}, {"array": "1-30"}, {"gang": {"nodes": 2}}):
+            job = await run_job(cluster, "exit", "0", within_s=15, **options)
+            assert job["state"] == "failed"
+            assert "mount failed" in job["tasks"][0]["reason"]
+        assert await suspects(cluster) == []
+
+    simulate(1, scenario)
+
+
+def test_gang_starts_no_member_until_all_nodes_are_ready(monkeypatch):
+    prepare = SimulatedRuntime.prepare
+    refused = []
+
+    async def fail_slowly_on_n2(runtime, spec):
+        if runtime.host.machine.name == "n2":
+            await trio.sleep(2)
+            refused.append(spec.name)
+            raise StartError(spec.name, "no such account")
+        await prepare(runtime, spec)
+
+    async def scenario(cluster):
+        await cluster.start([HostSpec(cpus=4), HostSpec(cpus=2), HostSpec(cpus=4)])  # Best fit prefers n2.
+        await trio.sleep(5)
+        job = await run_job(cluster, "sleep", "1", gang={"nodes": 2}, on_lost="fail")
+        assert refused
+        assert job["state"] == "succeeded"
+        assert sorted(run.host for run in cluster.runs()) == ["n1", "n3"]
+
+    monkeypatch.setattr(SimulatedRuntime, "prepare", fail_slowly_on_n2)
+    simulate(1, scenario)
