@@ -11,13 +11,9 @@ from tests.simulation.workload.history import Exchange
 from tests.simulation.workload.session import Session
 
 SWITCHED_OFF = (
-    "broken_node_fails_no_task",
     "dead_hosts_are_not_alive",
     "migrations_do_not_overlap",
     "nodes_show_their_own_address",
-    "replicas_obey_mandatory_spread",
-    "replicas_prefer_different_nodes",
-    "retries_prefer_another_node",
     "services_show_reasons_on_every_node",
 )
 """The checks that the product does not pass yet. `--all-checks` and `--check` report them too."""
