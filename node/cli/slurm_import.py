@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from fofoca.documents import NodeDocument
 from node.base.errors import InvalidValue
 from node.cli.sim.site import read_site
 from node.command_support.exit_codes import CommandError
 from node.slurm.account_dump import Settings, attach_to_root, read_dump
 from node.slurm.associations import AccountTree
+from node.slurm.hazard import Hazard
 from node.slurm.live_import import add_live_rules, close_references
+from node.slurm.node_import import add_default_memory, missing_nodes
 from node.slurm.slurm_conf import DEFAULT_MEMORY
 from sim.text_files import read_text
 
@@ -19,18 +22,27 @@ OWN_FIELDS = ("default_for_services", "sandbox")
 """The fields of a partition that have no equivalent in slurm.conf."""
 
 
-def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTree) -> tuple[Settings, list[str]]:
+def site_settings(
+    conf: str, dump: str | None, qos: str | None, tree: AccountTree, nodes: Sequence[NodeDocument] = ()
+) -> tuple[Settings, list[str]]:
     """Return a site's settings merged with the cluster's own, and what they lack. Raises CommandError."""
     site = read_site(conf, None, qos)
     named = {(each.pop("kind"), each.pop("name")): each for each in site.settings if each["kind"] != "account"}
     path = conf
     try:
         skipped = [*add_live_rules(site, named), *_retained_rules(site.rules, named, tree)]
+        skipped += add_default_memory(site, named, tree, nodes)
+        skipped += missing_nodes(site, nodes)
         settings: Settings = {key: _merged(key[0], tree.fields(*key), fields) for key, fields in named.items()}
         for (kind, name), fields in named.items():
             kept = [
                 each for each, value in settings[kind, name].items() if value and each not in (*fields, *OWN_FIELDS)
             ]
+            for switch in ("preemptible", "requeue"):
+                if settings[kind, name].get(switch) is False and switch not in fields:
+                    skipped.append(
+                        Hazard(f"partition {name}: {switch}=true (an import removes nothing, so set it yourself)")
+                    )
             if kind == "partition" and kept:
                 skipped.append(f"partition {name}: the absence of {', '.join(kept)} (an import removes nothing)")
         if dump is not None:
@@ -45,7 +57,7 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
         skipped += [f"the Preempt list of QOS {each} (PreemptType is not preempt/qos)" for each in lists]
     has_members = any(kind == "association" for kind, _ in (*settings, *tree.settings))
     if settings["policy", "default"]["require_association"] and not has_members:
-        skipped.append("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)")
+        skipped.append(Hazard("the accounts, without which no user can submit a job (add --sacctmgr-dump FILE)"))
     skipped += _ensure_default_partition(settings, tree)
     skipped += close_references(settings, tree.settings)
     attach_to_root(settings, tree)
@@ -53,6 +65,20 @@ def site_settings(conf: str, dump: str | None, qos: str | None, tree: AccountTre
         for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
             settings["partition", name] = tree.fields("partition", name) | {"default": False}
     return settings, skipped
+
+
+def format_differences(skipped: Sequence[str]) -> Iterator[str]:
+    """Yield the lines that list the differences from Slurm, with the hazards first."""
+    hazards = [note for note in skipped if isinstance(note, Hazard)]
+    others = [note for note in skipped if not isinstance(note, Hazard)]
+    for heading, notes in (
+        ("Differences that can kill, repeat or block jobs:", hazards),
+        ("Other differences:", others),
+    ):
+        if notes:
+            yield heading
+            yield from (f"not imported: {note}" for note in notes)
+            yield ""
 
 
 def _ensure_default_partition(settings: Settings, tree: AccountTree) -> Iterator[str]:
@@ -72,9 +98,11 @@ def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountT
         yield "the absence of AccountingStorageEnforce (an import removes nothing, so require_association stays)"
     if "killwait" not in rules and tree.fields("policy", "default").get("stop_grace_max_s") is not None:
         del imported["policy", "default"]["stop_grace_max_s"]
+    if "slurmdtimeout" not in rules and tree.fields("policy", "default").get("batch_lost_grace_s"):
+        del imported["policy", "default"]["batch_lost_grace_s"]
     mode = tree.fields("preemption", "default").get("mode", "off")
     if mode != "off" and "mode" not in imported.get(("preemption", "default"), {}):
-        yield f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})"
+        yield Hazard(f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})")
 
 
 def _merged(kind: str, existing: dict[str, Any], imported: dict[str, Any]) -> dict[str, Any]:

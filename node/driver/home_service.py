@@ -231,7 +231,10 @@ class HomeService:
         if not self.has_rerun(owner, key):
             self._require_storage()
         unix_s = time.time()
-        jobs = [SubmitJob(owner, spec, unix_s, _key_of(key, index), needs) for index, (spec, needs) in enumerate(steps)]
+        jobs = [
+            SubmitJob(owner, step.spec, unix_s, _key_of(key, index), step.needs, rerun_of=step.rerun_of)
+            for index, step in enumerate(steps)
+        ]
         return cast("list[int]", await self._commit(SubmitJobs(tuple(jobs), unix_s)))
 
     def has_rerun(self, owner: str, key: str) -> bool:
@@ -242,7 +245,7 @@ class HomeService:
         """Return the IDs of the list of jobs that was submitted with an idempotency key, once they are durable."""
         keys, specs = self.machine.parts.home.intake.idempotency_keys, list[Step]()
         while (job_id := keys.job_id(owner, _key_of(key, len(specs)))) is not None:
-            specs.append((self.machine.spec(job_id), ()))
+            specs.append(Step(self.machine.spec(job_id)))
         return await self.resubmit(owner, specs, key) if specs else []
 
     async def set_schedule(self, schedule: Schedule, *, new: bool, test: bool, by: str) -> ScheduleView:

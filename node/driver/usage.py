@@ -52,6 +52,8 @@ class UsageMeter:
         self._check_fault = check_fault
         self._fault = check_fault()
         self._check_started_s = inf
+        self.startup_fault: Callable[[], str] = str
+        """Returns the reason why the node cannot take work yet. It must not block."""
         self._demand = demand
         self._cpu_ns: dict[str, int] = {}
         self._sampled_s = trio.current_time()
@@ -88,7 +90,7 @@ class UsageMeter:
             labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
             fault="its disk is not responding"
             if trio.current_time() - self._check_started_s > DISK_TIMEOUT_S
-            else self._fault,
+            else self._fault or self.startup_fault(),
             unix_s=time.time(),
             swap_bytes=swap_bytes() if self._host else 0,
             pressure=_percent(read_pressure()),

@@ -11,7 +11,7 @@ IMPORTED = {
     "nodename": {"nodename", "cpus", "procs", "boards", "sockets", "socketsperboard", "corespersocket",
                  "threadspercore", "realmemory", "gres", "feature", "features", "state"},
     "partitionname": {"partitionname", "nodes", "default", "maxtime", "defaulttime", "allowaccounts", "state",
-                      "prioritytier", "priority", "tresbillingweights"},
+                      "prioritytier", "priority", "tresbillingweights", "preemptmode"},
     "": {"clustername", "selecttype", "selecttypeparameters", "prioritytype", "priorityweightage", "prioritymaxage",
          "priorityweightfairshare", "prioritydecayhalflife", "preempttype", "preemptmode", "preemptexempttime",
          "licenses", "schedulertype"},

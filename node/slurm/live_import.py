@@ -1,6 +1,7 @@
 """Convert the parts of slurm.conf that matter to a live cluster, and not to a simulation: access rules and bounds.
 
 Nothing is dropped silently. Every directive is imported, reported, or listed here as configuring only Slurm's daemons.
+An absent directive has Slurm's default.
 """
 
 from __future__ import annotations
@@ -13,10 +14,13 @@ from node.slurm.account_dump import Settings
 from node.slurm.association_import import close_qos
 from node.slurm.associations import ROOT
 from node.slurm.conf_keys import IMPORTED
+from node.slurm.hazard import Hazard
 from node.slurm.slurm_conf import SlurmSite, has_effect, is_true, parse_number
 from node.slurm.syntax import parse_time
+from scheduler.model.settings import LOST_GRACE_MAX_S
 
 MIB = 1 << 20
+SLURMD_TIMEOUT_S = 300
 _LISTS = {
     "allowgroups": "groups",
     "allowqos": "allowed_qos",
@@ -26,22 +30,35 @@ _LISTS = {
 _MEMORY = ("defmempercpu", "defmempernode", "maxmempercpu", "maxmempernode")
 _IMPORTED_LIVE = {
     "partitionname": {*_LISTS, *_MEMORY, "qos", "maxnodes", "minnodes", "rootonly", "gracetime"},
-    "": {*_MEMORY, "accountingstorageenforce", "killwait"},
+    "": {*_MEMORY, "accountingstorageenforce", "killwait", "slurmdtimeout", "jobrequeue", "returntoservice"},
 }
 _RESTRICTIONS = "reqresv|allocnodes|allow.*|deny.*"
 _OF_DAEMONS = re.compile(
     "(slurm|auth|backup|control|cred|debug|jobacctgather|jobcomp|jobcredential|proctrack|log|plugindir|communication"
     "|crypto|accountingstor|defaultstorage|statesave|schedlog|slurmsched).*|.*timeout|grestypes|minjobage|fastschedule"
-    "|firstjobid|maxjobid|treewidth|cachegroups|schedulerport|switchtype|returntoservice|waittime|enforcepartlimits"
+    "|firstjobid|maxjobid|treewidth|cachegroups|schedulerport|switchtype|waittime|enforcepartlimits"
 )
+_HAZARDS = {
+    "prolog|epilog|healthcheckprogram": "set [hooks] in each node's agent.toml",
+    "(task|srun)(prolog|epilog)|(prolog|epilog)slurmctld": "jobs run without this program",
+    "jobsubmitplugins|clifilterplugins": "jobs get none of the limits and partitions that the plugins choose",
+    "overtimelimit": "jobs are stopped at their time limit",
+    "mpidefault": "srun detects the MPI library. If that fails, pass --mpi",
+    "def(mem|cpu)pergpu": "jobs must pass --mem-per-gpu or --cpus-per-gpu",
+    "oversubscribe|shared": "jobs never share cores, and need --exclusive to get whole nodes",
+    "resumeprogram": "nodes that are powered off are not started",
+    "requeueexit.*": "such jobs fail, unless they call `scontrol requeue`",
+    "dependencyparameters": "a job whose dependency fails stays pending without --kill-on-invalid-dep=yes",
+    "killonbadexit": "pass --kill-on-bad-exit to srun",
+    _RESTRICTIONS: "the partition is closed until you set open=true",
+}
+"""The advice for the directives whose absence can kill, repeat or block a job."""
 _ADVICE = {
-    "prolog|epilog|healthcheck.*": "set [hooks] in each node's agent.toml",
+    "healthcheck.*": "set [hooks] in each node's agent.toml",
     "taskplugin.*": "set limits.dedicated_cores in each node's agent.toml",
     "topology.*": "set node.topology_file in each node's agent.toml",
     "mail.*": "set [notify] in each node's agent.toml",
     "privatedata": "users always see only their own jobs",
-    _RESTRICTIONS: "the partition is closed until you set open=true",
-    "preemptmode": "preemption/default applies to all partitions",
 }
 
 
@@ -54,13 +71,15 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         zeros += ["an empty AllowGroups="] * (pairs.get("allowgroups") == "")
         for reason in ["a missing Nodes="] * ("nodes" not in pairs) + zeros:
             settings["partition", name]["open"] = False
-            yield f"partition {name}: {reason} (it admits no job, so it is closed)"
+            yield Hazard(f"partition {name}: {reason} (it admits no job, so it is closed)")
         if (state := pairs.get("state", "").upper()) in ("DRAIN", "INACTIVE"):
-            yield f"partition {name}: State={state} (it is closed, so submitted jobs wait instead of being rejected)"
+            yield Hazard(
+                f"partition {name}: State={state} (it is closed, so submitted jobs wait instead of being rejected)"
+            )
         yield from _unused(f"partition {name}: ", "partitionname", pairs)
     yield from _unused("", "", site.rules)
     yield from site.not_taken_live
-    yield from (close_qos(name, settings["qos", name]) for name in site.reservation_qos)
+    yield from (Hazard(close_qos(name, settings["qos", name])) for name in site.reservation_qos)
     if grace_s := max((parse_number(each, "gracetime", 0) for each in site.partitions), default=0):
         settings.setdefault(("preemption", "default"), {})["grace_s"] = grace_s
         shorter = [each["partitionname"] for each in site.partitions if parse_number(each, "gracetime", 0) < grace_s]
@@ -75,10 +94,25 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     if enforced & {"limits", "safe", "all", "2"}:
         policy |= {"services": "unlimited", "freeze": "operators", "resize": "operators", "bursting": False}
     else:
-        yield "AccountingStorageEnforce without limits (the limits of accounts and QOS always apply)"
+        yield Hazard("AccountingStorageEnforce without limits (the limits of accounts and QOS always apply)")
     yield from (f"AccountingStorageEnforce={each}" for each in sorted(enforced & {"wckeys", "nojobs", "nosteps"}))
-    if features := sorted({each for nodes in site.nodes for each in nodes.features}):
-        yield f"the node features {', '.join(features)} (set node.labels in each node's agent.toml)"
+    yield from _add_node_failure_rules(site, settings)
+
+
+def _add_node_failure_rules(site: SlurmSite, settings: Settings) -> Iterator[Hazard]:
+    timeout_s = parse_number(site.rules, "slurmdtimeout", SLURMD_TIMEOUT_S)
+    if not 0 < timeout_s <= LOST_GRACE_MAX_S:
+        yield Hazard(f"SlurmdTimeout={timeout_s} (jobs wait at most one day for an unreachable node)")
+        timeout_s = LOST_GRACE_MAX_S
+    settings["policy", "default"]["batch_lost_grace_s"] = timeout_s
+    if not parse_number(site.rules, "jobrequeue", 1):
+        for pairs in site.partitions:
+            settings["partition", pairs["partitionname"]]["requeue"] = False
+    mode = parse_number(site.rules, "returntoservice", 0)
+    if mode != 2:
+        advice = "a node that failed or rebooted takes jobs as soon as it returns. Set hooks.health_check to test it"
+        default = "" if "returntoservice" in site.rules else "the default "
+        yield Hazard(f"{default}ReturnToService={mode} ({advice})")
 
 
 def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
@@ -125,8 +159,14 @@ def _unused(where: str, kind: str, pairs: Mapping[str, str]) -> Iterator[str]:
     for key, value in pairs.items():
         is_known = _is_imported(kind, key) or (not kind and _OF_DAEMONS.fullmatch(key))
         if not is_known and has_effect(key, value) and not value.lower().endswith("/none"):
-            advice = next((f" ({text})" for names, text in _ADVICE.items() if re.fullmatch(names, key)), "")
-            yield f"{where}{key}={value}{advice}"
+            if advice := _advice(_HAZARDS, key):
+                yield Hazard(f"{where}{key}={value}{advice}")
+            else:
+                yield f"{where}{key}={value}{_advice(_ADVICE, key)}"
+
+
+def _advice(table: Mapping[str, str], key: str) -> str:
+    return next((f" ({text})" for names, text in table.items() if re.fullmatch(names, key)), "")
 
 
 def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]) -> Iterator[str]:
@@ -139,6 +179,6 @@ def close_references(settings: Settings, existing: Mapping[tuple[str, str], Any]
             settings["account", account]["members_only"] = True
         if (qos := fields.get("qos")) and ("qos", qos) not in settings and ("qos", qos) not in existing:
             fields["open"] = False
-            yield f"partition {name}: the limits of its QOS {qos} (it is closed until you add --qos FILE)"
+            yield Hazard(f"partition {name}: the limits of its QOS {qos} (it is closed until you add --qos FILE)")
         elif qos and settings.get(("qos", qos), existing.get(("qos", qos), {})).get("minutes_max"):
             yield f"partition {name}: the budget of its QOS {qos} (only jobs that have this QOS are charged to it)"

@@ -15,6 +15,8 @@ from node.slurm.syntax import format_extras, format_time
 
 AmountsField = Literal["allocatable", "committed", "used"]
 
+SET_DOWN = "set down: "
+"""The start of the reason of a drain that `scontrol update State=DOWN` requested."""
 COMPACT = {
     "idle": "idle", "mixed": "mix", "allocated": "alloc", "draining": "drng", "drained": "drain", "down": "down",
     "unknown": "unk", "reserved": "resv",
@@ -97,7 +99,12 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     if rules is None:
         return [partition._replace(preempt_mode="OFF", grace_s=0.0) for partition in declared]
     mode = rules.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
-    return [each._replace(preempt_mode=mode, grace_s=rules.get("grace_s", 0.0)) for each in declared]
+    protected = {setting["name"] for setting in settings if not setting.get("preemptible", True)}
+    grace_s = rules.get("grace_s", 0.0)
+    return [
+        partition._replace(preempt_mode="OFF" if partition.name in protected else mode, grace_s=grace_s)
+        for partition in declared
+    ]
 
 
 def _meets_all(node: PartialNodeDocument, constraints: Iterable[str]) -> bool:
@@ -115,7 +122,7 @@ def _meets(labels: Mapping[str, str], text: str) -> bool:
 
 def state_of(node: PartialNodeDocument) -> str:
     """Return Slurm's name for a node's state."""
-    if node["state"] in ("down", "failed", "left"):
+    if node["state"] in ("down", "failed", "left") or node.get("closed_for", "").startswith(SET_DOWN):
         return "down"
     busy = node["committed"]["cpu_milli"]
     if not node["accepting"]:
@@ -271,7 +278,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
 def reason(node: PartialNodeDocument) -> str:
     """Return why a node is closed, degraded or failed. A reason from an operator or the node takes precedence."""
     text: str = node.get("closed_for") or node.get("trouble") or ""
-    return text or ("Not responding" if node.get("state") == "failed" else "")
+    return text.removeprefix(SET_DOWN) or ("Not responding" if node.get("state") == "failed" else "")
 
 
 def _free(node: PartialNodeDocument) -> str:

@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.slurm.conf_keys import is_accounted_for
+from node.slurm.hazard import Hazard
 from node.slurm.limit_words import resource_name
+from node.slurm.preemption_import import import_preemption
 from node.slurm.syntax import parse_time
 from scheduler.model.settings import TIER_MAX, Ranking
 
@@ -74,6 +76,8 @@ class SlurmSite:
     reservation_qos: list[str] = field(default_factory=list)
     """The QOS that only jobs in a reservation may use."""
     partitions: list[dict[str, str]] = field(default_factory=list)
+    members: dict[str, list[str]] = field(default_factory=dict)
+    """The node names of each partition that lists its nodes."""
     rules: dict[str, str] = field(default_factory=dict)
     """The global parameters, by their names in lower case."""
     not_taken_live: list[str] = field(default_factory=list)
@@ -122,7 +126,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
         elif kind == "nodeset":
             sets[pairs[kind]] = pairs
         elif kind == "include":
-            site.skip(f"include={pairs[kind]} (unreadable file)")
+            site.skip(Hazard(f"include={pairs[kind]} (unreadable file)"))
         else:
             rules |= pairs
     if not site.nodes:
@@ -249,7 +253,9 @@ def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
     names = set(down)
     if names:
         site.not_taken.append(f"{len(names)} nodes such as {min(names)} (their state is down, drained or future)")
-        site.not_taken_live.append(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca drain`)")
+        site.not_taken_live.append(
+            Hazard(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca drain`)")
+        )
     groups = (each._replace(names=tuple(name for name in each.names if name not in names)) for each in site.nodes)
     if not (available := [each for each in groups if each.names]):
         raise InvalidValue("slurm.conf", "", "At least one node must not be down, drained or future.")
@@ -277,7 +283,7 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
     where = f"node {pairs['nodename']}"
     if others := [each for each in entries if each and not _GRES_GPU.fullmatch(each)]:
-        site.skip(f"{where}: gres={','.join(others)} (generic resources other than GPUs)")
+        site.skip(Hazard(f"{where}: gres={','.join(others)} (generic resources other than GPUs)"))
     if len(models) > 1:
         site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
     model = models.pop() if len(models) == 1 else ""
@@ -311,6 +317,7 @@ def _partition(
     if nodes and nodes.upper() != "ALL":
         names = dict.fromkeys(name for each in expand_hosts(nodes, "Nodes") for name in sets.get(each, (each,)))
         partition["constraints"] = [f"node in ({', '.join(names) or 'no-nodes'})"]
+        site.members[partition["name"]] = list(names)
         if unknown := [name for name in names if name not in defined]:
             site.not_taken.append(f"partition {partition['name']}: {len(unknown)} undefined nodes such as {unknown[0]}")
     elif "nodes" in pairs and not nodes:
@@ -375,26 +382,22 @@ def _worth_s(rules: Mapping[str, str], name: str) -> float:
     return min(1e9, max_age_s * weight / age) if age else 1e9 * bool(weight)
 
 
-def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
-    """Import preemption with requeueing. Other kinds of preemption are reported as not imported."""
-    kind = rules.get("preempttype", "preempt/none").lower()
-    if kind in ("", "preempt/none"):
-        return
-    mode = rules.get("preemptmode", "OFF")
-    # Fofoca's partition tiers always preempt, which a site that preempts by QOS does not expect.
-    tiers = {each.get("tier", 0) for each in site.settings if each["kind"] == "partition"}
-    is_by_qos = kind == "preempt/qos" and len(tiers) <= 1
-    if not (is_by_qos or kind == "preempt/partition_prio") or "requeue" not in mode.lower():
-        site.skip(f"preempttype={kind}, preemptmode={mode} (preemption)")
-        return
-    exempt_s = parse_time(rules.get("preemptexempttime", "0"), "PreemptExemptTime") or 0.0
-    yield {"kind": "preemption", "name": "default", "mode": "requeue", "run_min_s": exempt_s}
+def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> list[dict[str, Any]]:
+    partitions = [setting for setting in site.settings if setting["kind"] == "partition"]
+    setting, hazards = import_preemption(rules, site.partitions, partitions)
+    for hazard in hazards:
+        site.skip(hazard)
+    if setting is None:
+        return []
+    if setting["mode"] == "freeze":
+        site.not_taken.append("preemptmode=SUSPEND (not simulated)")
+    return [setting]
 
 
 def _licences(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
     for each in filter(None, rules.get("licenses", "").split(",")):
         name, _, count = each.replace("*", ":").partition(":")  # Old versions of Slurm use an asterisk.
         if "@" in name:
-            site.skip(f"licenses={each} (a remote licence; define it without the server's name)")
+            site.skip(Hazard(f"licenses={each} (a remote licence; define it without the server's name)"))
             continue
         yield {"kind": "licence", "name": name, "count": int(count) if count.isdigit() else 1}

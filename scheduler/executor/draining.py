@@ -21,6 +21,7 @@ from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind
 from scheduler.model.messages import BATCH_MAX, Evict
 from scheduler.model.notice import Notice, NoticeKind
+from scheduler.model.reasons import with_reason
 from scheduler.model.report import NO_REASON, REASON_CHARS_MAX
 from scheduler.model.task import Allocation, AllocationId
 
@@ -63,7 +64,7 @@ class DrainState(NodePart):
         self._write(fx)
         kind = NoticeKind.NODE_UNCORDONED if event.accepting else NoticeKind.NODE_CORDONED
         text = "accepting tasks again" if event.accepting else "cordoned: not accepting new tasks"
-        fx.notify(Notice(kind, text, node=self._me, by=event.by))
+        fx.notify(Notice(kind, with_reason(text, event.reason[:REASON_CHARS_MAX]), node=self._me, by=event.by))
 
     def on_drain(self, fx: Effects, event: Drain) -> None:
         """Stop accepting tasks, and evict services now and batch tasks at the deadline."""
@@ -77,7 +78,11 @@ class DrainState(NodePart):
         self._write(fx)
         when = "may finish" if event.deadline_s is None else f"have {event.deadline_s:g} s to finish"
         text = f"drained: services move to other nodes, batch tasks {when}"
-        fx.notify(Notice(NoticeKind.NODE_DRAINED, text, node=self._me, by=event.by))
+        fx.notify(
+            Notice(
+                NoticeKind.NODE_DRAINED, with_reason(text, event.reason[:REASON_CHARS_MAX]), node=self._me, by=event.by
+            )
+        )
 
     def on_timer(self, fx: Effects) -> None:
         """Evict all remaining tasks because the drain deadline has passed."""

@@ -6,7 +6,7 @@ because they lose no work (see `freezing.py`).
 
 Preemption happens only while capacity is held here for the pending job, so that no other job takes it. A task is exempt
 if it has run for less than `run_min_s`, if its home node is unreachable or recently declined, or if it cannot be frozen
-in freeze mode.
+in freeze mode. A partition can exempt all its tasks.
 """
 
 from __future__ import annotations
@@ -214,6 +214,8 @@ class NodePreemption(NodePart):
 
         A task that is already frozen releases nothing more. Stopping a task requires a reachable home node.
         """
+        if not self._job_policy.is_preemptible(local.allocation.spec):
+            return False
         if self._freezes:
             return self._freezer.can_freeze(local)
         return local.frozen_for is None and self._view.alive(local.allocation.home)

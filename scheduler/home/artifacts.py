@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
+from scheduler.home.reruns import successes
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.spec.transfers import Input
 
@@ -21,8 +22,8 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
     if not (job.finished if element is None else job.task(element).state.final):
         raise OperationNotAllowed("it has not finished. Add a dependency on it")
     if element is not None or (job.spec.array is None and job.spec.gang is None):
-        return [(digest, source.directory) for index, digest in _produced(job) if element in (None, index)]
-    return [(digest, f"{source.directory or job.spec.name}/{index}") for index, digest in _produced(job)]
+        return [(digest, source.directory) for index, digest in _produced(jobs, job) if element in (None, index)]
+    return [(digest, f"{source.directory or job.spec.name}/{index}") for index, digest in _produced(jobs, job)]
 
 
 def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:
@@ -36,9 +37,9 @@ def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], .
     return tuple(latest.items())
 
 
-def _produced(job: Job) -> Iterator[tuple[int, str]]:
-    for index in sorted(job.succeeded()):
-        if (result := job.task(index).result) is not None and result.artifacts:
+def _produced(jobs: JobTable, job: Job) -> Iterator[tuple[int, str]]:
+    for index, run in sorted(successes(jobs, job).items()):
+        if (result := run.task(index).result) is not None and result.artifacts:
             yield index, result.artifacts
 
 
@@ -48,4 +49,4 @@ def archives_of_input(jobs: JobTable, identifier: str) -> list[str]:
     job, element = jobs.resolve(int(job_id)) or (None, None)
     if job is None or job.record.owner != owner:
         return []
-    return [f"{owner}/{digest}" for index, digest in _produced(job) if element in (None, index)]
+    return [f"{owner}/{digest}" for index, digest in _produced(jobs, job) if element in (None, index)]

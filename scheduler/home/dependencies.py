@@ -15,8 +15,10 @@ from dataclasses import dataclass
 
 from scheduler.home.jobs import Job
 from scheduler.model.job import State
-from scheduler.model.ranges import Ranges, index_ranges
 from scheduler.model.spec.queueing import After, Dependency
+
+NEVER_SATISFIED = "a dependency can never be satisfied:"
+"""The start of a pending reason. The records of cancelled jobs store it, so it must not change."""
 
 
 class DependencyState(enum.Enum):
@@ -36,10 +38,12 @@ class JobProgress:
     """The time on the local clock since which all of the job's tasks have started."""
     ended: bool = False
     succeeded: bool = False
+    is_rerunning: bool = False
+    """Whether the job did not succeed, but a rerun still can. The latest status decides."""
 
     @property
     def is_final(self) -> bool:
-        """Whether this job status can no longer change, because the job has finished or is unknown."""
+        """Whether the job has finished or is unknown. Only a rerun can then change its status."""
         return self.ended or not self.known
 
     def merge(self, newer: JobProgress) -> None:
@@ -47,6 +51,7 @@ class JobProgress:
         self.begun_s = newer.begun_s if self.begun_s is None else self.begun_s
         self.ended = self.ended or newer.ended
         self.succeeded = self.succeeded or newer.succeeded
+        self.is_rerunning = newer.is_rerunning and not self.succeeded
 
 
 def has_exited(job: Job) -> bool:
@@ -82,7 +87,7 @@ def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -
         case After.OK | After.NOT_OK:
             if not progress.known:
                 return DependencyState.NEVER
-            if not progress.ended:
+            if not progress.ended or (progress.is_rerunning and dependency.kind is After.OK):
                 return DependencyState.WAITS
             return DependencyState.MET if progress.succeeded is (dependency.kind is After.OK) else DependencyState.NEVER
 
@@ -112,6 +117,8 @@ def explain_dependency(dependency: Dependency, progress: JobProgress | None, abs
         return f"{format_dependency(dependency)}: {absence or 'no status received yet from the home node of that job'}"
     if not progress.known:
         return f"{format_dependency(dependency)}: there is no such job any more"
+    if progress.is_rerunning:
+        return f"{format_dependency(dependency)}: that job is being rerun"
     if progress.ended:
         return f"{format_dependency(dependency)}: that job {'succeeded' if progress.succeeded else 'did not succeed'}"
     status = "is running" if progress.begun_s is not None else "has pending tasks"
@@ -119,8 +126,3 @@ def explain_dependency(dependency: Dependency, progress: JobProgress | None, abs
         status = "was running" if progress.begun_s is not None else "had pending tasks"
         return f"{format_dependency(dependency)}: {absence}; at its last report, that job {status}"
     return f"{format_dependency(dependency)}: that job {status}"
-
-
-def succeeded_ranges(job: Job, past: int = -1) -> Ranges:
-    """Return the indices above `past` of the succeeded tasks, as (first, last) ranges."""
-    return tuple(index_ranges(sorted(index for index in job.succeeded() if index > past)))

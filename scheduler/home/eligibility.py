@@ -16,7 +16,14 @@ import msgspec
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
-from scheduler.home.dependencies import DependencyState, combine, evaluate, explain_dependency, format_dependency
+from scheduler.home.dependencies import (
+    NEVER_SATISFIED,
+    DependencyState,
+    combine,
+    evaluate,
+    explain_dependency,
+    format_dependency,
+)
 from scheduler.home.job_table import JobTable
 from scheduler.home.job_watch import JobWatches
 from scheduler.home.jobs import Job
@@ -109,7 +116,7 @@ class Eligibility(Component):
 
     def enter(self, fx: Effects, job: Job) -> None:
         for position, each in enumerate(job.spec.queueing.after):
-            if position not in job.record.met and not job.finished:
+            if _needs_status(job, position) and not job.finished:
                 self.job_watches.watch(fx, each.target, job.id, task_by_task=each.kind is After.CORRESPONDING)
         self.singletons.enter(fx, job)
         self.review(fx, job)
@@ -158,7 +165,7 @@ class Eligibility(Component):
         yield from (reason for reason, _ in self._job_policy.pending_reasons(spec, now))
         states = [evaluate(each, self.job_watches.peek(each.target, owner, now), now) for each in queueing.after]
         if states and (outcome := combine(states, queueing.after_any)) is not DependencyState.MET:
-            prefix = "a dependency can never be satisfied:" if outcome is DependencyState.NEVER else "depends on"
+            prefix = NEVER_SATISFIED if outcome is DependencyState.NEVER else "depends on"
             unmet = (each for each, state in zip(queueing.after, states, strict=True) if state is outcome)
             yield PendingReason("dependency", f"{prefix} {', '.join(map(format_dependency, unmet))}")
 
@@ -270,7 +277,7 @@ class Eligibility(Component):
             if state is outcome
         ]
         if outcome is DependencyState.NEVER:
-            text = f"a dependency can never be satisfied: {' and '.join(texts)}"
+            text = f"{NEVER_SATISFIED} {' and '.join(texts)}"
             if queueing.unmet is Unmet.CANCEL:
                 self._to_cancel[job.id] = text
             yield PendingReason("dependency", text, "never-met")
@@ -303,10 +310,10 @@ class Eligibility(Component):
         `fields` are further changes to the job's record. The other job is no longer watched unless another dependency
         needs it.
         """
-        self._update_record(fx, job, met=(*job.record.met, position), **fields)
+        self._update_record(fx, job, met=tuple(dict.fromkeys((*job.record.met, position))), **fields)
         after = job.spec.queueing.after
         other = after[position].target
-        if all(at in job.record.met for at, each in enumerate(after) if each.target == other):
+        if not any(_needs_status(job, at) for at, each in enumerate(after) if each.target == other):
             self.job_watches.unwatch(other, job.record.owner, job.id)
 
     def _release(self, fx: Effects, job: Job, dependency: Dependency, status: WatchedJobStatus) -> None:
@@ -317,7 +324,8 @@ class Eligibility(Component):
         job.release_tasks(status.ranges)
         if status.known and self.job_watches.is_final(status.job, job.record.owner):
             position = job.spec.queueing.after.index(dependency)
-            self._mark_satisfied(fx, job, position, released=job.released_ranges)
+            if position not in job.record.met or job.record.released != job.released_ranges:
+                self._mark_satisfied(fx, job, position, released=job.released_ranges)
             if job.spec.queueing.unmet is Unmet.CANCEL and job.never_released:
                 self._to_cancel[job.id] = f"{format_dependency(dependency)}: the corresponding task did not succeed"
 
@@ -325,3 +333,10 @@ class Eligibility(Component):
     def _update_record(fx: Effects, job: Job, **fields: object) -> None:
         job.record = msgspec.structs.replace(job.record, **fields)
         put_job(fx, job.record)
+
+
+def _needs_status(job: Job, position: int) -> bool:
+    """Return whether a dependency's job must be watched. A rerun can release the tasks that `aftercorr` has blocked."""
+    if position not in job.record.met:
+        return True
+    return job.spec.queueing.after[position].kind is After.CORRESPONDING and bool(job.never_released)

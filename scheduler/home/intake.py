@@ -198,7 +198,9 @@ class Intake(Component):
         if spec.array is not None:
             spec = msgspec.structs.replace(spec, array=self._with_ids(fx, spec.array, event.unix_s))
         held = OWNER if event.spec.queueing.hold else ""
-        record = JobRecord(job_id, event.owner, spec, event.unix_s, key=event.key, held=held)
+        record = JobRecord(
+            job_id, event.owner, spec, event.unix_s, key=event.key, held=held, rerun_of=event.rerun_of or msgspec.UNSET
+        )
         job = Job(record, fx.now)
         fast = self._fast_path.is_open(fx.now)
         self._register(job, put_job(fx, record))

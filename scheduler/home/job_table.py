@@ -17,8 +17,12 @@ class JobTable(dict[int, Job]):
         self._arrays: defaultdict[int, list[int]] = defaultdict(list)
         """The sorted IDs of the arrays whose elements have IDs, by node number."""
         self.by_owner: dict[str, dict[int, Job]] = {}
+        self._reruns: dict[int, list[int]] = {}
+        """The sorted IDs of the reruns of each first run."""
 
     def add(self, job: Job) -> None:
+        if job.record.rerun_of:
+            insort(self._reruns.setdefault(job.record.first_run, []), job.id)
         if _has_elements(job):
             insort(self._arrays[home_number(job.id)], job.id)
         self[job.id] = self.by_owner.setdefault(job.record.owner, {})[job.id] = job
@@ -31,7 +35,20 @@ class JobTable(dict[int, Job]):
         if _has_elements(job):
             ids = self._arrays[home_number(job_id)]
             del ids[bisect_right(ids, job_id) - 1]
+        if job.record.rerun_of:
+            self._reruns[job.record.first_run].remove(job_id)
+            if not self._reruns[job.record.first_run]:
+                del self._reruns[job.record.first_run]
         return job
+
+    def reruns_of(self, job: Job) -> list[Job]:
+        """Return the later jobs that repeat tasks of an unsuccessful job, oldest first."""
+        return [self[job_id] for job_id in self._reruns.get(job.record.first_run, ()) if job_id > job.id]
+
+    def earlier_runs(self, rerun: Job) -> list[int]:
+        """Return the IDs of the jobs that a rerun repeats. The first one may have left the history."""
+        first = rerun.record.first_run
+        return [job_id for job_id in (first, *self._reruns.get(first, ())) if job_id < rerun.id]
 
     def resolve(self, id_: int, task: int | None = None) -> tuple[Job, int | None] | None:
         """Resolve an ID to (job, None), or to (array, index) for an array element. Return None if the ID is unknown.

@@ -15,12 +15,13 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from scheduler.core.effects import Effects
-from scheduler.home.dependencies import JobProgress, has_exited, progress_of, progress_of_task, succeeded_ranges
+from scheduler.home.dependencies import JobProgress, has_exited
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
+from scheduler.home.reruns import progress_with_reruns, successes
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, WatchedJobStatus, WatchJob
-from scheduler.model.ranges import Ranges
+from scheduler.model.ranges import Ranges, index_ranges
 from scheduler.settings.shared import Component, Shared
 
 STATUS_DELAY_S = 0.02
@@ -51,6 +52,8 @@ class JobWatches(Component):
         self._dependents: dict[WatchKey, dict[int, bool]] = {}
         self._progress: dict[WatchKey, JobProgress] = {}
         self._open: dict[WatchKey, int] = {}
+        self._failed: dict[WatchKey, None] = {}
+        """The watched jobs that did not succeed. They are polled too, because their owners can rerun them."""
         self._may_run = may_run
         """Returns whether an unknown job may be running anyway, because it belongs to a lost ledger."""
         self._timers.handle(job_watches=self.on_watches_timer, watched_job=self.on_watched_job_timer)
@@ -64,7 +67,7 @@ class JobWatches(Component):
     def peek(self, target: Target, owner: str, now: float) -> JobProgress | None:
         """Return the status of a local or already watched job, without starting to watch it."""
         resolved = self._resolve_for_owner(*target, owner)
-        return self.progress(target, owner) if resolved is None else _progress(*resolved, now)
+        return self.progress(target, owner) if resolved is None else progress_with_reruns(self._jobs, *resolved, now)
 
     def is_final(self, job_id: int, owner: str) -> bool:
         """Return whether the status of a watched job is complete and can no longer change."""
@@ -80,7 +83,11 @@ class JobWatches(Component):
         self._open[key] = NOTHING_YET
         if self._view.home_of(target[0]) == self._me:
             resolved = self._resolve_for_owner(*key)
-            self._progress[key] = JobProgress(False) if resolved is None else _progress(*resolved, fx.now)
+            self._progress[key] = (
+                JobProgress(False) if resolved is None else progress_with_reruns(self._jobs, *resolved, fx.now)
+            )
+        elif key in self._failed:  # A rerun may have started since the last poll.
+            self._progress.pop(key, None)
         self._poll(fx, [key])
         self._timers.set_if_unset(("job_watches", None), fx.now + self._config.follow_interval_s)
 
@@ -93,6 +100,7 @@ class JobWatches(Component):
             self._dependents.pop(key, None)
             self._progress.pop(key, None)
             self._open.pop(key, None)
+            self._failed.pop(key, None)
 
     def on_watched_job_status(self, fx: Effects, sender: str | None, status: WatchedJobStatus) -> list[int]:
         """Merge a status from the watched job's home, and return the local jobs that depend on that job.
@@ -107,23 +115,30 @@ class JobWatches(Component):
         if key not in self._dependents:
             return []
         begun_s = fx.now - status.begun_ago_s if status.begun_ago_s >= 0 else None
-        newer = JobProgress(status.known, begun_s, status.ended, status.succeeded)
+        newer = JobProgress(status.known, begun_s, status.ended, status.succeeded, status.is_rerunning)
         self._progress.setdefault(key, JobProgress()).merge(newer)
-        if newer.is_final and self._open.get(key) == status.past:
+        if newer.is_final and not newer.is_rerunning and self._open.get(key) == status.past:
             if status.more:
                 self._open[key] = status.ranges[-1][1]
                 self._poll(fx, [key])
             else:
                 del self._open[key]
+                self._failed.pop(key, None)
+                if newer.known and not newer.succeeded:
+                    self._failed[key] = None
         return list(self._dependents[key])
 
     def on_watches_timer(self, fx: Effects) -> None:
         """Poll a batch of the watched jobs whose status can still change, least recently polled first."""
+        for key in list(islice(self._failed, self._config.window)):
+            self._failed[key] = self._failed.pop(key)
+            if self._live_home(key) is not None:
+                self._open.setdefault(key, NOTHING_YET)
         due = list(islice(self._open, self._config.window))
         for key in due:
             self._open[key] = self._open.pop(key)
         self._poll(fx, due)
-        if self._open:
+        if self._open or self._failed:
             self._timers.set(("job_watches", None), fx.now + self._config.follow_interval_s)
 
     def waiting_for(self, number: int) -> list[int]:
@@ -162,10 +177,12 @@ class JobWatches(Component):
         resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         if resolved is None and self._may_run(watch.job, fx.now):
             return
-        if resolved is not None and not has_exited(job := resolved[0]):
+        status = self.status(watch, fx.now)
+        if resolved is not None and (status.is_rerunning or not has_exited(resolved[0])):
+            job = resolved[0]
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes[home, (watch.job, watch.task)] = watch.task_by_task
-        fx.send(home, self.status(watch, fx.now))
+        fx.send(home, status)
 
     def status(self, watch: WatchJob, now: float) -> WatchedJobStatus:
         """Return a local job's status.
@@ -175,18 +192,33 @@ class JobWatches(Component):
         resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         if resolved is None:
             return WatchedJobStatus(watch.job, False, past=watch.past, owner=watch.owner, task=watch.task)
-        progress = _progress(*resolved, now)
+        progress = progress_with_reruns(self._jobs, *resolved, now)
         ago_s = -1.0 if progress.begun_s is None else max(0.0, now - progress.begun_s)
-        ranges: Ranges = succeeded_ranges(resolved[0], watch.past) if watch.task_by_task else ()
+        ranges: Ranges = ()
+        if watch.task_by_task:
+            indices = sorted(index for index in successes(self._jobs, resolved[0]) if index > watch.past)
+            ranges = tuple(index_ranges(indices))
         page, more = ranges[:BATCH_MAX], len(ranges) > BATCH_MAX
         return WatchedJobStatus(
-            watch.job, True, ago_s, progress.ended, progress.succeeded, page, watch.past, more, watch.owner, watch.task
+            watch.job,
+            True,
+            ago_s,
+            progress.ended,
+            progress.succeeded,
+            page,
+            watch.past,
+            more,
+            watch.owner,
+            watch.task,
+            progress.is_rerunning,
         )
 
     def job_changed(self, fx: Effects, job: Job) -> None:
         """Send a changed job's status to its watchers, immediately if the job has finished and otherwise after a short
         delay.
         """
+        if job.record.rerun_of and has_exited(job):
+            self._on_rerun_exited(fx, job)
         watched = self._watched.get(job.id)
         if watched is None or (watched.sent == self._status_fingerprint(job) and not has_exited(job)):
             return
@@ -197,6 +229,12 @@ class JobWatches(Component):
         else:
             pause_s = STATUS_DELAY_S + STATUS_DELAY_PER_TASK_S * len(job.tasks)
             self._timers.set_if_unset(("watched_job", job.id), fx.now + pause_s)
+
+    def _on_rerun_exited(self, fx: Effects, rerun: Job) -> None:
+        for job_id in self._jobs.earlier_runs(rerun):
+            self.on_watched_job_timer(fx, job_id)
+            if job_id not in self._jobs or has_exited(self._jobs[job_id]):
+                self._watched.pop(job_id, None)
 
     def on_watched_job_timer(self, fx: Effects, job_id: int) -> None:
         job, watched = self._jobs.get(job_id), self._watched.get(job_id)
@@ -213,7 +251,3 @@ class JobWatches(Component):
     @staticmethod
     def _status_fingerprint(job: Job) -> tuple[bool, int, int]:
         return job.begun_s is not None, job.succeeded_count, len(job.tasks) - len(job.live) - len(job.stopping or ())
-
-
-def _progress(job: Job, index: int | None, now: float) -> JobProgress:
-    return progress_of(job) if index is None else progress_of_task(job, index, now)

@@ -15,6 +15,7 @@ from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job, put_task
 from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
+from scheduler.home.batch_grace import BatchGrace
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.leases import LeaseGranter
@@ -65,6 +66,7 @@ class TaskActions(Component):
     ) -> None:
         super().__init__(shared)
         self.shared, self.jobs, self.attempts = shared, jobs, attempts
+        self.batch_grace = BatchGrace(shared)
         self._changed = mark_changed
         self._job_ids = job_ids
         self._leases = leases
@@ -159,6 +161,10 @@ class TaskActions(Component):
             left = membership is Membership.LEFT
             grace_s = self._config.left_grace_s if left else self._config.lost_grace_s
             self._timers.set_if_unset(("node_grace", node), fx.now + grace_s)
+            if self.batch_grace.due_s(node) is None:
+                self.batch_grace.start(fx, node, grace_s)
+        elif self.batch_grace.is_unreachable(node) and self.batch_grace.due_s(node) is None:
+            self.batch_grace.start(fx, node, 0.0)  # A failover agent has taken the node's name.
 
     def advance(
         self,

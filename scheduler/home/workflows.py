@@ -9,19 +9,26 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from graphlib import TopologicalSorter
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
+from scheduler.home.reruns import cancelled_dependents, successes
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.ranges import Ranges, index_ranges, ranges_contain
 from scheduler.model.spec.queueing import After, Dependency
 from scheduler.model.spec.transfers import Input
 
-Step = tuple[JobSpec, tuple[int, ...]]
-"""A job to submit, with the positions of the earlier jobs in the same submission that it needs."""
+
+class Step(NamedTuple):
+    """A job to submit. `SubmitJob` describes the fields."""
+
+    spec: JobSpec
+    needs: tuple[int, ...] = ()
+    rerun_of: int = 0
 
 
 def with_needs(spec: JobSpec, needed: Sequence[tuple[int, JobSpec]]) -> JobSpec:
@@ -36,12 +43,26 @@ def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str
 
     With `failed_only`, tasks that succeeded are not repeated. Otherwise a workflow is repeated as `new_workflow`.
     `tasks` selects the elements to repeat from an array outside a workflow, whether or not they succeeded.
+    Both also repeat the jobs that were cancelled because `job` failed.
     Raises OperationNotAllowed if there is nothing to repeat, or if a job to repeat has not finished.
     """
     if job.spec.kind is not JobKind.BATCH or job.spec.service is not None:
         raise OperationNotAllowed(f"Cannot rerun job {job.id}, because it is not a batch job.")
     if tasks:
-        return [(_selected_tasks(jobs, job, tasks), ())]
+        steps = [Step(_selected_tasks(jobs, job, tasks), (), _rerun_of(job))]
+    else:
+        steps = _plan_steps(jobs, job, failed_only, new_workflow)
+    if (failed_only or tasks) and not job.spec.workflow:
+        for dependent in cancelled_dependents(jobs, job):
+            steps.append(Step(_repetition(jobs, dependent, set(), True), (), _rerun_of(dependent)))
+    return steps
+
+
+def _rerun_of(job: Job) -> int:
+    return 0 if job.state is State.SUCCEEDED else job.record.first_run
+
+
+def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str) -> list[Step]:
     workflow, owner = job.spec.workflow, job.record.owner
     members = [each for each in jobs.values() if each.spec.workflow == workflow] if workflow else [job]
     members = sorted((each for each in members if each.record.owner == owner), key=lambda each: each.id)
@@ -64,10 +85,11 @@ def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str
         stale = {id_ for id_, other in names.items() if other in repeated}
         spec = _repetition(jobs, templates[name], stale, failed_only)
         if failed_only and not repeated:
-            spec = _without_succeeded_tasks(spec, step)
+            spec = _without_succeeded_tasks(jobs, spec, step)
         positions[name] = len(steps)
         spec = replace(spec, workflow=new_workflow) if workflow and not failed_only else spec
-        steps.append((spec, tuple(positions[each] for each in repeated)))
+        rerun_of = _rerun_of(step) if spec.workflow == workflow else 0
+        steps.append(Step(spec, tuple(positions[each] for each in repeated), rerun_of))
     if not steps:
         raise OperationNotAllowed(_nothing_failed(job, current))
     return steps
@@ -90,8 +112,11 @@ def _repetition(jobs: JobTable, step: Job, stale: set[int], failed_only: bool) -
     return replace(spec, attached=False, queueing=queueing, files=replace(spec.files, inputs=inputs))
 
 
-def _without_succeeded_tasks(spec: JobSpec, step: Job) -> JobSpec:
-    if spec.array is None or not (succeeded := set(step.succeeded())):
+def _without_succeeded_tasks(jobs: JobTable, spec: JobSpec, step: Job) -> JobSpec:
+    succeeded = set(successes(jobs, step))
+    if len(succeeded) == len(step.indices):  # A job can be rerun again after its reruns have succeeded.
+        succeeded = set(step.succeeded())
+    if spec.array is None or not succeeded:
         return spec
     return _with_indices(spec, [index for index in step.indices if index not in succeeded])
 

@@ -61,6 +61,8 @@ class SubmitJob(Event, frozen=True, gc=False):
     """In `SubmitJobs`, the positions of the earlier jobs that must succeed first and provide their artifacts."""
     is_replacement: bool = False
     """Whether the job takes the place of another one. Its owner's limits on unfinished jobs then do not apply."""
+    rerun_of: int = 0
+    """The `first_run` of the unsuccessful job that this job repeats, or 0."""
 
 
 class SubmitJobs(Event, frozen=True, gc=False):

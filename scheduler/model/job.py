@@ -319,6 +319,13 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """The terms that updates have replaced, oldest first."""
     canceller: str | msgspec.UnsetType = msgspec.UNSET
     """See `cancelled_by`."""
+    rerun_of: int | msgspec.UnsetType = msgspec.UNSET
+    """See `first_run`."""
+
+    @property
+    def first_run(self) -> int:
+        """The ID of the unsuccessful job that this job and any earlier reruns repeat, or else this job's own ID."""
+        return self.rerun_of or self.id
 
     def before_update(self, spec: JobSpec, attempts: int, unix_s: float) -> JobRecord:
         """Return the record with its current terms preserved, if `spec` changes them and an attempt has used them."""

@@ -36,3 +36,11 @@ def hide_jobs(text: str, is_visible: Callable[[int], bool]) -> str:
         return mark[0] if is_visible(int(mark[2])) else f"{mark[1]} another job"
 
     return _OTHER_JOB.sub(hide, text) if " job " in text else text
+
+
+REASON_SEPARATOR = "; reason: "
+
+
+def with_reason(text: str, reason: str) -> str:
+    """Return the text of an event, followed by the reason that an operator or a hook gave, if any."""
+    return f"{text}{REASON_SEPARATOR}{reason}" if reason else text

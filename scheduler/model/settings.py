@@ -28,6 +28,8 @@ DEFAULT_QOS = "normal"
 ACCOUNT_DEPTH_MAX = 10
 RESOURCES_MAX = 32
 TIER_MAX = 1_000
+PREEMPTIONS_MAX = 1_000_000
+LOST_GRACE_MAX_S = 86_400
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
 _RESOURCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,126}")
 _RESERVED = re.compile(r"(user-)?(jobs|submitted)|tasks|time|job-.*|.*-minutes")
@@ -76,6 +78,10 @@ class Partition(Setting, frozen=True, tag="partition"):
     memory_per_cpu_bytes_max: int = 0
     """A job with more memory per core gets more cores."""
     memory_per_node_bytes_max: int = 0
+    preemptible: bool = True
+    """Whether jobs of a higher tier may preempt the jobs of this partition."""
+    requeue: bool = True
+    """Whether `sbatch` defaults to `--requeue`, or else to `--no-requeue`."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -281,6 +287,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """The total size of the images that one user may import or build."""
     isolate_projects: bool = False
     """Whether a project that does not choose is separated from its owner's other tasks."""
+    batch_lost_grace_s: float = 0.0
+    """How long batch tasks wait for an unreachable host, if that is longer than `scheduler.lost_grace_s`."""
 
 
 AnySetting = (
@@ -302,6 +310,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
     User: ("run_minutes_max",),
     Preemption: ("grace_s",),
+    Policy: ("batch_lost_grace_s",),
 }
 """The fields that need the current cluster version."""
 _LATER_FIELDS = (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization")
@@ -336,7 +345,8 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "memory_per_cpu_bytes": LIMIT, "memory_per_node_bytes": LIMIT, "memory_per_cpu_bytes_max": LIMIT,
     "memory_per_node_bytes_max": LIMIT, "stop_grace_max_s": SECONDS, "service_stop_grace_max_s": SECONDS,
     "run_min_s": SECONDS, "patience_s": SECONDS, "grace_s": (0, 3600, "Use 0 to 3600 seconds."),
-    "times_max": (0, 1_000_000, "Use a number from 0 to 1000000."),
+    "times_max": (0, PREEMPTIONS_MAX, f"Use a number from 0 to {PREEMPTIONS_MAX}."),
+    "batch_lost_grace_s": (0, LOST_GRACE_MAX_S, "Use a duration of up to one day."),
 }  # fmt: skip
 """The (minimum, maximum, error hint) of each numeric field, for every kind of setting that has the field."""
 
@@ -453,7 +463,11 @@ def later_fields(value: Setting) -> dict[str, bool]:
     return {field: getattr(value, field) != getattr(default, field) for field in fields}
 
 
-FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {}
+FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
+    (Partition, "preemptible"): 6,
+    (Partition, "requeue"): 6,
+    (Policy, "batch_lost_grace_s"): 6,
+}
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 
 

@@ -357,6 +357,10 @@ class JobPolicy:
         partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
         return (partition.tier if partition is not None else 0) + qos_tier(self.settings, spec.queueing.qos)
 
+    def is_preemptible(self, spec: JobSpec) -> bool:
+        """Return whether the job's partition lets jobs of a higher tier preempt it."""
+        return (self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION).preemptible
+
     def priority(self, spec: JobSpec) -> int:
         """Return the priority by which the job is ranked, which includes the current priority of its QOS."""
         qos = qos_setting(self.settings, spec.queueing.qos)

@@ -227,7 +227,8 @@ class AgentsQueue(JobResolver):
 
     def _start(self, now_s: float, job: int, number: int, nodes: tuple[str, ...]) -> None:
         resolved, _ = self._jobs[job]
-        self._running[job] = RunningJob(number, now_s, nodes, resolved.spec.request, resolved.tier)
+        is_preemptible = self.policy.is_preemptible(resolved.spec)
+        self._running[job] = RunningJob(number, now_s, nodes, resolved.spec.request, resolved.tier, is_preemptible)
         self._draw(resolved.held, 1)
         self._preemption.started(now_s)
         if self._rules.on_start is not None:

@@ -33,6 +33,7 @@ class RunningJob(NamedTuple):
     nodes: tuple[str, ...]
     share: Resources
     tier: int
+    is_preemptible: bool
 
 
 class _Victim(NamedTuple):
@@ -131,7 +132,7 @@ class InstantPreemption(PreemptionPlanner):
             return
         for job, each in self._running.items():
             old_enough = each.since_s + rule.run_min_s <= now_s
-            if each.tier < tier and old_enough and self._preempted.get(job, 0) < rule.times_max:
+            if each.is_preemptible and each.tier < tier and old_enough and self._preempted.get(job, 0) < rule.times_max:
                 yield _Victim(each.tier, -each.since_s, job), each.nodes
 
     def _tiers(self, node: Node) -> Iterator[PreemptibleCapacity]:

@@ -6,6 +6,7 @@ the gain would be small.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -49,9 +50,8 @@ def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
     lines = []
     memory, cores = request.get("memory_bytes", 0), request.get("cpu_milli", 0) / 1000
     if usage.peak_bytes and memory > 2 * usage.peak_bytes and memory - usage.peak_bytes > MEMORY_SAVING_MIN:
-        requested, used, enough = map(
-            format_size, (memory, usage.peak_bytes, max(64 << 20, int(usage.peak_bytes * HEADROOM)))
-        )
+        requested, used = map(format_size, (memory, usage.peak_bytes))
+        enough = _as_request(max(64 << 20, usage.peak_bytes * HEADROOM))
         lines.append(f"requested {requested} of memory but used {used}: {enough} would be enough")
     busy = usage.cpu_s / usage.run_s if usage.run_s else 0.0
     if cores >= 2 and usage.longest_s >= 10 and busy < cores / 2:
@@ -63,3 +63,11 @@ def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
         requested, ran = map(format_duration, (limit_s, usage.longest_s))
         lines.append(f"requested a time limit of {requested} but ran for {ran}: jobs with shorter limits start sooner")
     return lines
+
+
+def _as_request(size_bytes: float) -> str:
+    """Round a size up to a whole number of a unit, because `sbatch --mem` accepts no fractions."""
+    mebibytes = math.ceil(size_bytes / (1 << 20))
+    if mebibytes % 1024 and mebibytes < 10 * 1024:
+        return f"{mebibytes}M"
+    return f"{math.ceil(mebibytes / 1024)}G"

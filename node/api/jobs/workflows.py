@@ -20,6 +20,7 @@ from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.schema.job_schema import JOBS_PER_REQUEST_MAX, JobBody, job_spec
 from node.base.errors import Conflict, InvalidValue
 from node.base.notation.task_ranges import parse_ranges
+from scheduler.home.reruns import continuation
 from scheduler.home.workflows import Step, plan_rerun
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobKind, JobSpec
@@ -53,10 +54,14 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The IDs of accepted jobs by name, in dependency order."""
+    """The IDs of accepted jobs by name, in dependency order.
+
+    `dependents` has the new IDs of the jobs outside a workflow that the repeated job's failure had cancelled.
+    """
 
     jobs: dict[str, int]
     home: str
+    dependents: list[int] = []
     warnings: list[str] = []
     warning_codes: list[str] = []
 
@@ -118,8 +123,12 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     machine, tasks = services.jobs.machine, parse_ranges(body.tasks, "tasks") if body.tasks else ()
 
     ids, warnings = await services.jobs.submitted_with(owner, body.key), list[str]()
+    home = machine.parts.home
+    if not ids and body.failed and not tasks:
+        earlier = continuation(home.jobs, home.job(context.job.id))
+        ids = [] if earlier is None else [earlier.id]
     if not ids:
-        home, workflow = machine.parts.home, secrets.token_hex(8)
+        workflow = secrets.token_hex(8)
 
         def plan() -> list[Step]:
             job = home.job(context.job.id)
@@ -128,12 +137,13 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         async def commit(specs: list[JobSpec]) -> list[int]:
             if not services.jobs.has_rerun(owner, body.key) and plan() != steps:
                 raise Conflict(f"Cannot rerun job {context.job.id}: its workflow has just changed. Try again.")
-            admitted = [(spec, needs) for spec, (_, needs) in zip(specs, steps, strict=True)]
+            admitted = [step._replace(spec=spec) for spec, step in zip(specs, steps, strict=True)]
             return await services.jobs.resubmit(owner, admitted, body.key)
 
         steps = plan()
-        requested = [as_submitted(machine.parts.settings.settings, spec) for spec, _ in steps]
+        requested = [as_submitted(machine.parts.settings.settings, step.spec) for step in steps]
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
-    jobs = {machine.spec(each).name: each for each in ids}
-    return NamedJobsDocument(jobs=jobs, home=services.node, **warning_fields(warnings))
+    count = len(ids) if machine.spec(ids[0]).workflow else 1
+    jobs = {machine.spec(job_id).name: job_id for job_id in ids[:count]}
+    return NamedJobsDocument(jobs=jobs, home=services.node, dependents=ids[count:], **warning_fields(warnings))

@@ -16,6 +16,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from node.base.host.durable_file import read_text_or_empty
 from node.base.host.errors import HostError
 from scheduler.model.spec.user import GROUPS_MAX, HostUser
@@ -96,6 +98,11 @@ def account_of(uid: int) -> HostUser | None:
         return _account(pwd.getpwuid(uid))
     except KeyError:
         return None
+
+
+def with_primary_group(account: HostUser, gid: int) -> HostUser:
+    """Return the account with the primary group that `sg` or `newgrp` selected, if it is a member of that group."""
+    return replace(account, gid=gid) if gid in account.groups else account
 
 
 def _account(entry: pwd.struct_passwd) -> HostUser:

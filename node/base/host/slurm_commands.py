@@ -2,5 +2,5 @@
 
 SLURM_COMMANDS = (
     "sbatch", "srun", "salloc", "squeue", "scancel", "sacct", "sinfo", "scontrol", "sstat", "sprio", "sshare",
-    "sacctmgr", "seff", "sbcast", "sreport", "scrontab",
+    "sacctmgr", "seff", "sbcast", "sreport", "scrontab", "sdiag",
 )  # fmt: skip

@@ -58,6 +58,8 @@ def rerun(job: int, failed: bool, as_json: bool) -> None:
     """
     accepted = connect.agents().rerun_job(job, {"failed": failed, "key": os.urandom(16).hex()}).json()
     output.print_warnings(accepted)
+    for dependent in accepted.get("dependents", ()):
+        click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
     ids = accepted["jobs"]
     output.print_json(ids) if as_json else print(*ids.values(), sep="\n")
 

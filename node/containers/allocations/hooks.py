@@ -43,6 +43,7 @@ class NodeHooks:
         self._settings = settings
         self._node = node
         self._drain = drain
+        self._is_checked = not settings.health_check
         self._variables = {
             "PATH": DEFAULT_PATH,
             "FOFOCA_NODE": node,
@@ -68,10 +69,15 @@ class NodeHooks:
             variables["FOFOCA_EXIT_CODE"] = str(result.exit_code)
         await self._run("epilog", self._settings.epilog, variables)
 
+    def startup_fault(self) -> str:
+        """Return the reason why the node must not accept work yet, or ""."""
+        return "" if self._is_checked else "its first health check has not finished"
+
     async def check_health_forever(self) -> None:
         """Run the health check periodically until cancelled. Return at once if there is none."""
         while self._settings.health_check:
             await self._run("health check", self._settings.health_check, {})
+            self._is_checked = True  # A failure has drained the node.
             await trio.sleep(self._settings.health_check_interval_s)
 
     def _task_variables(self, allocation: Allocation, gpus: str) -> dict[str, str]:

@@ -71,6 +71,7 @@ class WorkDirectories:
         inputs: Archives = []
         for each in requested.inputs:
             inputs += await self._artifacts_of(owner, each)
+        inputs = list(dict.fromkeys(inputs))  # An array and its rerun both provide the repeated tasks.
         inputs += [(allocation.checkpoint, "")] if allocation.checkpoint else []
         await self.remove(name)  # left by an agent that exited during this setup
         if requested.contents:

@@ -7,24 +7,23 @@ from collections.abc import Iterator
 from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.job_columns import format_timestamp
+from node.slurm.node_outages import outages
 
 EVENTS_MAX = 1000
-_BEGINS = {"down": "DOWN", "lost": "DOWN", "left": "DOWN", "unfit": "FAIL", "cordoned": "DRAIN"}
-_ENDS = {"back": "DOWN", "joined": "DOWN", "fit": "FAIL", "uncordoned": "DRAIN"}
 
 
 def event_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
-    """Return one row for each period in which a node was unavailable."""
-    rows: list[dict[str, str]] = []
-    ongoing: dict[tuple[str, str], dict[str, str]] = {}
-    for event in agent.list_events(kind="node", limit=EVENTS_MAX):
-        node, when, kind = event.get("node", ""), format_timestamp(event["unix_s"]), event["kind"].partition(".")[2]
-        if (state := _BEGINS.get(kind)) and (node, state) not in ongoing:
-            row = {"cluster": cluster_name(), "nodename": node, "timestart": when, "timeend": "Unknown", "state": state}
-            rows.append(ongoing.setdefault((node, state), row | {"reason": event["text"], "user": event.get("by", "")}))
-        elif ended := ongoing.pop((node, _ENDS.get(kind, "")), None):
-            ended["timeend"] = when
-    return iter(rows)
+    """Yield one row for each period in which a node was unavailable."""
+    for outage in outages(agent.list_events(kind="node", limit=EVENTS_MAX)):
+        yield {
+            "cluster": cluster_name(),
+            "nodename": outage.node,
+            "timestart": format_timestamp(outage.start_unix_s),
+            "timeend": format_timestamp(outage.end_unix_s, "Unknown"),
+            "state": outage.state,
+            "reason": outage.reason,
+            "user": outage.user,
+        }
 
 
 def transaction_rows(agent: AgentClient) -> Iterator[dict[str, str]]:

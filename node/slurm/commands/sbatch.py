@@ -20,6 +20,7 @@ from node.slurm.commands.submission import (
     submit,
     submit_line,
     supported_by_nodes,
+    with_default_requeue,
 )
 from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
 from node.slurm.host_files import expand_host_files
@@ -67,6 +68,7 @@ def main(arguments: Sequence[str]) -> int:
     has_own_ports = "exclusive" in options or options.get("network") in ("bridge", "none")
     if not has_own_ports and (warning := port_warning(text)):
         print(f"sbatch: {warning}", file=sys.stderr)
+    options = with_default_requeue(AgentClient().request, options)
     if others:
         from node.slurm.components import ignored_in_later_components
 

@@ -19,6 +19,7 @@ from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
 from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import lines
+from node.slurm.nodes import SET_DOWN
 from node.slurm.option_parser import OptionError, table_of
 from node.slurm.syntax import parse_time
 from scheduler.model import released_reasons
@@ -141,9 +142,11 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
         selected = [line for each in jobs for line in lines(each) if matches_selector(line, job, ranges)]
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
-        created = agent.rerun_job(job, {"tasks": format_ranges(ranges)})["jobs"]
-        ids = ", ".join(map(str, created.values()))
+        created = agent.rerun_job(job, {"tasks": format_ranges(ranges)})
+        ids = ", ".join(map(str, created["jobs"].values()))
         print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
+        for dependent in created.get("dependents", ()):
+            print(f"scontrol: A cancelled dependent job was submitted again as job {dependent}", file=sys.stderr)
 
 
 def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:
@@ -257,7 +260,7 @@ def _update_node(names: str, given: dict[str, str]) -> int:
     state, reason = given.get("State", "").lower(), given.get("Reason", "")
     actions: dict[str, NodeAction] = {
         "drain": "drain",
-        "down": "cordon",
+        "down": "drain",
         "fail": "drain",
         "resume": "uncordon",
         "undrain": "uncordon",
@@ -266,7 +269,10 @@ def _update_node(names: str, given: dict[str, str]) -> int:
     if state not in actions:
         raise OptionError(f"error: Invalid input: State={given.get('State', '')}; use DRAIN, DOWN or RESUME")
     for name in expand_hosts(names):
-        AgentClient().control_node(name, actions[state], reason=reason or None)
+        if state == "down":
+            AgentClient().control_node(name, "drain", reason=SET_DOWN + (reason or "none"), deadline_s=0)
+        else:
+            AgentClient().control_node(name, actions[state], reason=reason or None)
     return 0
 
 

@@ -63,7 +63,12 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
 def _config(_: str) -> str:
     values = {**CONFIG, "ClusterName": cluster_name(), "SlurmctldHost[0]": socket.gethostname()}
     settings = AgentClient().list_settings()
-    mode = partitions([], settings)[0].preempt_mode
+    mode = partitions([], [setting for setting in settings if setting["kind"] == "preemption"])[0].preempt_mode
+    for setting in settings:
+        if setting["kind"] == "policy" and (timeout_s := setting.get("batch_lost_grace_s")):
+            values["SlurmdTimeout"] = f"{timeout_s:g} sec"
+        elif setting["kind"] == "partition" and setting["default"] and not setting.get("requeue", True):
+            values["JobRequeue"] = "0"
     grace_s = next((each.get("stop_grace_max_s") for each in settings if each["kind"] == "policy"), None)
     values |= {} if grace_s is None else {"KillWait": f"{min(grace_s, KILL_WAIT_S):g} sec"}
     values |= {"PreemptMode": mode, "PreemptType": "preempt/none" if mode == "OFF" else "preempt/partition_prio"}

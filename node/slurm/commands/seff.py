@@ -83,8 +83,9 @@ def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
     """
     cores = max(1, line.cpus // line.node_count)
     requested_bytes = line.asked.get("memory_bytes", 0)
+    tasks = line.tasks if line.node_count > 1 else use.tasks * line.tasks  # A multi-node job has a result per node.
     return [
-        *([f"Tasks: {use.tasks}"] if use.tasks > 1 else []),
+        *([f"Tasks: {tasks}"] if tasks > 1 else []),
         *(["Cores: 1"] if line.cpus == 1 else [f"Nodes: {line.node_count}", f"Cores per node: {cores}"]),
         f"CPU Utilized: {format_elapsed(use.cpu_s)}",
         f"CPU Efficiency: {_percent(use.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",

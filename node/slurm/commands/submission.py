@@ -65,6 +65,25 @@ def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) ->
     return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
 
 
+def _partition_of(send_request: SendRequest, options: Mapping[str, str]) -> PartitionDocument | None:
+    settings = _FunctionApi(send_request).list_settings_of_kind("partition")
+    name = options.get("partition", "").partition(",")[0]
+    name = "" if name == DEFAULT_PARTITION else name  # It stands for no choice.
+    for partition in cast("list[PartitionDocument]", settings):
+        if partition["name"] == name or (not name and partition.get("default")):
+            return partition
+    return None
+
+
+def with_default_requeue(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
+    """Return the options with --no-requeue, if that is the default of the job's partition."""
+    check_in_order(options)
+    partition = None if "requeue" in options else _partition_of(send_request, options)
+    if partition is None or partition.get("requeue", True):
+        return dict(options)
+    return {**options, "requeue": "no"}
+
+
 def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
     """Return the options with the default memory of the job's partition, if they request none.
 
@@ -74,11 +93,7 @@ def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -
     wants_all = "mem" in options and not parse_memory(options["mem"])
     if not (wants_all or options.keys().isdisjoint(("mem", "mem-per-cpu", "mem-per-gpu"))):
         return dict(options)
-    settings = _FunctionApi(send_request).list_settings_of_kind("partition")
-    partitions = cast("list[PartitionDocument]", settings)
-    name = options.get("partition", "").partition(",")[0]
-    name = "" if name == DEFAULT_PARTITION else name  # It stands for no choice.
-    for partition in (each for each in partitions if (each["name"] == name if name else each.get("default"))):
+    if partition := _partition_of(send_request, options):
         per_cpu = partition.get("memory_per_cpu_bytes_max") if wants_all else partition.get("memory_per_cpu_bytes")
         per_node = partition.get("memory_per_node_bytes_max") if wants_all else partition.get("memory_per_node_bytes")
         for option, size in (("mem-per-cpu", per_cpu), ("mem", per_node)):

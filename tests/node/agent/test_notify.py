@@ -190,7 +190,7 @@ async def test_webhook_is_called_once_on_completion_with_resource_advice(server:
     assert document["job"]["state"] == "succeeded"
     first, _, *rest = document["text"].splitlines()
     assert first == "Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0"
-    assert "requested 16G of memory but used 2G: 2.5G would be enough" in rest
+    assert "requested 16G of memory but used 2G: 2560M would be enough" in rest
 
 
 async def test_busy_webhook_is_retried_a_limited_number_of_times(

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import InvalidValue
-from node.cli.slurm_import import site_settings
+from node.cli.slurm_import import format_differences, site_settings
 from node.slurm import settings_writer
 from node.slurm.account_dump import format_dump, omitted_from_dump, read_dump
 from node.slurm.associations import AccountTree
@@ -126,7 +126,16 @@ def test_every_directive_is_imported_or_listed(tmp_path: Path):
     assert settings["partition", "p"]["memory_per_cpu_bytes"] == 7150 << 20
     policy = settings["policy", "default"]
     assert (policy["require_association"], policy["stop_grace_max_s"], policy["bursting"]) == (True, 60, False)
-    assert [each.split()[0] for each in skipped] == ["partition", "prolog=/x", "novel=1", "the", "the"]
+    assert [each.split()[0] for each in skipped] == [
+        "partition",
+        "prolog=/x",
+        "novel=1",
+        "the",
+        "scheduling",
+        "the",
+        "the",
+        "the",
+    ]
 
 
 def test_repeated_import_keeps_the_rules_that_an_operator_added(tmp_path: Path):
@@ -204,3 +213,47 @@ def test_rule_for_root_covers_all_accounts(rule, tmp_path: Path):
     (path := tmp_path / "slurm.conf").write_text(f"NodeName=n1\nPartitionName=p Nodes=n1 {rule}")
     settings, _ = site_settings(str(path), None, None, tree_of({("account", "lab"): {"shares": 3}}))
     assert settings["account", "lab"] == {"shares": 3, "parent": "root"}
+
+
+@pytest.mark.parametrize(("line", "grace_s"), [("", 300), ("SlurmdTimeout=120", 120), ("SlurmdTimeout=0", 86_400)])
+def test_slurmd_timeout_and_its_default_are_imported(tmp_path: Path, line, grace_s):
+    assert imported(tmp_path, line)[0]["policy", "default"]["batch_lost_grace_s"] == grace_s
+
+
+@pytest.mark.parametrize(
+    ("default", "own", "mode", "preemptible", "requeue"),
+    [
+        ("REQUEUE", "off", "requeue", [False, True], True),
+        ("OFF", "REQUEUE", "requeue", [True, False], True),
+        ("REQUEUE", "CANCEL", "requeue", [True, True], False),
+        ("SUSPEND,GANG", "OFF", "freeze", [False, True], True),
+        ("REQUEUE", "SUSPEND", "requeue", [False, True], True),
+        ("REQUEUE", "OF", "requeue", [False, True], True),
+    ],
+)
+def test_each_partition_keeps_its_preempt_mode(tmp_path: Path, default, own, mode, preemptible, requeue):
+    rules = "PreemptType=preempt/partition_prio", f"PreemptMode={default}"
+    partitions = f"PartitionName=a Nodes=n1 PreemptMode={own}", "PartitionName=b Nodes=n1 PriorityTier=2"
+    settings, _ = imported(tmp_path, *rules, *partitions)
+    assert settings["preemption", "default"] == {"mode": mode, "run_min_s": 0, "times_max": 1_000_000}
+    assert [settings["partition", name].get("preemptible", True) for name in "ab"] == preemptible
+    assert settings["partition", "a"].get("requeue", True) == requeue
+    assert list(settings_writer.changes(settings, {}))
+
+
+def test_plan_begins_with_the_differences_that_endanger_jobs(tmp_path: Path):
+    node = "NodeName=g1 CPUs=2 RealMemory=8000 Gres=gpu:2"
+    settings, skipped = imported(tmp_path, "Novel=1", "OverTimeLimit=5", node, "PartitionName=p Nodes=g1")
+    hazards, others = "\n".join(format_differences(skipped)).split("Other differences")
+    for expected in ("overtimelimit", "3600 MiB per core", "Gres of g1", "none has joined", "ReturnToService=0"):
+        assert expected in hazards
+    assert "novel" in others
+    assert settings["partition", "p"]["memory_per_cpu_bytes"] == 3600 << 20
+
+
+def test_default_memory_fits_the_nodes_that_have_joined(tmp_path: Path):
+    (path := tmp_path / "slurm.conf").write_text("NodeName=n1 CPUs=2 RealMemory=8000\nPartitionName=p Nodes=n1")
+    node = {"name": "n1", "labels": {}, "allocatable": {"cpu_milli": 2000, "memory_bytes": 2 << 30}}
+    settings, skipped = site_settings(str(path), None, None, NOTHING, [node])
+    assert settings["partition", "p"]["memory_per_cpu_bytes"] == 1 << 30
+    assert "joined" not in "".join(skipped)

@@ -43,7 +43,7 @@ class Exchange:
         if not creates_jobs or self.status != 201:
             return []
         if "jobs" in self.document:
-            return list(self.document["jobs"].values())
+            return [*self.document["jobs"].values(), *self.document.get("dependents", ())]
         return self.document.get("ids") or [self.document["id"]]
 
     def __str__(self) -> str:

@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from node.base.config.host import HOME_DIRECTORIES, LOGIN, SANDBOX, HostSection
-from node.base.host.accounts import Accounts
+from node.base.host.accounts import Accounts, with_primary_group
 from node.base.host.devices.cdi import Device
 from node.base.host.devices.login_devices import EVERY_DEVICE, rules_without
 from node.base.host.devices.shared_devices import shared_devices
@@ -112,7 +112,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         has_plain_network = job.networking == Networking() and job.network != SHARED
         if job.security.sandbox or not (is_own_account and has_plain_network and login_profile.is_eligible(spec)):
             return spec
-        account = await self._local_account(user)
+        account = with_primary_group(await self._local_account(user), user.gid)
         rules = await trio.to_thread.run_sync(rules_without, assignable) if assignable else EVERY_DEVICE
         self.allow_devices(rules)
         return replace(

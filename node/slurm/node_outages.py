@@ -1,0 +1,70 @@
+"""Derive the periods in which nodes were unavailable from the cluster's event log."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from fofoca.documents import EventDocument
+from node.slurm.nodes import SET_DOWN
+from scheduler.model.reasons import REASON_SEPARATOR
+
+DETECTION_S = 60.0
+"""The two sides of a network partition report each other's failure within this time."""
+_BEGINS = {
+    "node.down": "DOWN*",
+    "node.lost": "DOWN*",
+    "node.left": "DOWN*",
+    "node.unfit": "FAIL",
+    "node.cordoned": "DRAIN",
+    "node.drained": "DRAIN",
+}
+_ENDS = {
+    # An agent that restarts does not report the end of its predecessor's fault.
+    "node.back": ("DOWN*", "FAIL"),
+    "node.joined": ("DOWN*",),
+    "node.fit": ("FAIL",),
+    "node.uncordoned": ("DRAIN", "DOWN"),
+}
+
+
+@dataclass(slots=True)
+class Outage:
+    """A period in which a node was in one of Slurm's unavailable states. `end_unix_s` is 0 while it lasts."""
+
+    node: str
+    state: str
+    reason: str
+    user: str
+    start_unix_s: float
+    end_unix_s: float = 0.0
+
+
+def outages(events: Sequence[EventDocument]) -> list[Outage]:
+    """Return the outages in a list of node events, oldest first."""
+    found: list[Outage] = []
+    ongoing: dict[tuple[str, str], Outage] = {}
+    failures = [event for event in events if event["kind"] == "node.lost"]
+    for event in events:
+        node = event.get("node", "")
+        for state in _ENDS.get(event["kind"], ()):
+            if (node, state) in ongoing:
+                ongoing.pop((node, state)).end_unix_s = event["unix_s"]
+        if event["kind"] not in _BEGINS or (event["kind"] == "node.lost" and _is_from_isolated_node(event, failures)):
+            continue
+        reason = event["text"].partition(REASON_SEPARATOR)[2] or event["text"]
+        state = "DOWN" if reason.startswith(SET_DOWN) else _BEGINS[event["kind"]]
+        if (node, state) not in ongoing:
+            found.append(Outage(node, state, reason.removeprefix(SET_DOWN), event.get("by", ""), event["unix_s"]))
+            ongoing[node, state] = found[-1]
+    return found
+
+
+def _is_from_isolated_node(event: EventDocument, failures: Sequence[EventDocument]) -> bool:
+    """Return whether a failure was reported from the smaller side of a partition, which loses more nodes."""
+    lost_by: dict[str, set[str]] = {}
+    for other in failures:
+        if abs(other["unix_s"] - event["unix_s"]) <= DETECTION_S:
+            lost_by.setdefault(other["source"], set()).add(other.get("node", ""))
+    own = lost_by[event["source"]]
+    return any(event["source"] in lost_by.get(node, ()) and len(lost_by[node]) < len(own) for node in own)

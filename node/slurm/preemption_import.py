@@ -1,0 +1,70 @@
+"""Convert Slurm's PreemptType and PreemptMode to the preemption setting and the fields of partitions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from node.slurm.hazard import Hazard
+from node.slurm.syntax import parse_time
+from scheduler.model.settings import PREEMPTIONS_MAX
+
+_MODES = ("off", "cancel", "requeue", "suspend")
+_FLAGS = ("", "gang", "within", "priority")
+
+
+def import_preemption(
+    rules: Mapping[str, str], lines: Sequence[Mapping[str, str]], partitions: Sequence[dict[str, Any]]
+) -> tuple[dict[str, Any] | None, list[Hazard]]:
+    """Return the preemption setting or None, and the differences from Slurm. Raises InvalidValue.
+
+    `lines` has the parameters of each of the `partitions`, whose fields this function completes.
+    """
+    kind = rules.get("preempttype", "").lower()
+    if kind in ("", "preempt/none"):
+        return None, []
+    default = rules.get("preemptmode", "OFF")
+    tiers = {partition.get("tier", 0) for partition in partitions}
+    modes = [_mode(default)] * len(partitions)
+    used = set[str]()
+    if kind == "preempt/partition_prio":
+        modes = [_mode(pairs.get("preemptmode", default)) for pairs in lines]
+        used = set(modes) or {_mode(default)}
+    elif kind == "preempt/qos" and len(tiers) <= 1:
+        # Fofoca's partition tiers always preempt, which a site that preempts by QOS does not expect.
+        used = {_mode(default)}
+    used -= {"off", ""}
+    if not used:
+        return None, [Hazard(f"preempttype={kind}, preemptmode={default} (preemption)")]
+
+    freezes = used == {"suspend"}
+    hazards = []
+    for partition, mode in zip(partitions, modes, strict=True):
+        where = f"partition {partition['name']}: PreemptMode={mode.upper()}"
+        if mode == "off":
+            partition["preemptible"] = False
+        elif not mode:
+            partition["preemptible"] = False
+            hazards.append(Hazard(f"partition {partition['name']}: an unknown PreemptMode (higher tiers wait)"))
+        elif mode == "suspend" and not freezes:
+            partition["preemptible"] = False
+            hazards.append(Hazard(f"{where} (a cluster cannot both freeze and stop jobs, so higher tiers wait)"))
+        elif mode == "cancel":
+            partition["requeue"] = False
+            effect = "sbatch defaults to --no-requeue instead, and other jobs run again after a preemption"
+            hazards.append(Hazard(f"{where} ({effect})"))
+    setting = {
+        "kind": "preemption",
+        "name": "default",
+        "mode": "freeze" if freezes else "requeue",
+        "run_min_s": parse_time(rules.get("preemptexempttime", "0"), "PreemptExemptTime") or 0.0,
+        "times_max": PREEMPTIONS_MAX,  # Slurm preempts a job any number of times.
+    }
+    return setting, hazards
+
+
+def _mode(text: str) -> str:
+    """Return the mechanism in a PreemptMode, or "" if it is unknown."""
+    words = [word.strip() for word in text.lower().split(",")]
+    mode = ",".join(word for word in words if word not in _FLAGS) or "off"
+    return mode if mode in _MODES else ""

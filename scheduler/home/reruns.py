@@ -1,0 +1,72 @@
+"""Combine a job's results with those of its reruns, for the jobs that depend on it.
+
+A rerun is a new job, because results are final. A dependency or an input keeps the earlier job's ID, and a task that
+did not succeed there counts with the first rerun in which it did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from scheduler.home.dependencies import NEVER_SATISFIED, JobProgress, has_exited, progress_of, progress_of_task
+from scheduler.home.job_table import JobTable
+from scheduler.home.jobs import Job
+from scheduler.model.job import JobKind, State
+from scheduler.model.job_id import home_number
+from scheduler.model.spec.queueing import After
+
+
+def successes(jobs: JobTable, job: Job) -> dict[int, Job]:
+    """Map each index that succeeded to the job or rerun that has its result. A gang counts only as a whole."""
+    runs = [job, *jobs.reruns_of(job)]
+    if job.spec.gang is not None:
+        runs = [next((run for run in runs if run.state is State.SUCCEEDED), job)]
+    return {index: run for run in reversed(runs) for index in run.succeeded() if run is job or index in job.indices}
+
+
+def progress_with_reruns(jobs: JobTable, job: Job, index: int | None, now: float) -> JobProgress:
+    """Return the progress of a job, or of its task `index`."""
+    progress = progress_of(job) if index is None else progress_of_task(job, index, now)
+    reruns = jobs.reruns_of(job)
+    if not reruns or not progress.ended or progress.succeeded:
+        return progress
+    if index is None:
+        is_active = not all(map(has_exited, reruns))
+        progress.succeeded = not is_active and len(successes(jobs, job)) == len(job.indices)
+    else:
+        tasks = [progress_of_task(rerun, index, now) for rerun in reruns if index in rerun.indices]
+        is_active = not all(task.ended for task in tasks)
+        progress.succeeded = any(task.succeeded for task in tasks)
+    progress.is_rerunning = is_active and not progress.succeeded
+    return progress
+
+
+def cancelled_dependents(jobs: JobTable, job: Job) -> Iterator[Job]:
+    """Yield the local jobs that were cancelled because `job` failed, directly or indirectly, oldest first."""
+    repeated = {job.record.first_run}
+    owned = jobs.by_owner[job.record.owner].values()
+    for other in sorted(filter(_was_blocked, owned), key=lambda other: other.record.first_run):
+        if other.record.first_run in repeated or jobs.reruns_of(other) or other.spec.workflow or other.spec.attached:
+            continue
+        needed = [
+            jobs.resolve(*dependency.target)
+            for position, dependency in enumerate(other.spec.queueing.after)
+            if dependency.kind is After.OK
+            and position not in other.record.met
+            and home_number(dependency.job) == home_number(job.id)
+        ]
+        if all(needed) and any(target and target[0].record.first_run in repeated for target in needed):
+            repeated.add(other.record.first_run)
+            yield other
+
+
+def continuation(jobs: JobTable, job: Job) -> Job | None:
+    """Return the rerun of a job that a dependency had cancelled, if that rerun has succeeded or still can."""
+    if job.spec.workflow or not _was_blocked(job):
+        return None
+    complete = (rerun for rerun in jobs.reruns_of(job) if len(rerun.indices) == len(job.indices))
+    return next((rerun for rerun in complete if not rerun.finished or rerun.state is State.SUCCEEDED), None)
+
+
+def _was_blocked(job: Job) -> bool:
+    return job.spec.kind is JobKind.BATCH and job.finished and job.record.why_cancelled.startswith(NEVER_SATISFIED)

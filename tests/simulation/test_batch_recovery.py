@@ -1,0 +1,99 @@
+"""Batch jobs survive short outages and protected partitions, and continue after a rerun of their dependencies."""
+
+import pytest
+import trio
+
+from node.slurm.node_outages import outages
+from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
+
+
+async def call(cluster, node, method, path, body=None, user="ana"):
+    response = await cluster.request(node, method, f"/v1/{path}", user=user, json=body)
+    assert response.is_success, response.text
+    return response.json()
+
+
+async def submit(cluster, node, command, **options):
+    return (await call(cluster, node, "POST", "jobs", {"argv": command.split(), "image": IMAGE, **options}))["id"]
+
+
+async def states(cluster, *jobs):
+    return [(await call(cluster, "n1", "GET", f"jobs/{job}"))["state"] for job in jobs]
+
+
+async def configure(cluster, name, **fields):
+    await call(cluster, "n1", "PUT", f"settings/{name}", fields, user=None)
+
+
+def after(job, kind="afterok", **fields):
+    return {"after": [{"kind": kind, "job": job}], **fields}
+
+
+@pytest.mark.parametrize("homes", [["n1"], ["n1", "n3"]], ids=["compute node", "home node that is taken over"])
+def test_batch_tasks_wait_for_an_unreachable_host(homes):
+    async def scenario(cluster):
+        await cluster.start([HostSpec()] * 3, ha=True)
+        await configure(cluster, "policy/default", batch_lost_grace_s=120)
+        options = {"constraints": ["node=n3"], "on_lost": "fail"}
+        jobs = [await submit(cluster, home, "sleep 900", **options) for home in homes]
+        await trio.sleep(5)
+        cluster.network.partition(["n1", "n2"], ["n3"])
+        await trio.sleep(70)
+        cluster.network.heal()
+        await trio.sleep(90)
+        assert set(await states(cluster, *jobs)) == {"running"}
+        assert [run.ended_unix_s for run in cluster.runs()] == [None] * len(jobs)
+
+        events = await call(cluster, "n1", "GET", "events?kind=node", user=None)
+        assert {(outage.node, outage.end_unix_s > 0) for outage in outages(events)} == {("n3", True)}, events
+
+        cluster.hosts["n3"].power_cut()
+        await trio.sleep(170)
+        assert set(await states(cluster, *jobs)) == {"lost"}
+
+    simulate(1, scenario)
+
+
+@simulated
+async def test_protected_partition_is_not_preempted(cluster):
+    await cluster.start([HostSpec(cpus=4)])
+    await configure(cluster, "preemption/default", mode="requeue", run_min_s=0)
+    await configure(cluster, "partition/main", preemptible=False)
+    await configure(cluster, "partition/quick", tier=1)
+    low = await submit(cluster, "n1", "sleep 900", cpu_milli=3000, queueing={"partition": "main"})
+    high = await submit(cluster, "n1", "sleep 900", cpu_milli=3000, queueing={"partition": "quick"})
+    await trio.sleep(20)
+    assert await states(cluster, low, high) == ["running", "pending"]
+    await configure(cluster, "partition/main")
+    await trio.sleep(20)
+    assert await states(cluster, low, high) == ["pending", "running"]
+
+
+@simulated
+async def test_rerun_of_failed_elements_lets_dependent_jobs_continue(cluster):
+    await cluster.start([HostSpec()] * 2)
+    array = await submit(cluster, "n1", "sleep 10", array="0-2")
+    waiting = await submit(cluster, "n2", "exit 0", queueing=after(array))
+    paired = await submit(cluster, "n2", "exit 0", array="0-2", queueing=after(array, "aftercorr"))
+    second = await submit(cluster, "n1", "exit 0", queueing=after(array, unmet="cancel"))
+    third = await submit(cluster, "n1", "exit 0", queueing=after(second, unmet="cancel"))
+    unwanted = await submit(cluster, "n1", "exit 0", queueing=after(array, unmet="cancel"))
+    await call(cluster, "n1", "DELETE", f"jobs/{unwanted}")
+    await call(cluster, "n1", "DELETE", f"jobs/{array}.1-2")
+    await trio.sleep(25)
+    assert await states(cluster, waiting, second, third) == ["pending", "cancelled", "cancelled"]
+
+    await call(cluster, "n2", "POST", f"jobs/{array}/rerun", {"tasks": "1"})
+    await trio.sleep(20)
+    assert await states(cluster, waiting) == ["pending"]
+
+    rerun = await call(cluster, "n2", "POST", f"jobs/{array}/rerun", {"failed": True})
+    for host in cluster.hosts.values():
+        host.crash()
+    await trio.sleep(1)
+    cluster.heal()
+    await trio.sleep(40)
+    assert await states(cluster, waiting, paired, *rerun["dependents"]) == ["succeeded"] * 4
+    assert [run.index for run in cluster.runs() if run.job in rerun["jobs"].values()] == [2]
+    again = await call(cluster, "n1", "POST", f"jobs/{second}/rerun", {"failed": True})
+    assert list(again["jobs"].values()) == rerun["dependents"][:1]
