@@ -551,6 +551,7 @@ class MoveBody(TypedDict):
 class NamedJobsDocument(TypedDict):
     jobs: dict[str, int]
     home: str
+    dependents: NotRequired[list[int]]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
 
@@ -714,6 +715,8 @@ class PartitionDocument(TypedDict):
     memory_per_node_bytes: int
     memory_per_cpu_bytes_max: int
     memory_per_node_bytes_max: int
+    preemptible: bool
+    requeue: bool
 
 class PolicyDocument(TypedDict):
     kind: Literal["policy"]
@@ -732,6 +735,7 @@ class PolicyDocument(TypedDict):
     builder_image: str
     user_images_bytes_max: int
     isolate_projects: bool
+    batch_lost_grace_s: float
 
 class PortDocument(TypedDict):
     protocol: str

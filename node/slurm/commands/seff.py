@@ -72,6 +72,7 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     return [
         *report,
         *_efficiency(line, use, sum(each.core_s for each in shown)),
+        *_cache_note(line, use),
         *(f"Advice: {each}" for each in advice(line.asked, use)),
     ]
 
@@ -94,6 +95,13 @@ def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
         f"Memory Efficiency: {_percent(use.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
         + " per node" * (line.node_count > 1),
     ]
+
+
+def _cache_note(line: JobRow, use: JobUsage) -> list[str]:
+    requested_bytes = line.asked.get("memory_bytes", 0)
+    if line.state == "OUT_OF_MEMORY" or not requested_bytes or use.peak_bytes < 0.95 * requested_bytes:
+        return []
+    return ["Note: Memory Utilized includes cached files, which can fill any limit. The job may need less."]
 
 
 def _percent(part: float, whole: float) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -132,3 +133,29 @@ def test_script_gets_the_memory_that_it_is_charged_for(ana: User) -> None:
     job = ana.shell("sbatch --parsable -H -t1 -p small --mem=0 --wrap true").out.strip()
     assert ana.shell(f"squeue -h -j {job} -o %m; scancel {job}").out == "70M\n"
     ana.fofoca.ok("settings", "remove", "partition/small")
+
+
+@pytest.mark.usefixtures("site")
+def test_node_that_is_set_down_loses_its_jobs(ana: User) -> None:
+    ana.fofoca.ok("settings", "set", "partition/main", "requeue=false")
+    submit = "sbatch --parsable -w n2 -o /dev/null --wrap 'sleep 600'"
+    jobs = ",".join(ana.shell(f"{submit} {option}").out.strip() for option in ("--requeue", ""))
+    eventually(lambda: "Jobs running:   2" in ana.shell("sdiag").out)
+    try:
+        assert operator(ana, "scontrol update NodeName=n2 State=DOWN Reason=psu").code == 0
+        eventually(lambda: ana.shell(f"sacct -nXP -j {jobs} -o state").out.split() == ["PENDING", "NODE_FAIL"])
+        eventually(lambda: ana.shell("sinfo -h -n n2 -p main -o '%T %E'").out == "down psu\n")
+        assert "|Unknown|DOWN|psu|" in operator(ana, "sacctmgr -nP show event").out
+    finally:
+        operator(ana, "scontrol update NodeName=n2 State=RESUME")
+    eventually(lambda: "|Unknown|DOWN|psu|" not in operator(ana, "sacctmgr -nP show event").out)
+
+
+def test_job_keeps_the_group_that_sg_selected(ana: User, ben: User) -> None:
+    subprocess.run(["gpasswd", "--add", ana.name, ben.name], check=True)
+    try:
+        eventually(lambda: ana.shell(f"sg {ben.name} -c 'srun -Q id -gn'").out.strip() == ben.name)
+    finally:
+        subprocess.run(["gpasswd", "--delete", ana.name, ben.name], check=True)
+        # The agents cache accounts, and later tests must not see this group.
+        eventually(lambda: ben.name not in ana.shell("srun -Q id -Gn").out)

@@ -130,6 +130,7 @@ def tasks_do_not_run_twice_at_once(evidence: Evidence):
 @check
 def jobs_wait_for_their_conditions(evidence: Evidence):
     changed = evidence.history.jobs_affected_by(f"{UPDATE}|POST .*/release")
+    repeated = evidence.history.jobs_affected_by("POST .*/rerun")
     for job, submission in evidence.submissions.items():
         body = submission.request.body
         runs = evidence.runs_of[job]
@@ -140,6 +141,8 @@ def jobs_wait_for_their_conditions(evidence: Evidence):
         if queueing.get("hold") or start_unix_s < queueing.get("begin_unix_s", 0) - 0.01:
             yield start_unix_s, f"job {job} starts despite {queueing}"
         for dependency in queueing.get("after", ()):
+            if dependency["job"] in repeated:
+                continue
             ended = [run for run in evidence.runs_of[dependency["job"]] if end_of(run) <= start_unix_s]
             has_succeeded = any(run.exit and run.exit.exit_code == 0 for run in ended)
             if dependency["kind"] == "afterok" and not has_succeeded and not queueing.get("after_any"):

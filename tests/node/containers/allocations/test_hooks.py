@@ -71,3 +71,22 @@ def test_missing_health_check_drains_node() -> None:
 
     trio.run(check_once)
     assert drains == ["health check failed: cannot run /no/such/nhc: No such file or directory"]
+
+
+def test_node_has_a_fault_until_its_first_health_check_finishes() -> None:
+    drains: list[str] = []
+    hooks = NodeHooks(HooksSection(health_check="/bin/true"), "n1", "lab", drains.append)
+    assert "health check" in hooks.startup_fault()
+    assert not NodeHooks(HooksSection(), "n1", "lab", drains.append).startup_fault()
+
+    async def wait_for_check() -> None:
+        with trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(hooks.check_health_forever)
+                while True:
+                    await trio.sleep(0.01)
+                    if not hooks.startup_fault():
+                        nursery.cancel_scope.cancel()
+
+    trio.run(wait_for_check)
+    assert not drains
