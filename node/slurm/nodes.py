@@ -99,7 +99,11 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     if rules is None:
         return [partition._replace(preempt_mode="OFF", grace_s=0.0) for partition in declared]
     mode = rules.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
-    protected = {setting["name"] for setting in settings if not setting.get("preemptible", True)}
+    protected = {
+        setting["name"]
+        for setting in settings
+        if setting["kind"] == "partition" and not setting.get("preemptible", True)
+    }
     grace_s = rules.get("grace_s", 0.0)
     return [
         partition._replace(preempt_mode="OFF" if partition.name in protected else mode, grace_s=grace_s)

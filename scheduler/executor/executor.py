@@ -256,6 +256,8 @@ class Executor(Component):
             elif local.result is not None and self._belongs_to(home, local):
                 self._results.send(home, id_)
         if gone:
+            if self._config.is_failover_agent:  # The report shows that the host may still run these tasks.
+                self.reporter.send_to(fx, home)
             fx.send(home, Gone(tuple(gone)))
 
     def on_ended_ack(self, fx: Effects, home: str, ack: EndedAck) -> None:

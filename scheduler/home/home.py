@@ -111,6 +111,7 @@ class Home(Component):
             on_final=lambda job, index: self.handovers.task_changed(job, index),
             may_keep_running=lambda node, id_: self.handovers.may_keep_running(node, id_),
         )
+        self._batch_grace = actions.batch_grace
         self.queue_client = QueueClient(shared, jobs, self.quotas)
         self.gangs = Gangs(actions)
         self._unfit_nodes = UnfitNodes(shared.config, shared.timers)
@@ -131,6 +132,7 @@ class Home(Component):
             actions, self.handovers, self.gangs, self._restarts, self._fast_path, self.queue_client, self.ranges
         )
         self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.on_response_timeout)
+        self._timers.handle(batch_grace=self._on_batch_grace_expired)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
         self._timers.handle(charges=self.send_charges, lease_expiry=self.on_lease_expired, stopped=self._on_stopped)
@@ -440,11 +442,13 @@ class Home(Component):
     def on_node_unreachable(self, fx: Effects, node: str, grace_s: float) -> None:
         """Start the grace period of a node that failed or left. Its tasks are rescheduled when the period expires."""
         self._timers.set(("node_grace", node), fx.now + grace_s)
+        self._batch_grace.start(fx, node, grace_s)
 
     def on_forgotten(self, fx: Effects, node: str) -> None:
         """Handle a node that gossip has dropped. Attempts that are still assigned to it are lost immediately."""
         self.known_homes.on_forgotten(fx, node)
         self._timers.cancel(("node_grace", node))
+        self._batch_grace.cancel(node)
         self.on_node_grace_expired(fx, node)
         self.attempts.on_forgotten(node)
 
@@ -458,17 +462,28 @@ class Home(Component):
 
         Each task is retried or marked as lost according to its job's `on_lost` policy.
         """
-        if self._view.alive(node):
-            return
-        self.attempts.on_lost(node)
-        self.ranges.on_lost(fx, node)
+        if not self._view.alive(node):
+            self._lose_attempts(fx, node)
+
+    def _on_batch_grace_expired(self, fx: Effects, node: str) -> None:
+        if self._batch_grace.is_unreachable(node):
+            self._lose_attempts(fx, node)
+
+    def _lose_attempts(self, fx: Effects, node: str) -> None:
+        if self._batch_grace.due_s(node) is None:
+            self.attempts.on_lost(node)
+            self.ranges.on_lost(fx, node)
         for id_ in self.attempts.on_node(node):
-            self._restarts.attempt_lost(fx, self._jobs[id_.job], id_.index, f"node {node} failed")
+            job = self._jobs[id_.job]
+            if not self._batch_grace.protects(job, node):
+                self._restarts.attempt_lost(fx, job, id_.index, f"node {node} failed")
 
     def on_response_timeout(self, fx: Effects, node: str) -> None:
         """Retry overdue admission requests on other nodes, unless the job must not be started twice."""
         for id_ in self.attempts.overdue_requests(fx, node):
             job = self._jobs[id_.job]
+            if self._batch_grace.protects(job, node):
+                continue
             if job.is_current(id_, node) and job.spec.on_lost is not OnLost.FAIL:
                 self._restarts.node_unfit(fx, job, id_.index, "the node did not respond")
                 self.attempts.stop(node, id_)
@@ -495,9 +510,12 @@ class Home(Component):
                 f"{status or 'has lost the task'}; the next attempt starts when the previous attempt's lease expires"
                 f"{wait} (--on-lost single)"
             )
+        due_s = self._timers.due_s(("node_grace", node))
+        if self._batch_grace.protects(job, node):
+            status = status or "is unreachable"
+            due_s = self._batch_grace.due_s(node)
         if status is None:
             return ""
-        due_s = self._timers.due_s(("node_grace", node))
         if due_s is None:
             return status
         consequence = "will be marked as lost" if job.spec.on_lost is OnLost.FAIL else "will be rescheduled"

@@ -84,6 +84,8 @@ class NodeResponses(HomeComponent):
         A gang tries a substitute node first. A task that may already have run is handled by the job's `on_lost` policy.
         """
         job = self._jobs.get(response.job)
+        if job is not None and self._task_actions.batch_grace.protects(job, node):
+            return
         has_restarted = response.cause == NODE_RESTARTED
         reason = self._task_actions.describe_restart(node) if has_restarted else _describe_refusal(node, response)
         self._fast_path.refused(fx.now)
@@ -170,6 +172,8 @@ class NodeResponses(HomeComponent):
         for id_ in gone.ids:
             self._attempts.stopped(node, id_)
             job = self._jobs.get(id_.job)
+            if job is not None and job.is_current(id_, node) and self._task_actions.batch_grace.protects(job, node):
+                continue
             if job is not None and job.is_current(id_, node) and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
             elif job is not None:

@@ -199,6 +199,9 @@ class HomeRanges(HomeComponent):
         if bound is None or bound.node != node:
             return
         job = self._jobs[response.id.job]
+        if self._task_actions.batch_grace.protects(job, node):
+            bound.last_contact_s = fx.now
+            return
         # An earlier agent cannot have received a range that was bound after the current agent started.
         is_newer = bound.request is not None and fx.now - bound.bound_s < response.up_s
         if response.cause in MAY_HAVE_RUN and not (response.cause == NODE_RESTARTED and is_newer):

@@ -397,6 +397,8 @@ class WatchedJobStatus(Item, frozen=True, tag="news"):
     """The owner named in the request."""
     task: int | None = None
     """The array element named in the request."""
+    is_rerunning: bool = False
+    """Whether the job did not succeed, but a rerun still can."""
 
 
 class SingletonQuery(Item, frozen=True, tag="rival?"):

@@ -20,7 +20,7 @@ def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if parsed.words:
         raise OptionError(f"error: Unexpected argument {parsed.words[0]!r}. This command takes only options.")
-    jobs = AgentClient().jobs(state=UNFINISHED, tasks="live")
+    jobs = AgentClient().jobs(state=",".join(UNFINISHED), tasks="live")
     states = [row.state for job in jobs for row in lines(job)]
     now = int(time.time())
     timestamp = f"{time.strftime('%a %b %d %H:%M:%S %Y', time.localtime(now))} ({now})"

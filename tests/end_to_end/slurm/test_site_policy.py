@@ -140,22 +140,27 @@ def test_node_that_is_set_down_loses_its_jobs(ana: User) -> None:
     ana.fofoca.ok("settings", "set", "partition/main", "requeue=false")
     submit = "sbatch --parsable -w n2 -o /dev/null --wrap 'sleep 600'"
     jobs = ",".join(ana.shell(f"{submit} {option}").out.strip() for option in ("--requeue", ""))
-    eventually(lambda: "Jobs running:   2" in ana.shell("sdiag").out)
+    eventually("both jobs run", lambda: "Jobs running:   2" in ana.shell("sdiag").out)
     try:
         assert operator(ana, "scontrol update NodeName=n2 State=DOWN Reason=psu").code == 0
-        eventually(lambda: ana.shell(f"sacct -nXP -j {jobs} -o state").out.split() == ["PENDING", "NODE_FAIL"])
-        eventually(lambda: ana.shell("sinfo -h -n n2 -p main -o '%T %E'").out == "down psu\n")
+        eventually(
+            "the jobs are stopped",
+            lambda: ana.shell(f"sacct -nXP -j {jobs} -o state").out.split() == ["PENDING", "NODE_FAIL"],
+        )
+        eventually("the node is down", lambda: ana.shell("sinfo -h -n n2 -p main -o '%T %E'").out == "down psu\n")
         assert "|Unknown|DOWN|psu|" in operator(ana, "sacctmgr -nP show event").out
     finally:
         operator(ana, "scontrol update NodeName=n2 State=RESUME")
-    eventually(lambda: "|Unknown|DOWN|psu|" not in operator(ana, "sacctmgr -nP show event").out)
+    eventually("the outage ends", lambda: "|Unknown|DOWN|psu|" not in operator(ana, "sacctmgr -nP show event").out)
 
 
 def test_job_keeps_the_group_that_sg_selected(ana: User, ben: User) -> None:
     subprocess.run(["gpasswd", "--add", ana.name, ben.name], check=True)
     try:
-        eventually(lambda: ana.shell(f"sg {ben.name} -c 'srun -Q id -gn'").out.strip() == ben.name)
+        eventually(
+            "the job has the group", lambda: ana.shell(f"sg {ben.name} -c 'srun -Q id -gn'").out.strip() == ben.name
+        )
     finally:
         subprocess.run(["gpasswd", "--delete", ana.name, ben.name], check=True)
         # The agents cache accounts, and later tests must not see this group.
-        eventually(lambda: ben.name not in ana.shell("srun -Q id -Gn").out)
+        eventually("the group is gone", lambda: ben.name not in ana.shell("srun -Q id -Gn").out)
