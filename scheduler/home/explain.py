@@ -383,7 +383,9 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     causes += map(str, diagnosis.disabled())
     if oversized := job.exclusive_demand.oversized_nodes:
         causes.append(describe_excluded(len(oversized), "using them exclusively would exceed a limit"))
-    if job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
+    if job.spec.gang is not None and job.spec.gang.including and diagnosis.large_enough and not diagnosis.able:
+        causes.append(f"the job needs {_describe_needed_nodes(job)} at once, but a named node cannot run its tasks")
+    elif job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
         needed, able = f"the job needs {_describe_needed_nodes(job)} at once", diagnosis.able
         now = f"but only {diagnosis.fitting} can fit its tasks now"
         causes.append(f"{needed}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")

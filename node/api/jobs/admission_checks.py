@@ -68,7 +68,7 @@ def run_checks(request: Request, change: Change) -> Lowered:
         if change.source is Source.STORED and spec != change.new:
             raise OperatorRequired(
                 f"Cannot start more of {spec.name}: this cluster's policy no longer allows {check.excess}. "
-                "Deploy or submit it again, which applies the policy."
+                "Deploy or submit it again, which applies the policy. For a project, run `fofoca compose up`."
             )
         change = replace(change, new=spec)
         warnings += new_warnings
