@@ -419,9 +419,11 @@ class Assembly:
         components = parts.driver.machine.parts
 
         def needed() -> set[str]:
-            # A drained host may be removed next, so its unused images need a second copy too.
-            leaving = base.images.imported_here() if components.executor.reporter.draining else ()
-            return needed_images(components).union(leaving)
+            digests = needed_images(components)
+            # With high availability, even unused images must survive a host. A drained host may be removed next.
+            if base.store.has_quorum_writes or components.executor.reporter.draining:
+                return digests | base.images.imported_here()
+            return digests
 
         return ImageReplicas(
             base.peers,
