@@ -26,6 +26,7 @@ class RiskCode(enum.StrEnum):
     OVERWRITTEN_VOLUME = "overwritten-volume"
     MISSING_SUBDIRECTORY = "missing-subdirectory"
     IN_USE = "in-use"
+    SPLIT_KEYS = "split-keys"
 
 
 class Risk(NamedTuple):

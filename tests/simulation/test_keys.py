@@ -54,3 +54,14 @@ async def test_full_disk_only_delays_the_renewal_of_etcd_certificates(cluster):
     await trio.sleep(60)
     assert cluster.exits == []
     assert (await cluster.request("n1", "GET", "/v1/cluster")).json()["hosts_that_may_be_lost"] == 1
+
+
+@simulated
+async def test_key_change_is_a_risk_only_on_the_minority_side_of_a_partition(cluster):
+    await cluster.start([HostSpec()] * 3)
+    await cluster.request("n1", "PUT", "/v1/settings/safety/default", json={"refuse_risky": True})
+    cluster.network.partition(["n1", "n2"], ["n3"])
+    await trio.sleep(20)
+    refused = await cluster.request("n3", "POST", "/v1/keys", json={"add": "new"})
+    assert refused.json()["code"] == "split-keys"
+    assert (await change(cluster, add="new")).is_success

@@ -54,12 +54,16 @@ async def change(context: RequestContext) -> KeysDocument:
     keys = _keys(context)
     operation, value = _parse_operation(await context.body())
     if operation == "add":
-        key_id, table = await keys.add(None if value == NEW else _key(context, value))
+        key = None if value == NEW else _key(context, value)
+        context.check_risks(*_split_risks(context, await keys.table()))
+        key_id, table = await keys.add(key)
         context.record_event(NoticeKind.KEYS_CHANGED, f"added key {key_id}")
         return _keys_document(context, table, key_id)
     if KEY_ID.fullmatch(value) is None:
         raise InvalidValue(operation, "(not shown)", "Use a key ID of four hex digits, such as 3fa9.")
-    if operation == "remove" and keys.is_secondary(value):
+    if operation == "use":
+        context.check_risks(*_split_risks(context, await keys.table()))
+    elif keys.is_secondary(value):
         risks = await _reencrypt_secrets(context.services, value)
         risks += _lockout_risks(context, await keys.table(), value)
         context.check_risks(*([] if context.flag("force") else risks))
@@ -68,6 +72,21 @@ async def change(context: RequestContext) -> KeysDocument:
         NoticeKind.KEYS_CHANGED, f"key {value} {'is now the primary key' if operation == 'use' else 'was removed'}"
     )
     return _keys_document(context, table, value)
+
+
+def _split_risks(context: RequestContext, table: KeyTable) -> list[Risk]:
+    """Return the risk of a change on a minority of the hosts. Only a majority is sure to know all earlier changes."""
+    hosts = context.services.host_names()
+    reached = {row.name for row in _keys_document(context, table).nodes if row.ids}
+    missing = [name for name in hosts if name not in reached]
+    if not missing or 2 * len(missing) < len(hosts):
+        return []
+    danger = (
+        f"This node reaches no majority of the hosts (missing: {abbreviate_list(missing, 5)}). If those hosts change "
+        "their keys too, the cluster splits and secrets become unreadable."
+    )
+    remedy = "Use another node, wait for the hosts, or remove those that are gone with `fofoca cluster remove`."
+    return [Risk(RiskCode.SPLIT_KEYS, danger, remedy)]
 
 
 def _lockout_risks(context: RequestContext, table: KeyTable, key_id: str) -> list[Risk]:
