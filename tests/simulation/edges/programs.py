@@ -26,17 +26,23 @@ from tests.simulation.edges.process import current_host
 RUN_S = 0.2
 
 
+def _without_time(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    entry.mtime = 0
+    return entry
+
+
 def _archive(directory: Path) -> bytes:
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w", format=tarfile.GNU_FORMAT) as archive:
-        archive.add(directory, ".", filter=lambda entry: entry.replace(mtime=0))
+        archive.add(directory, ".", filter=_without_time)
     return content.getvalue()
 
 
 def _extract(content: bytes, directory: Path) -> None:
     try:
         with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-            archive.extractall(directory, filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python lacks filters.
+            archive.extractall(directory)
     except (tarfile.TarError, OSError) as error:
         raise Conflict(f"cannot extract the archive: {error}") from error
 
