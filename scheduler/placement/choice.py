@@ -21,6 +21,7 @@ from scheduler.placement.fit import first_unmet, fits, meets
 from scheduler.placement.node import Node
 from scheduler.placement.topology import choose_gang_nodes
 
+COMPARED_MAX = 64
 Rules = tuple[Constraint, ...]
 
 
@@ -66,6 +67,8 @@ class NodeChoice:
 
     def place(self, count: int, per_node: int, values_of: Callable[[str], Iterable[str]]) -> dict[str, int]:
         """Return the number of tasks for each node. `values_of` lists a label's values on the feasible nodes."""
+        if count == 1 and (names := self._few_candidates()):
+            return {min(map(self.nodes.__getitem__, names), key=self._sort_key).name: 1}
         static = static_constraints(self.constraints)
         dynamic = [rule for rule in self.constraints if rule not in static]
         is_spread = any(rule.operator is Operator.EVEN for rule in dynamic)
@@ -125,6 +128,15 @@ class NodeChoice:
                     candidates = preferred
                     chosen = better
         return [node.name for node in chosen]
+
+    def _few_candidates(self) -> Collection[str]:
+        """Return the candidates for one task if only their scores matter, and comparing them beats an index search."""
+        if self.usable is None or self.avoid is not NO_NODES or not self.engine.ranks_by_level:
+            return ()
+        names = self.held or self.usable
+        if len(names) > COMPARED_MAX or any(rule.soft for rule in self.constraints):
+            return ()
+        return names
 
     def _can_join_gang(self, node: Node) -> bool:
         if not node.usable or node.name in self.avoid or not self._has_capacity(self.request, node):

@@ -84,6 +84,8 @@ class PlacementEngine:
         self._query_count = 0
         self._residue = Residue(1, 1) if policy.uses_residue else None
         by_level = not policy.worst_fit and policy.scorer is None and not policy.uses_residue
+        self.ranks_by_level = policy.scorer is None and not policy.uses_residue
+        """Whether `place` always chooses the smallest `sort_key`. Other policies score only a shortlist."""
         self._uses_grids = by_level and steps <= STEPS_MAX
 
     # --- Updates

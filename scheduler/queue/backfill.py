@@ -375,7 +375,7 @@ class BackfillPlan:
             return {}
         if len(self.usable) == count == 1 and not eq_class.nodes:  # In a full cluster, there is usually no choice.
             return dict.fromkeys(self.usable, 1)
-        held = {name for name in self.usable if self.holds.get(name)}
+        held = {name for name in self.holds.keys() & self.usable.keys() if self.holds[name]}
         return self._view.place(
             eq_class.amount,
             eq_class.constraints,

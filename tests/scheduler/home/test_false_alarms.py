@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.home import broken_nodes
+from scheduler.home.failure_streaks import FailureStreaks
 from scheduler.model.job import ArrayRange
 from scheduler.model.resources import Resources
 from scheduler.model.task import Result
@@ -30,18 +31,17 @@ def start_array(nodes, elements, fails_on):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rate", [0.01, 0.1, 0.3, 0.5, 0.9])
+@pytest.mark.parametrize("rate", [0.1, 0.3, 0.5, 0.9])
 def test_random_failures_raise_no_alarm(rate):
     rng = random.Random(rate)
     avoided = []
-    for _ in range(4):
-        cluster, job = start_array(10, 1000, lambda _node: rng.random() < rate)
-        while not job.finished:
-            cluster.run(0.25)
-            streaks = job.streaks.long.values() if job.streaks else ()
-            avoided.append(sum(streak.is_avoided for streak in streaks) / 10)
-        cluster.run(3)
-        assert not any(node.report.failing for node in cluster.agent("n1").nodes())
+    cluster, job = start_array(10, 1000, lambda _node: rng.random() < rate)
+    while not job.finished:
+        cluster.run(0.25)
+        streaks = job.streaks.long.values() if job.streaks else ()
+        avoided.append(sum(streak.is_avoided for streak in streaks) / 10)
+    cluster.run(3)
+    assert not any(node.report.failing for node in cluster.agent("n1").nodes())
     share = sum(avoided) / len(avoided)
     print(f"failure rate {rate:.0%}: nodes were avoided for {share:.2%} of the time")
     assert share < 0.05
@@ -56,3 +56,25 @@ def test_repaired_node_is_used_again_after_a_probe(monkeypatch):
     broken.clear()
     cluster.run(15)
     assert sum(job.tasks[index].node == "n2" for index in job.succeeded()) > 4
+
+
+@pytest.mark.parametrize("rate", [0.01, 0.1, 0.3, 0.5, 0.9])
+def test_evidence_for_a_report_rarely_arises_by_chance(rate):
+    rng = random.Random(rate)
+
+    def is_reported():
+        streaks = FailureStreaks()
+        for element in range(1000):
+            node = f"n{element % 10}"
+            if rng.random() >= rate:
+                streaks.succeeded(node)
+                continue
+            streak = streaks.failed(node, slots=4)
+            successes = element + 1 - streaks.failures
+            if node in streaks.long and streaks.expected_by_chance(streak, successes) < broken_nodes.REPORT_BELOW:
+                return True
+        return False
+
+    reports = sum(is_reported() for _ in range(200))
+    print(f"failure rate {rate:.0%}: {reports} of 200 arrays reported a node")
+    assert reports <= 2
