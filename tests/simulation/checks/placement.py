@@ -169,17 +169,27 @@ def _undisturbed_replicas(evidence: Evidence):
             yield runs
 
 
+def _requested_spread(evidence: Evidence, service: str) -> str | None:
+    """Return the label that all deployments of a service gave to --spread. The specs of instances do not have it."""
+    labels = set()
+    for exchange in evidence.history.unrefused("PUT /v1/services/{name}"):
+        if exchange.request.arguments[0] == service and isinstance(exchange.request.body, dict):
+            labels.add(exchange.request.body.get("placement", {}).get("spread"))
+    return labels.pop() if len(labels) == 1 else None
+
+
 @check
 def replicas_obey_mandatory_spread(evidence: Evidence):
     is_constrained = any("'constraints'" in str(exchange.request.body) for exchange in evidence.history.exchanges)
     for runs in _undisturbed_replicas(evidence):
         spec = runs[0].allocation.spec
         fits_everywhere = spec.request.cpu_milli <= 1000 and not (spec.request.extra or spec.files.volumes)
-        if spec.placement.spread and fits_everywhere and not is_constrained and not spec.deploy.is_global:
-            counts = Counter({evidence.labels(host)[spec.placement.spread]: 0 for host in evidence.plan.machines})
-            counts.update(evidence.labels(run.host)[spec.placement.spread] for run in runs)
+        label = _requested_spread(evidence, spec.service.name)
+        if label in ("node", "rack") and fits_everywhere and not is_constrained and not spec.deploy.is_global:
+            counts = Counter({evidence.labels(host)[label]: 0 for host in evidence.plan.machines})
+            counts.update(evidence.labels(run.host)[label] for run in runs)
             if max(counts.values()) - min(counts.values()) > 1:
-                yield runs[-1].started_unix_s, f"{spec.name} has --spread {spec.placement.spread}, but {dict(counts)}"
+                yield runs[-1].started_unix_s, f"{spec.name} has --spread {label}, but {dict(counts)}"
 
 
 @check

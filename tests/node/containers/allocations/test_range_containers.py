@@ -212,6 +212,13 @@ async def test_exit_code_oom_kill_and_output_belong_to_one_task(node: Node) -> N
     assert "err" in results[2].last_lines
 
 
+async def test_slot_starts_no_task_after_too_many_failures(node: Node) -> None:
+    work = TaskRange(RangeId(JOB, 1, 1), "n1", "ann", node.job("exit 7"), ((0, 9),), 1, extended=True, failures_max=1)
+    node.runner.ranges.start(work)
+    progress = await node.finish_range(work)
+    assert sorted(progress.untouched) == list(range(1, 10))
+
+
 async def test_time_limit_and_missing_command_are_reported_as_for_individual_task(node: Node) -> None:
     jobs = [node.job("sleep 600", time_limit_s=0.2, stop_grace_s=0.0), node.job("", argv=("nothing",))]
     for index, job in enumerate(jobs):
