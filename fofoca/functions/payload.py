@@ -22,7 +22,7 @@ import cloudpickle
 
 from fofoca.archives import Archive, pack_bytes
 from fofoca.errors import ClusterWarning, RemoteError, RemoteTraceback
-from fofoca.functions import worker
+from fofoca.functions import own_modules, worker
 from fofoca.functions.pickling import load, sent_sources
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -94,6 +94,7 @@ def is_command(argv: Sequence[str]) -> bool:
 def runtime_archive() -> Archive:
     """Return the worker and cloudpickle. The latter is compiled, because each task would otherwise compile it."""
     contents = {WORKER: Path(worker.__file__).read_bytes()}
+    contents[f"{worker.DIRECTORY}/lib/{worker.OWN_MODULES}.py"] = Path(own_modules.__file__).read_bytes()
     directory = Path(cloudpickle.__file__).parent
     # An executor in a task has only the compiled files.
     contents |= {

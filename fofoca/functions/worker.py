@@ -5,7 +5,7 @@ must be valid in old versions of Python, so that it can report a version mismatc
 
 The arguments are the client's Python version and additional module directories. These files are in `.fofoca/`:
 
-- `lib/`: the client's version of cloudpickle.
+- `lib/`: the client's version of cloudpickle, and own_modules.py.
 - `packages/`: the environment of `pip=`.
 - `modules/`: the user's own modules.
 - `objects/`: large arguments and the values of `put`, each named after its content.
@@ -32,7 +32,6 @@ import os
 import pickle
 import sys
 import time
-from importlib.machinery import PathFinder
 
 TYPE_CHECKING = False  # Importing `typing` takes longer than many calls.
 if TYPE_CHECKING:
@@ -50,6 +49,7 @@ MODULES = DIRECTORY + "/modules"
 PACKAGES = DIRECTORY + "/packages"
 INITIALIZER = DIRECTORY + "/initializer"
 SOCKET = DIRECTORY + "/socket"
+OWN_MODULES = "_fofoca_own_modules"
 OFFSET_BYTES = 8
 CHUNK_BYTES = 1 << 20
 VERSION_MISMATCH = 78
@@ -681,36 +681,12 @@ def _set_up(client_paths: list[str]) -> None:
     # The sent modules come last, because an original on a shared file system also has its data files.
     sys.path += [path for path in (*client_paths, _path(MODULES)) if path not in sys.path]
     if os.path.isdir(MODULES):
-        names = {name.removesuffix(".py") for name in os.listdir(MODULES)} - {"fofoca"}
-        own_paths = [_ROOT, *client_paths, _path(MODULES)]
-        sys.meta_path.insert(0, _OwnModules({name for name in names if not _is_installed(name)}, own_paths))
+        own_modules = __import__(OWN_MODULES)
+        _warnings.extend(own_modules.prefer(_path(MODULES), [_ROOT, *client_paths], _path(PACKAGES)))
     for name in THREAD_VARIABLES if THREADS in os.environ else ():
         os.environ.setdefault(name, os.environ[THREADS])
     # The functions of the client's main script are published in this module, and must not replace the worker's.
     sys.modules["__worker__"], sys.modules["__main__"] = sys.modules["__main__"], type(sys)("__main__")
-
-
-class _OwnModules:
-    """An import finder that searches only the user's directories for the modules that the client has sent."""
-
-    def __init__(self, names: set[str], paths: list[str]) -> None:
-        self._names = names
-        self._paths = paths
-
-    def find_spec(self, name: str, path: object, target: object = None) -> Any:
-        if name not in self._names:
-            return None
-        return PathFinder.find_spec(name, self._paths)
-
-
-def _is_installed(name: str) -> bool:
-    """Return whether an installed package replaces the user's module, and warn if so. The agent's packages never do."""
-    origin = getattr(PathFinder.find_spec(name), "origin", None) or ""
-    may_be_agents = name in ("cluster", "node", "scheduler", "sim")
-    if origin.startswith(_path(PACKAGES)) or ("-packages/" in origin and not may_be_agents):
-        _warnings.append(f"The tasks import the installed {name} ({origin}) instead of your own module of that name.")
-        return True
-    return False
 
 
 def _exit_despite_threads(exit_code: int) -> None:
