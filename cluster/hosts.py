@@ -34,6 +34,17 @@ class HostState(enum.StrEnum):
     """An operator has removed or retired the host."""
 
 
+class HostProfile(msgspec.Struct, frozen=True):
+    """A host's description of itself. It is displayed while a failover agent reports under the host's name."""
+
+    api_address: str
+    gossip_address: tuple[str, int]
+    cpu_milli: int = 0
+    memory_bytes: int = 0
+    extra: tuple[tuple[str, int], ...] = ()
+    labels: tuple[tuple[str, str], ...] = ()
+
+
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     """The record of one host."""
 
@@ -47,6 +58,8 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     """The time at which the host expired or was removed."""
     has_work: bool = False
     """Whether the ledger of a removed host still has jobs or sites that a failover agent must manage."""
+    profile: HostProfile | None = None
+    """None until the host has run release 0.6 or later."""
 
     @property
     def is_removed(self) -> bool:
@@ -60,12 +73,15 @@ class Sighting(NamedTuple):
     host_id: str = ""
     is_running: bool = False
     """Whether the host's own agent responds. A failover agent does not count."""
+    profile: HostProfile | None = None
+    """Only the host's own agent supplies this."""
 
 
 def corrected(record: Host | None, name: str, seen: Sighting | None, unix_s: float) -> Host | None:
     """Return the record that a host should have, or None for no record. `seen` is None if no node waits for it."""
     if seen is not None and seen.is_running:
-        return Host(name, seen.number, seen.host_id)
+        stored_profile = record.profile if record is not None and record.host_id == seen.host_id else None
+        return Host(name, seen.number, seen.host_id, profile=seen.profile or stored_profile)
     if record is None:
         return Host(name, seen.number, seen.host_id) if seen is not None and seen.number else None
     if record.state is HostState.ACTIVE:

@@ -18,6 +18,8 @@ RETENTION_S = 7 * 86_400.0
 RETAINED_MAX = 500
 """The number of finished operations that the cluster stores."""
 LINES_MAX = 200
+DEPLOYMENT = "deployment"
+"""The kind of the operation that deploys a project."""
 
 
 class When(enum.StrEnum):
@@ -63,7 +65,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     subject: str
     targets: tuple[str, ...]
-    """The services and nodes that the operation changes."""
+    """The services, projects and nodes that the operation changes."""
     node: str
     created_unix_s: float
     rules: tuple[Rule, ...]
@@ -125,8 +127,19 @@ def overlapping(targets: Collection[str], operations: Iterable[Operation]) -> li
     return [each for each in operations if not each.is_finished and not set(targets).isdisjoint(each.targets)]
 
 
+def project_target(owner: str, project: str) -> str:
+    return f"project/{owner}/{project}"
+
+
+def supersedes(new: Operation, earlier: Operation) -> bool:
+    """Return whether a new operation cancels an overlapping one. The deployments of a project take turns instead."""
+    return new.kind != DEPLOYMENT or project_target(new.owner, new.subject) not in earlier.targets
+
+
 def predecessors(operation: Operation, operations: Iterable[Operation]) -> list[Operation]:
     """Return the operations that must finish before this one starts."""
+    if operation.cancellation and all(rule.when is When.SUCCESS for rule in operation.rules):
+        return []  # It will perform no further step.
     rank = operation.created_unix_s, operation.id
     return [each for each in overlapping(operation.targets, operations) if (each.created_unix_s, each.id) < rank]
 

@@ -433,7 +433,13 @@ class Agent:
         if self._failover_host:
             nursery.start_soon(self._stop_when_handed_over, parts.host_removal)
         else:
-            nursery.start_soon(base.hosts.keep_recorded, base.gossip, parts.driver.machine, base.events.local.emit)
+            nursery.start_soon(
+                base.hosts.keep_recorded,
+                base.gossip,
+                parts.driver.machine,
+                self._assembly.api_address,
+                base.events.local.emit,
+            )
 
     def _replicate_images(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> None:
         replicas = self._assembly.image_replicas(base, parts, nursery)

@@ -87,6 +87,8 @@ def services(
         remove_host=parts.host_removal.remove,
         host_names=base.hosts.names,
         is_known_host=base.hosts.is_known,
+        host_profile=base.hosts.profile,
+        runs_elsewhere=lambda name: base.hosts.runs_elsewhere(base.gossip, name),
         removed_hosts=base.hosts.removed(),
         member_states=base.gossip.states,
         member_state=base.gossip.state,

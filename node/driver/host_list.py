@@ -13,7 +13,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from cluster.hosts import KIND, Host, HostRecorder, HostState, Sighting, corrected, has_returned, removed
+from cluster.hosts import KIND, Host, HostProfile, HostRecorder, HostState, Sighting, corrected, has_returned, removed
 from node.base import logs
 from node.base.errors import NodeError
 from node.peers.events.log import EventSink
@@ -24,6 +24,7 @@ from scheduler import Scheduler
 from scheduler.core.clock import format_time
 from scheduler.model.events import Event, HostsChanged
 from scheduler.model.notice import Notice, NoticeKind
+from scheduler.placement.requirements import operator_labels
 
 HOSTS = Kind(KIND, Host, is_backed_up=False)
 CHECK_INTERVAL_S = 300.0
@@ -53,6 +54,18 @@ class HostList:
 
     def get(self, name: str) -> Host | None:
         return self._table.get(name)
+
+    def profile(self, name: str) -> HostProfile | None:
+        host = self.get(name)
+        return host.profile if host is not None else None
+
+    def runs_elsewhere(self, gossip: GossipService, name: str) -> bool:
+        """Return whether a member is away from its host. This identifies a failover agent before its first report."""
+        profile = self.profile(name)
+        member = gossip.member(name)
+        if profile is None or member is None or member.address == profile.gossip_address:
+            return False
+        return not gossip.state_of(name).get(HOST_ID_KEY)
 
     def names(self) -> list[str]:
         """Return the hosts that have not been removed, including those that are off."""
@@ -110,10 +123,10 @@ class HostList:
 
         self._table.subscribe(apply)
 
-    async def keep_recorded(self, gossip: GossipService, machine: Scheduler, emit: EventSink) -> None:
+    async def keep_recorded(self, gossip: GossipService, machine: Scheduler, api_address: str, emit: EventSink) -> None:
         """Correct wrong records until cancelled. A failover agent must not call this, because it has no host."""
         recorder = HostRecorder(machine.node, random.uniform(0.0, STAGGER_S_MAX))
-        sighting = partial(_sighting, gossip, machine)
+        sighting = partial(_sighting, gossip, machine, api_address)
         gossip.subscribe(self._wake, lambda _: None)
         while True:
             changed = self._changed
@@ -146,10 +159,21 @@ class HostList:
             emit([Notice(NoticeKind.NODE_JOINED, text, node=name, key=f"{name} {old.since_unix_s}")])
 
 
-def _sighting(gossip: GossipService, machine: Scheduler, name: str) -> Sighting | None:
+def _sighting(gossip: GossipService, machine: Scheduler, api_address: str, name: str) -> Sighting | None:
     node = machine.parts.view.get(name)
     if node is None:
         return None
     host_id = gossip.state_of(name).get(HOST_ID_KEY, b"").decode(errors="replace")
+    profile = _own_profile(gossip, machine, api_address) if name == machine.node else None
     # Only an agent on its own host publishes a host ID.
-    return Sighting(node.number, host_id, is_running=node.alive and bool(host_id))
+    return Sighting(node.number, host_id, is_running=node.alive and bool(host_id), profile=profile)
+
+
+def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) -> HostProfile | None:
+    status = machine.node_status(machine.node)
+    member = gossip.member(machine.node)
+    if member is None or status is None or status.report is None:
+        return None
+    capacity = status.report.capacity
+    labels = tuple(operator_labels(dict(status.report.labels)).items())
+    return HostProfile(api_address, member.address, capacity.cpu_milli, capacity.memory_bytes, capacity.extra, labels)

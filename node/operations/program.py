@@ -70,6 +70,8 @@ class Plan(NamedTuple):
     steps: Sequence[Step]
     services: Sequence[str] = ()
     nodes: Sequence[str] = ()
+    project: str = ""
+    """The project that the steps deploy or roll back."""
 
 
 def call(request: Request[T]) -> Program[T]:

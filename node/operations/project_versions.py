@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from node.operations.program import Plan, Step, problem
+from node.operations.program import Plan, Program, Step, problem, progress
 from node.operations.projects import Dependencies, RecordProject, stages_of
 from node.operations.services import AwaitServices, RemoveService, RollBack, Scale
 from scheduler.model.job import JobSpec
@@ -39,6 +39,13 @@ class Member(msgspec.Struct, frozen=True):
     def _matches(self, number: int, spec: JobSpec) -> bool:
         return number == self.version or _fingerprint(spec) == self.fingerprint
 
+    def has_failed(self, service: Service | None) -> bool:
+        """Return whether the rollout failed after it was recorded, which happens in a detached deployment."""
+        if service is None or service.born != self.born or service.version == self.version:
+            return False
+        was_healthy = any(version.well for version in service.versions if version.number == self.version)
+        return self.version <= service.failed and bool(self.stored_version(service)) and not was_healthy
+
     def is_current(self, service: Service | None) -> bool:
         number = self.stored_version(service)
         return service is not None and bool(number) and service.spec_of(number) == service.spec_of(service.version)
@@ -55,6 +62,9 @@ class ProjectVersion(msgspec.Struct, frozen=True):
         same_names = self.members.keys() == services.keys()
         return same_names and all(member.is_current(services[name]) for name, member in self.members.items())
 
+    def has_failed(self, services: Mapping[str, Service]) -> bool:
+        return any(member.has_failed(services.get(name)) for name, member in self.members.items())
+
     @property
     def depends_on(self) -> dict[str, list[str]]:
         return {name: list(member.depends_on) for name, member in self.members.items()}
@@ -64,6 +74,8 @@ class Project(msgspec.Struct, frozen=True):
     """The stored versions of a project, oldest first."""
 
     versions: tuple[ProjectVersion, ...]
+    has_failed: bool = False
+    """Whether a deployment has failed or was refused since the last successful deployment or rollback."""
 
 
 def _fingerprint(spec: JobSpec) -> bytes:
@@ -93,11 +105,24 @@ def recorded(
     return Project(tuple(versions[-VERSION_HISTORY_MAX:])) if services else None
 
 
-def plan_rollback(name: str, owner: str, project: Project | None, services: Mapping[str, Service], number: int) -> Plan:
-    """Plan the return to a version, or with 0 to the newest one that differs. Raises ApiProblem if it is incomplete."""
+def _default_target(project: Project, services: Mapping[str, Service]) -> ProjectVersion | None:
+    """Return the last good version after a failed deployment, and otherwise the newest good one that differs."""
+    undoes_failure = project.has_failed or project.versions[-1].has_failed(services)
+    for version in reversed(project.versions):
+        if not version.has_failed(services) and (undoes_failure or not version.is_current(services)):
+            return version
+    return None
+
+
+def plan_rollback(
+    name: str, owner: str, project: Project | None, services: Mapping[str, Service], number: int
+) -> Program[Plan]:
+    """Plan the return to a version, or with 0 to the default one. Raises ApiProblem if it is incomplete."""
     versions = project.versions if project is not None else ()
-    wanted = (each for each in reversed(versions) if each.number == number or not (number or each.is_current(services)))
-    if (target := next(wanted, None)) is None:
+    target = next((version for version in versions if version.number == number), None)
+    if project is not None and not number:
+        target = _default_target(project, services)
+    if target is None:
         stored = ", ".join(str(each.number) for each in versions) or "none"
         missing = f"version {number}" if number else "other version"
         raise problem(f"Cannot roll back project {name}: it has no {missing}. The stored versions are: {stored}.")
@@ -118,4 +143,9 @@ def plan_rollback(name: str, owner: str, project: Project | None, services: Mapp
             steps.append(Scale(key, target.members[key].replicas, shared=True, owner=owner))
         steps.append(AwaitServices(tuple(stage), only_started=True, owner=owner))
     steps += [AwaitServices(tuple(target.members), owner=owner), RecordProject(name, target.depends_on, owner=owner)]
-    return Plan(steps, list(services))
+    if not number and target.is_current(services):
+        yield progress(
+            f"The last deployment failed, and {name} still runs version {target.number}. "
+            "To return to an earlier version, roll back again."
+        )
+    return Plan(steps, list(services), project=name)

@@ -221,7 +221,7 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
         for each in body.services
         if not each.runs_once
     }
-    return Plan([*steps, RecordProject(project, depends_on, owner=owner)], [*names.values(), *removed])
+    return Plan([*steps, RecordProject(project, depends_on, owner=owner)], [*names.values(), *removed], project=project)
 
 
 def plan_stop(project: str, owner: str | None, body: Selection) -> Program[Plan]:

@@ -14,7 +14,17 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from cluster.operations import Line, LineKind, Operation, expired, overlapping, predecessors
+from cluster.operations import (
+    DEPLOYMENT,
+    Line,
+    LineKind,
+    Operation,
+    expired,
+    overlapping,
+    predecessors,
+    project_target,
+    supersedes,
+)
 from fofoca.api import Request
 from node.base import logs
 from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, TooLarge
@@ -119,6 +129,14 @@ def _references(operation: Operation, box: SecretBox) -> list[Reference]:
     return list(references_of(operation, steps[operation.position :]))
 
 
+def _waiting_line(earlier: Operation) -> Line:
+    return Line(
+        LineKind.PROGRESS,
+        f"Waiting for an earlier {earlier.kind} of {earlier.subject}. "
+        f"To stop it, run `fofoca operation cancel {earlier.id}`.",
+    )
+
+
 OPERATIONS = Kind(
     "operations",
     Operation,
@@ -178,12 +196,14 @@ class Operations:
     async def start(
         self, caller: Caller, owner: str, kind: str, subject: str, plan: Plan, output: Output, busy: Collection[str]
     ) -> Operation:
-        """Store an operation, and cancel the earlier ones on its targets. Raises Conflict or an error of the store.
+        """Store an operation, and cancel those that it supersedes. Raises Conflict or an error of the store.
 
         `busy` lists the operations that were exclusive before the plan was made. The plan may have seen a workload that
         one of them had stopped.
         """
         targets = (*(f"service/{owner}/{each}" for each in plan.services), *(f"node/{each}" for each in plan.nodes))
+        if plan.project:
+            targets += (project_target(owner, plan.project),)
         id_ = secrets.token_hex(5)
         unix_s = time.time()
         payload = zlib.compress(msgspec.msgpack.encode((caller, plan.steps))) if plan.steps else b""
@@ -212,7 +232,10 @@ class Operations:
         changes = [self._table.change(id_, create, reads_kind=True)]
         if plan.steps:
             for earlier in overlapping(targets, self.all()):
-                if not earlier.cancellation:
+                if not supersedes(operation, earlier):
+                    output.add(_waiting_line(earlier))
+                    operation = operation.with_lines(output.lines[-1:])
+                elif not earlier.cancellation:
                     changes.append(self._table.change(earlier.id, supersede))
         await self._store.commit(*changes)
         return operation
@@ -221,6 +244,16 @@ class Operations:
         unfinished = sum(operation.owner == owner and not operation.is_finished for operation in self.all())
         if unfinished >= UNFINISHED_PER_OWNER_MAX:
             raise Conflict(f"{owner} has {UNFINISHED_PER_OWNER_MAX} unfinished operations. Run `fofoca operation ls`.")
+
+    def is_deploying(self, owner: str, project: str) -> bool:
+        unfinished = overlapping([project_target(owner, project)], self.all())
+        return any(operation.kind == DEPLOYMENT for operation in unfinished)
+
+    async def record_failure(self, owner: str, project: str) -> None:
+        """Record that a project's deployment has failed. Raises the errors of the store."""
+        key = f"{owner}/{project}"
+        if self.projects.get(key) is not None:
+            await self.projects.update(key, lambda stored: stored and replace(stored, has_failed=True))
 
     async def cancel(self, id_: str, reason: str) -> None:
         await self._table.update(id_, lambda stored: stored and stored.cancelled(reason))
@@ -283,6 +316,8 @@ class Operations:
                 return stored
             return replace(stored, memo=memo).with_lines(output.lines).after_step(error, time.time())
 
+        if error is not None and operation.kind == DEPLOYMENT:
+            await self._store_patiently(operation.id, partial(self.record_failure, operation.owner, operation.subject))
         await self._update(operation.id, advance)
         output.lines, output.activity = [], ""
 
@@ -314,13 +349,16 @@ class Operations:
             raise outcome[0]
 
     async def _update(self, id_: str, change: Callable[[Operation | None], Operation | None]) -> None:
-        """Change an operation, and retry until that is durable.
+        await self._store_patiently(id_, partial(self._table.update, id_, change))
+
+    async def _store_patiently(self, id_: str, write: Callable[[], Awaitable[object]]) -> None:
+        """Store an operation's progress, and retry until that is durable.
 
         Its steps could not progress without a quorum either.
         """
         while True:
             try:
-                await self._table.update(id_, change)
+                await write()
             except NodeError as error:
                 log.info("cannot store an operation's progress; retrying", operation=id_, why=str(error))
                 await trio.sleep(RETRY_S)

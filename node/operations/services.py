@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fofoca.documents import ServiceDocument
+from fofoca.documents import JobDocument, ServiceDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
@@ -20,6 +20,7 @@ from node.operations.program import (
     progress,
     result,
     unless_missing,
+    user_name,
     warnings_of,
 )
 
@@ -159,9 +160,22 @@ class RunOnce(Step, frozen=True):
         return f"run {self.name}"
 
     def perform(self, memo: Memo) -> Program[None]:
+        yield from self._await_earlier_jobs()
         accepted = yield from call(API.submit_job(self.body, key=self.key))
         memo[self.name] = accepted["id"]
         yield progress(f"{self.name}: running once as job {accepted['id']}")
+
+    def _await_earlier_jobs(self) -> Program[None]:
+        """Wait for the job of a cancelled deployment, which continues because a migration may not be interruptible."""
+        owner = yield from user_name(None)
+        jobs = yield from call(API.list_jobs(owner=owner, name=self.body["name"], state="pending,running"))
+        for job in jobs:
+            request = job["asked"]
+            if request.get("project", "") == self.body.get("project", "") and request.get("kind") != "service":
+                yield progress(
+                    f"{self.name}: waiting for its earlier run. To stop that, run `fofoca job cancel {job['id']}`."
+                )
+                yield from _finished_job(job["id"])
 
 
 class AwaitJob(Step, frozen=True):
@@ -174,9 +188,7 @@ class AwaitJob(Step, frozen=True):
         return f"wait for {self.name}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        job = yield from call(API.get_job(memo[self.name], wait_s=POLL_S))
-        while job["state"] not in ("succeeded", "failed", "cancelled", "lost"):
-            job = yield from call(API.get_job(job["id"], wait_s=POLL_S))
+        job = yield from _finished_job(memo[self.name])
         if job["state"] != "succeeded":
             raise problem(
                 f"{self.name} must succeed before the services that depend on it can start: {describe_outcome(job)}. "
@@ -184,6 +196,13 @@ class AwaitJob(Step, frozen=True):
                 FAILED,
             )
         yield result(f"{self.name}: succeeded as job {job['id']}")
+
+
+def _finished_job(job_id: int) -> Program[JobDocument]:
+    while True:
+        job = yield from call(API.get_job(job_id, wait_s=POLL_S))
+        if job["state"] in ("succeeded", "failed", "cancelled", "lost"):
+            return job
 
 
 def remember(memo: Memo, key: str, status: ServiceDocument) -> None:

@@ -169,12 +169,13 @@ class ServiceRequests(Component):
         leaving = len({each.id.job for each in announced} - {each.job for each in instances})
         is_controller = service.keeper == self._me
         absence = UNAVAILABLE_REASONS.get(self._view.membership(service.keeper))
-        controller_status = f"{absence}; another node will take over" if absence else "has the details"
-        activity = progress.activity if is_controller else f"its controller, {service.keeper}, {controller_status}"
+        activity = progress.activity if is_controller else ""
         state = _state_of(service, instances)
-        if is_controller and state is ServiceState.HEALTHY:
+        if absence and not is_controller:
+            activity = f"its controller, {service.keeper}, {absence}; another node will take over"
+        elif state is ServiceState.HEALTHY:
             activity = "" if service.replicas else "no instances to run"
-        elif is_controller and not service.replicas:
+        elif not service.replicas:
             activity = "stopping all instances"
         if service.owner in self._job_policy.suspended:
             activity = OWNER_SUSPENDED

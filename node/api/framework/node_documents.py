@@ -13,14 +13,15 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
+from cluster.hosts import HostProfile
 from node.api.framework.services import Services
-from node.api.schema.documents import Amounts, NodeDocument, NodeReservationDocument, Ratios
+from node.api.schema.documents import Amounts, MemberDocument, NodeDocument, NodeReservationDocument, Ratios
 from node.api.schema.render import to_document
 from node.peers.dependents import Dependents
 from scheduler.model.report import Outlook, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Reservation
-from scheduler.placement.requirements import failover_host
+from scheduler.placement.requirements import FAILOVER_LABEL, failover_host
 from scheduler.views import NodeStatus
 
 REACHABLE_STATES = ("alive", "suspect")
@@ -29,6 +30,7 @@ ENCODE_BATCH_SIZE = 200
 LISTED_AFTER_REMOVAL_S = 30 * 86_400.0
 Reservations = Mapping[str, tuple[NodeReservationDocument, ...]]
 _UNKNOWN = Report(node="", number=0, boot_epoch=0, sequence=0, capacity=Resources(), allocatable=Resources())
+_UNKNOWN_HOST = HostProfile(api_address="", gossip_address=("", 0))
 
 
 class NodeFacts(NamedTuple):
@@ -40,6 +42,8 @@ class NodeFacts(NamedTuple):
     report: Report
     reservations: tuple[NodeReservationDocument, ...]
     is_removed: bool
+    failed_host: HostProfile | None
+    """The node's own host, if the other facts describe a failover agent."""
 
 
 def is_reachable(services: Services, node: str) -> bool:
@@ -191,18 +195,50 @@ def _facts(services: Services, node: NodeStatus, leader: str, reservations: Rese
         node.report or _UNKNOWN,
         reservations.get(name, ()),
         name in services.removed_hosts,
+        _failed_host(services, name, node.report),
     )
 
 
+def _failed_host(services: Services, name: str, report: Report | None) -> HostProfile | None:
+    """Return the profile of a host whose name a failover agent uses, or None for any other host."""
+    if failover_host(report) or services.runs_elsewhere(name):
+        return services.host_profile(name) or _UNKNOWN_HOST
+    return None
+
+
+def members(services: Services) -> list[MemberDocument]:
+    """Return the gossip members. Each failover agent is replaced by the failed host whose name it uses."""
+    documents = []
+    for member in msgspec.convert(services.members(), list[MemberDocument]):
+        node = services.jobs.machine.node_status(member.name)
+        failed_host = _failed_host(services, member.name, node.report if node is not None else None)
+        if failed_host is None:
+            documents.append(member)
+            continue
+        host, port = failed_host.gossip_address
+        state = _failed_host_state(member.state, member.name in services.removed_hosts)
+        documents.append(msgspec.structs.replace(member, state=state, host=host, port=port))
+    return documents
+
+
+def _failed_host_report(host: HostProfile, failover_node: str) -> Report:
+    """Return a report with a failed host's capacity and labels, and nothing to allocate."""
+    labels = (*host.labels, (FAILOVER_LABEL, failover_node)) if failover_node else host.labels
+    capacity = Resources(host.cpu_milli, host.memory_bytes, host.extra)
+    return msgspec.structs.replace(_UNKNOWN, capacity=capacity, labels=labels, accepting=False)
+
+
 def _document(facts: NodeFacts) -> NodeDocument:
-    report, stand_in = facts.report, failover_host(facts.report)
+    stand_in = failover_host(facts.report)
+    failed_host = facts.failed_host
+    report = _failed_host_report(failed_host, stand_in) if failed_host else facts.report
     return to_document(
         NodeDocument,
         report,
         name=facts.name,
-        address=facts.address,
+        address=failed_host.api_address if failed_host else facts.address,
         number=facts.number or None,
-        state=_failed_host_state(facts.state, facts.is_removed) if stand_in else facts.state,
+        state=_failed_host_state(facts.state, facts.is_removed) if failed_host else facts.state,
         stand_in=stand_in if facts.state in REACHABLE_STATES else "",
         capacity=_amounts(report.capacity),
         allocatable=_amounts(report.allocatable),

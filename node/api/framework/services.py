@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from cluster.hosts import Host
+from cluster.hosts import Host, HostProfile
 from node.api.framework.auth import Authenticator
 from node.api.framework.job_list_cache import JobListCache
 from node.base.errors import Busy
@@ -134,6 +134,9 @@ class Services:
     """Returns the hosts that have not been removed, including those that gossip has forgotten."""
     is_known_host: Callable[[str], bool] = lambda name: False
     """Returns whether a host belongs or has belonged to the cluster."""
+    host_profile: Callable[[str], HostProfile | None] = lambda name: None
+    runs_elsewhere: Callable[[str], bool] = lambda name: False
+    """Returns whether gossip shows a failover agent under a node's name."""
     removed_hosts: Mapping[str, Host] = field(default_factory=dict)
     is_failover_agent: bool = False
     volume_transfers: VolumeTransfers | None = None

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import secrets
 import time
+from itertools import islice
 
 import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from cluster.operations import DEPLOYMENT
 from node.api.framework.parameters import OF_USER, OWNER, YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.operations.tracking import STARTED, OperationDocument, evaluate, operations, start
 from node.api.schema.documents import ServiceDocument
 from node.api.schema.job_schema import decode
-from node.api.workloads.service_routes import RollBackBody, ServiceBody, document, owner_and_name
-from node.base.errors import InvalidValue, NotFound
+from node.api.workloads.service_routes import RollBackBody, ServiceBody, documents, owner_and_name
+from node.base.errors import ApiProblem, Conflict, InvalidValue, NotFound
 from node.operations import projects
 from node.operations.project_versions import plan_rollback, recorded
 from node.operations.projects import ProjectBody, ProjectPlan, Selection
@@ -28,9 +30,13 @@ _ALL, _TO_PREVIOUS_VERSION = Selection(), RollBackBody()
 
 
 class VersionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The dependencies of the services that were deployed, by their full names."""
+    """The dependencies of the services that were deployed, by their full names.
+
+    `failed` instead records that a deployment has failed in the client, for example in a build.
+    """
 
     depends_on: dict[str, list[str]] = {}
+    failed: bool = False
 
 
 class ProjectVersionDocument(msgspec.Struct, frozen=True):
@@ -49,21 +55,29 @@ class ProjectDocument(msgspec.Struct, frozen=True):
     version: int | None
     versions: list[ProjectVersionDocument]
     services: list[ServiceDocument]
+    last_deployment_failed: bool = False
 
 
 @route("GET /v1/projects", OWNER)
 async def list_projects(context: RequestContext) -> list[ProjectDocument]:
     """List projects with their services. Operators see those of all users."""
     owner = context.owner_filter()
-    return (
-        [] if owner is None else [_document(context, *key, each) for key, each in _by_project(context, owner).items()]
-    )
+    if owner is None:
+        return []
+    projects_views = _by_project(context, owner)
+    all_views = [view for views in projects_views.values() for view in views]
+    services = iter(await documents(context, all_views, owner))
+    return [
+        _document(context, *key, views, list(islice(services, len(views)))) for key, views in projects_views.items()
+    ]
 
 
 @route("GET /v1/projects/{name}", OF_USER)
 async def show(context: RequestContext) -> ProjectDocument:
     """Show a project with its services and stored versions."""
-    return _document(context, *owner_and_name(context), _required_views(context))
+    owner, name = owner_and_name(context)
+    views = _required_views(context)
+    return _document(context, owner, name, views, await documents(context, views, owner))
 
 
 @route(
@@ -86,7 +100,11 @@ async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument
     if context.flag("plan"):
         plan = await evaluate(context, projects.check_project(owner, body))
         return Response(msgspec.json.encode(plan), media_type="application/json")
-    return await start(context, "deployment", name, projects.plan_deployment(name, owner, body, secrets.token_hex(8)))
+    try:
+        return await start(context, DEPLOYMENT, name, projects.plan_deployment(name, owner, body, secrets.token_hex(8)))
+    except (ApiProblem, Conflict):
+        await operations(context).record_failure(owner, name)
+        raise
 
 
 def _check_definition(field: str, definition: dict[str, object], project: str) -> None:
@@ -124,6 +142,8 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
     """Return all services of a project to a stored version. Services that were added since are removed."""
     (owner, name), services = owner_and_name(context), _services(_required_views(context))
     stored = operations(context).projects.get(f"{owner}/{name}")
+    if stored is not None and operations(context).is_deploying(owner, name):
+        stored = replace(stored, has_failed=True)  # The rollback cancels that deployment.
     return await start(context, "rollback", name, plan_rollback(name, owner, stored, services, body.version))
 
 
@@ -132,10 +152,13 @@ async def record(context: RequestContext, body: VersionBody) -> ProjectDocument:
     """Store the current versions of a project's services as a version of the project. Each deployment does this."""
     owner, name = owner_and_name(context)
     views = _by_project(context, owner).get((owner, name), [])
-    await operations(context).projects.update(
-        f"{owner}/{name}", lambda stored: recorded(stored, _services(views), body.depends_on, time.time())
-    )
-    return _document(context, owner, name, views)
+    if body.failed:
+        await operations(context).record_failure(owner, name)
+    else:
+        await operations(context).projects.update(
+            f"{owner}/{name}", lambda stored: recorded(stored, _services(views), body.depends_on, time.time())
+        )
+    return _document(context, owner, name, views, await documents(context, views, owner))
 
 
 def _completed(context: RequestContext, body: Selection) -> Selection:
@@ -168,7 +191,9 @@ def _services(views: list[ServiceView]) -> dict[str, Service]:
     return {each.service.name: each.service for each in views}
 
 
-def _document(context: RequestContext, owner: str, name: str, views: list[ServiceView]) -> ProjectDocument:
+def _document(
+    context: RequestContext, owner: str, name: str, views: list[ServiceView], services: list[ServiceDocument]
+) -> ProjectDocument:
     stored = operations(context).projects.get(f"{owner}/{name}")
     versions = stored.versions if stored is not None else ()
     return ProjectDocument(
@@ -179,5 +204,6 @@ def _document(context: RequestContext, owner: str, name: str, views: list[Servic
             ProjectVersionDocument(each.number, each.unix_s, {key: one.version for key, one in each.members.items()})
             for each in versions
         ],
-        [document(context, each) for each in views],
+        services,
+        last_deployment_failed=stored is not None and stored.has_failed,
     )

@@ -284,6 +284,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     whole_node: str = ""
     submit_line: str = ""
     on_lost: str = "requeue"
+    project: str = ""
     workflow: str = ""
 
 

@@ -132,6 +132,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         whole_node=whole_node(spec) if queueing.exclusive else "",
         submit_line=next((line for name, line in spec.env if name == SUBMIT_LINE), "") if spec.script else "",
         workflow=spec.workflow,
+        project=spec.project,
     )
 
 

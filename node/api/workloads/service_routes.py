@@ -6,7 +6,7 @@ has the current plan. Users manage their own services. Operators select another 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 import trio
 
-from node.api.framework.forward import at_controller
+from fofoca.routes import API
+from node.api.framework.forward import at_controller, fan_out
 from node.api.framework.parameters import OF_USER, OWNER, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
@@ -29,7 +30,15 @@ from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.job_warning import warning_fields
-from scheduler.model.service import REPLICAS_MAX, InstanceView, Service, ServiceView, check_no_time_limit, service_key
+from scheduler.model.service import (
+    REPLICAS_MAX,
+    InstanceView,
+    Service,
+    ServiceState,
+    ServiceView,
+    check_no_time_limit,
+    service_key,
+)
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.used_options import require_version
 from scheduler.services.projects import adoption_risks, project_of
@@ -84,8 +93,31 @@ _SHARED = Parameter("shared", YES, "accept that several instances or services wr
 async def list_services(context: RequestContext) -> list[ServiceDocument]:
     """List the services of the caller or of `owner`. Operators see all services."""
     owner = context.owner_filter()
-    services = context.services.services
-    return [document(context, view) for view in services.all_of(owner)] if owner is not None else []
+    if owner is None:
+        return []
+    views = context.services.services.all_of(owner)
+    if context.forwarded:
+        views = [view for view in views if view.service.keeper == context.services.node]
+    return await documents(context, views, owner)
+
+
+async def documents(context: RequestContext, views: Sequence[ServiceView], owner: str) -> list[ServiceDocument]:
+    """Return the documents of services of `owner`, or of any user if `owner` is empty.
+
+    Only a service's controller has its pending instances and their reasons, so it is queried unless all are ready.
+    """
+    services = context.services
+    by_key = {view.service.key: document(context, _mark_suspect_nodes(context, view)) for view in views}
+    controllers = {view.service.keeper for view in views if view.state is not ServiceState.HEALTHY} - {services.node}
+    reachable = [node for node in sorted(controllers) if services.member_state(node) == "alive"]
+    if reachable:
+        responses, _ = await fan_out(context, reachable, get=API.list_services(owner=owner or None).target)
+        for node, response in responses.items():
+            for service in msgspec.json.decode(response.body, type=list[ServiceDocument]):
+                key = service_key(service.owner, service.name)
+                if service.keeper == node and key in by_key:
+                    by_key[key] = service
+    return list(by_key.values())
 
 
 @route(

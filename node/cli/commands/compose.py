@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from typing import Any
 
 import click
 
 from fofoca.documents import ProjectDocument, ServiceDocument
 from fofoca.routes import API
+from node.base.errors import ApiProblem, ClientError
 from node.base.plain_text import printable
 from node.cli import interactive as session
 from node.cli import output
@@ -23,14 +24,14 @@ from node.cli.commands.volume import (
     caller,
     volumes_by_name,
 )
-from node.cli.compose_project import Project, project_options
+from node.cli.compose_project import PROJECT, Project, project_options
 from node.cli.deployment import Deployment, deploy_project
 from node.cli.operating import operate, wait_for_service
 from node.cli.options.environment import variables
 from node.command_support import connect
-from node.command_support.exit_codes import CommandError
+from node.command_support.exit_codes import INTERRUPTED, TEMPORARY_FAILURE, CommandError
 from node.operations.services import display_state
-from scheduler.services.projects import qualified_name
+from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
 
 services_argument = click.argument("services", nargs=-1, metavar="[SERVICE]...")
 orphans_option = click.option(
@@ -82,7 +83,32 @@ def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orp
     The whole project is checked first. If any service would be refused, nothing changes. Services whose definition has
     not changed keep running.
     """
-    project = Project.selected(needs_file=True)
+    name = truncate_with_hash(click.get_current_context().meta.get(PROJECT, ""), PROJECT_LENGTH_MAX)
+    try:
+        project = Project.selected(needs_file=True)
+        name = project.name
+        _deploy(project, services, scale, plan, remove_orphans, flags)
+    except (CommandError, click.ClickException, ApiProblem) as error:
+        is_interrupted = isinstance(error, CommandError) and error.code in (INTERRUPTED, TEMPORARY_FAILURE)
+        if name and not plan and not is_interrupted:
+            _record_failure(name)
+        raise
+
+
+def _record_failure(project: str) -> None:
+    """Keep a following rollback on the current version, even if the failed deployment never reached the cluster."""
+    with suppress(ClientError, CommandError):  # The deployment's own error is the one to print.
+        connect.agents().record_project_version(project, {"failed": True})
+
+
+def _deploy(
+    project: Project,
+    services: Sequence[str],
+    scale: Sequence[str],
+    plan: bool,
+    remove_orphans: bool,
+    flags: dict[str, bool],
+) -> None:
     file = project.file
     named = [file.require(each) for each in services]
     names = [each for each in file.with_dependencies(named) if each in named or not flags["no_deps"]] or file.enabled()
@@ -214,7 +240,7 @@ def restart(services: tuple[str, ...]) -> None:
 @project_options()
 @click.option("--version", type=click.IntRange(1), metavar="N", help="Return to this version, which `ls` must list.")
 def rollback(version: int | None) -> None:
-    """Return all services to the last successful deployment that differs from their current state.
+    """Return all services to the previous version, or after a failed deployment to the last successful one.
 
     Services that were added since are removed. The data in volumes is not rolled back.
     """

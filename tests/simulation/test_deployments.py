@@ -1,0 +1,106 @@
+"""The deployments of a project take turns, and a rollback after a failed one ends on the last good release."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+import trio
+
+from tests.simulation.cluster import IMAGE, HostSpec, simulate
+
+SMALL = {"image": IMAGE, "cpu_milli": 50, "memory_bytes": 16 << 20}
+
+
+async def send(cluster, method, path, body=None, node="n1"):
+    return (await cluster.request(node, method, f"/v1/{path}", user="ana", json=body)).json()
+
+
+async def deploy(cluster, command, migration="exit 0", node="n1", image=IMAGE, **fields):
+    services = [
+        {
+            "name": "migrate",
+            "definition": SMALL | {"argv": migration.split()},
+            "awaited": "service_completed_successfully",
+        },
+        {"name": "web", "definition": SMALL | {"argv": command.split(), "image": image}},
+    ]
+    return await send(cluster, "PUT", "projects/shop", {"services": services, **fields}, node)
+
+
+async def outcome(cluster, operation):
+    if "id" not in operation:
+        return "refused"
+    with trio.fail_after(200):
+        while operation["finished_unix_s"] is None:
+            await trio.sleep(1)
+            operation = await send(cluster, "GET", f"operations/{operation['id']}")
+    return operation["state"]
+
+
+async def release(cluster):
+    return (await send(cluster, "GET", "services/shop-web"))["command"][0]
+
+
+def assert_migrations_took_turns(cluster, count):
+    runs = [run for run in cluster.runs() if run.allocation.spec.name == "shop-migrate"]
+    runs.sort(key=lambda run: run.started_unix_s)
+    assert len(runs) == count
+    assert all(earlier.ended_unix_s <= later.started_unix_s for earlier, later in pairwise(runs))
+
+
+def test_deployment_waits_for_the_earlier_one_and_for_a_cancelled_ones_migration():
+    async def scenario(cluster):
+        await cluster.start([HostSpec(), HostSpec()])
+        cancelled = await deploy(cluster, "cancelled", "sleep 10")
+        await trio.sleep(2)
+        first = await deploy(cluster, "first", "sleep 5", "n2")
+        withdrawn = await deploy(cluster, "withdrawn")
+        second = await deploy(cluster, "second", "sleep 5")
+        assert f"operation cancel {first['id']}" in str(second["lines"])
+        for operation in (withdrawn, cancelled):
+            await send(cluster, "DELETE", f"operations/{operation['id']}")
+            assert await outcome(cluster, operation) == "cancelled"
+        assert [await outcome(cluster, operation) for operation in (first, second)] == ["succeeded"] * 2
+        assert await release(cluster) == "second"
+        assert_migrations_took_turns(cluster, 3)
+
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize("ha", [False, True])
+def test_simultaneous_deployments_on_different_nodes_take_turns(ha):
+    async def scenario(cluster):
+        async def deploy_at(node):
+            assert await outcome(cluster, await deploy(cluster, node, "sleep 3", node)) == "succeeded"
+
+        await cluster.start([HostSpec()] * 3, ha=ha)
+        async with trio.open_nursery() as nursery:
+            for node in cluster.hosts:
+                nursery.start_soon(deploy_at, node)
+        assert_migrations_took_turns(cluster, 3)
+
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize(
+    ("broken", "state"),
+    [
+        ({"command": "exit 3"}, "failed"),
+        ({"command": "exit 3", "detach": True}, "succeeded"),
+        ({"command": "new", "migration": "exit 1"}, "failed"),
+        ({"command": "new", "image": "absent"}, "refused"),
+    ],
+)
+def test_rollback_after_a_failed_deployment_ends_on_the_last_good_release(broken, state):
+    async def scenario(cluster):
+        await cluster.start([HostSpec()])
+        for command in ("old", "good"):
+            assert await outcome(cluster, await deploy(cluster, command)) == "succeeded"
+        assert await outcome(cluster, await deploy(cluster, **broken)) == state
+        await trio.sleep(30)
+        for expected in ("good",) if "detach" in broken else ("good", "old"):
+            assert await outcome(cluster, await send(cluster, "POST", "projects/shop/rollback", {})) == "succeeded"
+            assert await release(cluster) == expected
+
+    simulate(1, scenario)

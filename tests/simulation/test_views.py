@@ -1,0 +1,52 @@
+"""Every node's API describes hosts and services, whichever agents play the internal roles."""
+
+from __future__ import annotations
+
+import trio
+
+from tests.simulation.cluster import IMAGE, HostSpec, simulate
+
+
+async def listed(cluster, node, path, name):
+    response = await cluster.request(node, "GET", path)
+    return next(item for item in response.json() if item["name"] == name)
+
+
+def test_failed_host_keeps_its_own_description_throughout_a_failover():
+    async def scenario(cluster):
+        await cluster.start([HostSpec(config={"node": {"labels": {"rack": rack}}}) for rack in "abc"], ha=True)
+        await cluster.request("n3", "POST", "/v1/jobs", json={"argv": ["serve"], "image": IMAGE})
+        node = before = await listed(cluster, "n1", "/v1/nodes", "n3")
+        cluster.hosts["n3"].power_cut()
+        has_failed = False
+        with trio.fail_after(90):
+            while not node["stand_in"]:
+                await trio.sleep(0.2)
+                node = await listed(cluster, "n1", "/v1/nodes", "n3")
+                member = await listed(cluster, "n2", "/v1/members", "n3")
+                assert (node["address"], node["capacity"]) == (before["address"], before["capacity"])
+                assert node["labels"]["rack"] == "c"
+                assert member["host"] == cluster.hosts["n3"].address
+                is_failed = node["state"] == member["state"] == "failed"
+                assert is_failed or not has_failed
+                has_failed = is_failed
+        assert has_failed
+        cluster.hosts["n3"].start()
+        await cluster.hosts["n3"].wait_ready()
+        await trio.sleep(5)
+        assert (await listed(cluster, "n2", "/v1/members", "n3"))["state"] == "alive"
+
+    simulate(1, scenario)
+
+
+def test_all_nodes_list_the_same_reason_for_a_service():
+    async def scenario(cluster):
+        await cluster.start([HostSpec(), HostSpec()])
+        body = {"argv": ["serve"], "image": IMAGE, "cpu_milli": 3000, "memory_bytes": 5 << 30, "replicas": 3}
+        await cluster.request("n1", "PUT", "/v1/services/web", user="ana", json=body)
+        await trio.sleep(5)
+        first, second = [await listed(cluster, node, "/v1/services", "web") for node in cluster.hosts]
+        assert first["doing"]
+        assert first == second
+
+    simulate(1, scenario)
