@@ -121,6 +121,7 @@ class AskedDocument(TypedDict):
     whole_node: NotRequired[str]
     submit_line: NotRequired[str]
     on_lost: NotRequired[str]
+    project: NotRequired[str]
     workflow: NotRequired[str]
 
 class AssociationDocument(TypedDict):
@@ -773,6 +774,7 @@ class ProjectDocument(TypedDict):
     version: int | None
     versions: list[ProjectVersionDocument]
     services: list[ServiceDocument]
+    last_deployment_failed: bool
 
 class ProjectPlanDocument(TypedDict):
     services: dict[str, dict[str, Any]]
@@ -1250,6 +1252,7 @@ class UserStatusDocument(TypedDict):
 
 class VersionBody(TypedDict):
     depends_on: NotRequired[Mapping[str, Sequence[str]]]
+    failed: NotRequired[bool]
 
 class VersionDocument(TypedDict):
     version: str

@@ -138,7 +138,7 @@ async def _image_risks(context: RequestContext) -> list[Risk]:
 @route("GET /v1/members")
 async def members(context: RequestContext) -> list[MemberDocument]:
     """List the members in this node's gossip view."""
-    return msgspec.convert(context.services.members(), list[MemberDocument])
+    return node_documents.members(context.services)
 
 
 @route("POST /v1/nodes/{name}/cordon", REASON, at=at_node, status=202, operators="cordon a node")

@@ -55,6 +55,7 @@ async def test_node_list_has_all_fields(cluster):
         "pressure": {},
         "reservations": [],
         "stand_in": "",
+        "suspect": "",
     }
     assert nodes["n2"]["state"] == "suspect"
     assert nodes["n3"]["capacity"] == {"cpu_milli": 0, "memory_bytes": 0}

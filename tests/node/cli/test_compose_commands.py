@@ -53,6 +53,14 @@ def test_up_changes_nothing_if_the_last_service_fails_its_plan(compose: Compose,
     assert (bool(result.code), changes(agent), "Nothing was changed" in result.err) == (True, [], True)
 
 
+def test_failed_up_is_recorded_for_the_next_rollback_unless_it_is_a_plan(compose: Compose, agent: Any) -> None:
+    agent.prepare("POST", "/v1/projects/p/versions", {})
+    assert compose(TWO, "up", "absent", "--plan").code
+    assert not changes(agent)
+    assert compose(TWO, "up", "absent").code
+    assert agent.requests == [("POST", "/v1/projects/p/versions", {"failed": True})]
+
+
 def test_up_refuses_a_port_that_two_services_publish(compose: Compose, agent: Any) -> None:
     result = compose(TWO.replace("db: {", "db: {ports: ['80:81'], "), "up")
     assert ("db and web both publish port 80/tcp" in result.err, changes(agent)) == (True, [])
