@@ -163,12 +163,14 @@ def test_compose_completion_dependency_runs_once_as_job(fofoca: Callable[..., An
         "services:\n  move: {image: shop, command: migrate, restart: 'no', ports: ['80:80']}\n"
         "  web: {image: shop, depends_on: {move: {condition: service_completed_successfully}}}\n"
     )
+    agent.prepare("GET", "/v1/version", {"user": "ana"})
+    agent.prepare("GET", "/v1/jobs", [{"id": 7001, "name": "move", "asked": {"project": "another"}}])
     agent.prepare("POST", "/v1/jobs", {"id": 1001})
     agent.prepare("GET", "/v1/jobs/1001", {"id": 1001, "name": "move", "state": "succeeded"})
     agent.prepare("PUT", PATH, service())
     result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
     assert (result.code, result.out.splitlines()[0]) == (0, "move: succeeded as job 1001")
-    (_, path, body), *_, (_, last, _) = agent.requests
+    (_, path, body), (_, last, _) = [request for request in agent.requests if request[0] != "GET"]
     assert (path, body["name"], body["arguments"], last) == ("/v1/jobs", "move", ["migrate"], PATH)
     assert "publish" not in body.get("networking", {})
     agent.prepare("POST", "/v1/jobs", {"id": 1002})
