@@ -10,12 +10,7 @@ from typing import Any
 from tests.simulation.workload.history import Exchange
 from tests.simulation.workload.session import Session
 
-SWITCHED_OFF = (
-    "dead_hosts_are_not_alive",
-    "migrations_do_not_overlap",
-    "nodes_show_their_own_address",
-    "services_show_reasons_on_every_node",
-)
+SWITCHED_OFF: tuple[str, ...] = ()
 """The checks that the product does not pass yet. `--all-checks` and `--check` report them too."""
 
 
