@@ -15,6 +15,7 @@ from node.slurm.hazard import Hazard
 from node.slurm.live_import import add_live_rules, close_references
 from node.slurm.node_import import add_default_memory, missing_nodes
 from node.slurm.slurm_conf import DEFAULT_MEMORY
+from scheduler.model.settings import FIELD_VERSIONS, KINDS
 from sim.text_files import read_text
 
 DEFAULT_MEMORY_FIELDS = frozenset(DEFAULT_MEMORY.values())
@@ -65,6 +66,17 @@ def site_settings(
         for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
             settings["partition", name] = tree.fields("partition", name) | {"default": False}
     return settings, skipped
+
+
+def remove_inactive_fields(settings: Settings, cluster_version: int) -> list[Hazard]:
+    """Remove the fields that a cluster cannot store before its upgrade has finished, and return a note for each."""
+    hazards = []
+    for (kind, name), fields in settings.items():
+        for field in list(fields):
+            if FIELD_VERSIONS.get((KINDS[kind], field), 0) > cluster_version:
+                del fields[field]
+                hazards.append(Hazard(f"{field} of {kind}/{name} (finish the upgrade, and repeat the import)"))
+    return hazards
 
 
 def format_differences(skipped: Sequence[str]) -> Iterator[str]:

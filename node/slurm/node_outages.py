@@ -36,17 +36,20 @@ class Outage:
     state: str
     reason: str
     user: str
+    observer: str
     start_unix_s: float
     end_unix_s: float = 0.0
 
 
 def outages(events: Sequence[EventDocument]) -> list[Outage]:
     """Return the outages in a list of node events, oldest first."""
-    found: list[Outage] = []
+    periods: list[Outage] = []
     ongoing: dict[tuple[str, str], Outage] = {}
     failures = [event for event in events if event["kind"] == "node.lost"]
     for event in events:
         node = event.get("node", "")
+        if event["kind"] == "node.back" and (node, "DOWN*") in ongoing:
+            _end_reported_during(ongoing[node, "DOWN*"], ongoing, event["unix_s"])
         for state in _ENDS.get(event["kind"], ()):
             if (node, state) in ongoing:
                 ongoing.pop((node, state)).end_unix_s = event["unix_s"]
@@ -55,9 +58,22 @@ def outages(events: Sequence[EventDocument]) -> list[Outage]:
         reason = event["text"].partition(REASON_SEPARATOR)[2] or event["text"]
         state = "DOWN" if reason.startswith(SET_DOWN) else _BEGINS[event["kind"]]
         if (node, state) not in ongoing:
-            found.append(Outage(node, state, reason.removeprefix(SET_DOWN), event.get("by", ""), event["unix_s"]))
-            ongoing[node, state] = found[-1]
-    return found
+            periods.append(
+                Outage(
+                    node, state, reason.removeprefix(SET_DOWN), event.get("by", ""), event["source"], event["unix_s"]
+                )
+            )
+            ongoing[node, state] = periods[-1]
+    return periods
+
+
+def _end_reported_during(isolation: Outage, ongoing: dict[tuple[str, str], Outage], unix_s: float) -> None:
+    """End the failures that an unreachable node has reported. Its agent may restart and never report their end."""
+    for key, outage in list(ongoing.items()):
+        is_reported = outage is not isolation and outage.state == "DOWN*" and outage.observer == isolation.node
+        is_mutual = outage.node == isolation.observer
+        if is_reported and (is_mutual or outage.start_unix_s >= isolation.start_unix_s):
+            ongoing.pop(key).end_unix_s = unix_s
 
 
 def _is_from_isolated_node(event: EventDocument, failures: Sequence[EventDocument]) -> bool:

@@ -58,13 +58,14 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     Nothing is removed, and the command can be repeated.
     """
     from node.cli.commands.settings import format_fields
-    from node.cli.slurm_import import format_differences, site_settings
+    from node.cli.slurm_import import format_differences, remove_inactive_fields, site_settings
     from node.slurm import settings_writer
     from node.slurm.associations import AccountTree
 
     agents = connect.agents()
     tree = AccountTree(agents.list_settings().json())
     settings, skipped = site_settings(conf, dump, qos, tree, agents.list_nodes().json())
+    skipped += remove_inactive_fields(settings, agents.get_cluster_version().json()["active"])
     changes = list(settings_writer.changes(settings, tree.settings))
     for line in format_differences(skipped):
         print(printable(line), file=sys.stderr)

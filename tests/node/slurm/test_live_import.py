@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import InvalidValue
-from node.cli.slurm_import import format_differences, site_settings
+from node.cli.slurm_import import format_differences, remove_inactive_fields, site_settings
 from node.slurm import settings_writer
 from node.slurm.account_dump import format_dump, omitted_from_dump, read_dump
 from node.slurm.associations import AccountTree
@@ -257,3 +257,10 @@ def test_default_memory_fits_the_nodes_that_have_joined(tmp_path: Path):
     settings, skipped = site_settings(str(path), None, None, NOTHING, [node])
     assert settings["partition", "p"]["memory_per_cpu_bytes"] == 1 << 30
     assert "joined" not in "".join(skipped)
+
+
+def test_import_during_an_upgrade_lists_the_fields_that_must_wait(tmp_path: Path):
+    settings, _ = imported(tmp_path, "JobRequeue=0", "PartitionName=p Nodes=n1")
+    assert not remove_inactive_fields(settings, 6)
+    assert [note.split()[0] for note in remove_inactive_fields(settings, 5)] == ["requeue", "batch_lost_grace_s"]
+    assert "requeue" not in settings["partition", "p"]
