@@ -370,8 +370,7 @@ class Assembly:
             run_claims=RunClaims(build_base.store, driver, nursery),
         )
         load = LoadHistory(self._directory.load, machine, build_base.gossip)
-        meter = self.containers.meter(build_base)
-        meter.startup_fault = hooks.startup_fault
+        meter = self.containers.meter(build_base, hooks.startup_fault)
         nursery.start_soon(self.containers.follow_devices, build_base, services.devices, meter)
         home.activity = HomeActivity(build_base.peers.name, build_base.store, machine)
         usage_copies = UsageCopies(build_base.store, driver)

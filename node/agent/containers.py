@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import cast
@@ -256,7 +257,7 @@ class NodeContainers:
         routed = base.network is not None and self._config.network.mode == "routed"
         return "" if routed else base.gossip.address[0]
 
-    def meter(self, base: BaseParts) -> UsageMeter:
+    def meter(self, base: BaseParts, startup_fault: Callable[[], str]) -> UsageMeter:
         runtime, network, policy = base.runtime, base.network, base.limit_policy
         guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
         built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES, ULIMITS})
@@ -276,5 +277,4 @@ class NodeContainers:
         allowed = cache(partial(base.grants.allowances.labels, runtime.features))
         return UsageMeter(
             base.inventory, labels, sampler, runtime.meter.usage, base.new_work.check, demand.sample,
-            lambda: allowed(has_user_volume_quota=base.volumes.are_offered()),
-        )  # fmt: skip
+            lambda: allowed(has_user_volume_quota=base.volumes.are_offered()), startup_fault=startup_fault)  # fmt: skip

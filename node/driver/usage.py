@@ -31,7 +31,7 @@ class UsageMeter:
 
     `containers` returns the usage of each running container. `check_fault` returns the reason why the node cannot take
     new work. `demand` returns a demand sample when one is due. `dynamic_labels` returns the labels that can change
-    while the agent runs.
+    while the agent runs. `startup_fault` is like `check_fault`, but must not block.
     """
 
     def __init__(
@@ -43,6 +43,7 @@ class UsageMeter:
         check_fault: Callable[[], str] = lambda: "",
         demand: Callable[[], tuple[TaskUse, ...] | None] = lambda: None,
         dynamic_labels: Callable[[], Mapping[str, str]] = dict,
+        startup_fault: Callable[[], str] = str,
     ) -> None:
         self._inventory = inventory
         self._labels = {**dict(inventory.labels), **labels}
@@ -52,8 +53,7 @@ class UsageMeter:
         self._check_fault = check_fault
         self._fault = check_fault()
         self._check_started_s = inf
-        self.startup_fault: Callable[[], str] = str
-        """Returns the reason why the node cannot take work yet. It must not block."""
+        self._startup_fault = startup_fault
         self._demand = demand
         self._cpu_ns: dict[str, int] = {}
         self._sampled_s = trio.current_time()
@@ -90,7 +90,7 @@ class UsageMeter:
             labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
             fault="its disk is not responding"
             if trio.current_time() - self._check_started_s > DISK_TIMEOUT_S
-            else self._fault or self.startup_fault(),
+            else self._fault or self._startup_fault(),
             unix_s=time.time(),
             swap_bytes=swap_bytes() if self._host else 0,
             pressure=_percent(read_pressure()),

@@ -71,14 +71,14 @@ def add_default_memory(
         yield Hazard("scheduling without memory (a job waits until its memory is free, and is killed if it uses more)")
 
 
-def _default_memory(partition: Mapping[str, Any]) -> dict[str, int]:
-    return {field: partition[field] for field in DEFAULT_MEMORY.values() if partition.get(field)}
+def _default_memory(fields: Mapping[str, Any]) -> dict[str, int]:
+    return {field: fields[field] for field in DEFAULT_MEMORY.values() if fields.get(field)}
 
 
-def _describe_default(partition: Mapping[str, Any]) -> str:
-    if "memory_per_node_bytes" in partition:
-        return f"{partition['memory_per_node_bytes'] // MIB} MiB per node"
-    return f"{partition.get('memory_per_cpu_bytes', MEMORY_PER_CORE_BYTES) // MIB} MiB per core"
+def _describe_default(fields: Mapping[str, Any]) -> str:
+    if "memory_per_node_bytes" in fields:
+        return f"{fields['memory_per_node_bytes'] // MIB} MiB per node"
+    return f"{fields.get('memory_per_cpu_bytes', MEMORY_PER_CORE_BYTES) // MIB} MiB per core"
 
 
 def _memory_per_core(site: SlurmSite, nodes: Sequence[NodeDocument]) -> dict[str, int]:

@@ -18,7 +18,6 @@ from scheduler.model.job import State
 from scheduler.model.spec.queueing import After, Dependency
 
 NEVER_SATISFIED = "a dependency can never be satisfied:"
-"""The start of a pending reason. The records of cancelled jobs store it, so it must not change."""
 
 
 class DependencyState(enum.Enum):

@@ -348,6 +348,8 @@ class Home(Component):
         for job_id, reason in self.eligibility.pop_cancellations():
             job = self._jobs[job_id]
             if not job.waits_per_task or job.pending_reasons:
+                if not job.finished:
+                    job.record = msgspec.structs.replace(job.record, unmet=True)
                 self._cancel(fx, job, reason)
             else:
                 self._cancel(fx, job, reason, job.never_released)

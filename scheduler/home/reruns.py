@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from scheduler.home.dependencies import NEVER_SATISFIED, JobProgress, has_exited, progress_of, progress_of_task
+from scheduler.home.dependencies import JobProgress, has_exited, progress_of, progress_of_task
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobKind, State
@@ -69,4 +69,4 @@ def continuation(jobs: JobTable, job: Job) -> Job | None:
 
 
 def _was_blocked(job: Job) -> bool:
-    return job.spec.kind is JobKind.BATCH and job.finished and job.record.why_cancelled.startswith(NEVER_SATISFIED)
+    return job.spec.kind is JobKind.BATCH and job.finished and job.record.is_cancelled_by_dependency

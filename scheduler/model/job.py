@@ -321,6 +321,13 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """See `cancelled_by`."""
     rerun_of: int | msgspec.UnsetType = msgspec.UNSET
     """See `first_run`."""
+    unmet: bool | msgspec.UnsetType = msgspec.UNSET
+    """See `is_cancelled_by_dependency`."""
+
+    @property
+    def is_cancelled_by_dependency(self) -> bool:
+        """Whether the whole job was cancelled because a dependency could never be satisfied."""
+        return self.unmet is True or released_reasons.is_unmet_dependency(self.why_cancelled)
 
     @property
     def first_run(self) -> int:

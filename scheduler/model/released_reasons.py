@@ -17,6 +17,10 @@ def is_preemption(reason: str) -> bool:
     return reason.startswith("preempted on")
 
 
+def is_unmet_dependency(reason: str) -> bool:
+    return reason.startswith("a dependency can never be satisfied:")
+
+
 def is_reservation(refusal: str) -> bool:
     return refusal.startswith("reserved as")
 

@@ -39,6 +39,7 @@ EXCEPTIONS = {
     ("node/lab/state.py", "raw"): "the lab's state file",
     ("node/slurm/associations.py", "settings"): "settings of all kinds, also from Slurm's files",
     ("node/slurm/components.py", "all_sizes"): "parts of a job's body",
+    ("node/slurm/preemption_import.py", "partitions"): "settings from Slurm's files",
     ("node/slurm/request.py", "queueing"): "a part of a job's body",
 }
 """The other untyped dictionaries that a file may read, and what they contain."""
