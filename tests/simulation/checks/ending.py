@@ -63,7 +63,7 @@ async def _read_everything(session: Session) -> None:
 
 def _may_have_lost_jobs(session: Session) -> bool:
     was_always_ha = session.plan.ha and not session.history.unrefused("POST /v1/cluster/protection")
-    return bool(session.history.destroyed) and not was_always_ha
+    return bool(session.history.wiped) and not was_always_ha
 
 
 def _first_failure(exchanges: list[Exchange]) -> str:
@@ -101,7 +101,7 @@ async def accepted_jobs_are_visible(session: Session) -> str:
     listed = {job["id"]: job["state"] for job in await session.items("jobs")}
     history_is_short = "scheduler.history_jobs_max" in session.plan.config
     for job, submission in session.history.submissions().items():
-        has_lost_home = submission.document["home"] in session.history.destroyed
+        has_lost_home = submission.document["home"] in session.history.wiped
         may_have_expired = history_is_short or "time jump" in session.history.faults_between()
         if (has_lost_home and _may_have_lost_jobs(session)) or (job not in listed and may_have_expired):
             continue

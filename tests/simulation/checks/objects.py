@@ -30,7 +30,7 @@ def _listings(evidence: Evidence):
 
 @check
 def acknowledged_changes_are_durable(evidence: Evidence):
-    if evidence.history.destroyed and not evidence.plan.ha:
+    if evidence.history.wiped and not evidence.plan.ha:
         return
     for listing, items, changes in _listings(evidence):
         for key, last in {_key(change): change for change in changes}.items():

@@ -70,6 +70,8 @@ def pending_jobs_have_reasons(evidence: Evidence):
 def nodes_show_their_own_address(evidence: Evidence):
     for exchange in evidence.history.successes("GET /v1/nodes"):
         for node in exchange.document:
+            if node["name"] in evidence.history.wiped - evidence.history.destroyed:
+                continue  # A reinstalled host has had two addresses.
             address = evidence.cluster.hosts[node["name"]].address
             if node["address"] and node["address"].rpartition(":")[0] != address:
                 yield exchange.sent_unix_s, f"{node['name']} has the address {address}, but shows {node['address']}"

@@ -86,9 +86,10 @@ async def _rotate_key(session: Session, fault: Fault) -> None:
 
 
 async def _replace_host(session: Session, fault: Fault) -> None:
-    if session.history.destroyed:
+    if session.history.wiped:
         return  # The cluster may not have restored its redundancy yet.
     name = fault.nodes[0]
+    session.history.wiped.add(name)
     session.history.destroyed.add(name)
     session.cluster.hosts[name].destroy()
     await _endure(session, fault)
@@ -100,6 +101,16 @@ async def _replace_host(session: Session, fault: Fault) -> None:
     await poll(is_removed, 300)
     host = session.cluster.add_host(host_spec(session.plan, session.machines[name]))
     session.machines[host.name] = session.machines[name]
+
+
+async def _reinstall(session: Session, fault: Fault) -> None:
+    if session.history.wiped:
+        return
+    host = _victim(session, fault)
+    session.history.wiped.add(host.name)
+    host.destroy()
+    await _endure(session, fault)
+    session.cluster.add_host(host.spec, host.name)
 
 
 def _victim(session: Session, fault: Fault) -> Any:
@@ -118,6 +129,8 @@ FAULTS = {
     "slow disk": lambda session, fault: _impair(session, fault, _victim(session, fault).disk, delay_s=1.0),
     "full disk": lambda session, fault: _impair(session, fault, _victim(session, fault).disk, is_full=True),
     BROKEN_NODE: lambda session, fault: _impair(session, fault, _victim(session, fault), start_error="mount failed"),
+    "wrong clock": lambda session, fault: _impair(session, fault, _victim(session, fault), clock_error_s=-40.0),
+    "reinstallation": _reinstall,
     DRAIN: _drain,
     KEY_ROTATION: _rotate_key,
     "host replacement": _replace_host,

@@ -45,6 +45,7 @@ FEATURES = {
     "volumes": Feature(f"/v1/volume|transfers|{_SUBMIT}|PUT /v1/services", "files.volumes", "safety"),
     "files": Feature(f"/v1/(files|secrets|images)|{_SUBMIT}", r"files\.(uploads|artifacts|inputs|secrets)|image"),
     "ingress": Feature("ingress|host-names|(PUT|DELETE) /v1/services", "deploy.ingress|image"),
+    "overload": Feature(f"{_SUBMIT}|advice|PATCH /v1/jobs", "limit.memory_bytes|limits.guaranteed"),
     "sessions": Feature(f"{_SUBMIT}|exec|sessions|logs"),
     "maintenance": Feature("cordon|drain|accepting|/v1/users|/v1/cluster"),
 }

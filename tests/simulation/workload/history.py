@@ -66,6 +66,8 @@ class History:
     outages: list[Outage] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
     destroyed: set[str] = field(default_factory=set)
+    """The hosts that never return."""
+    wiped: set[str] = field(default_factory=set)
     """The hosts that have lost their disks."""
     converged_unix_s: float = math.inf
     """The time after the last fault at which all nodes listed the same objects."""

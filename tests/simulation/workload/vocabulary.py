@@ -66,10 +66,10 @@ SETTING_NAMES = {
 
 BATCH_COMMANDS = (
     "exit 0", "exit 3", "sleep 0.05", "sleep 1", "sleep 1 3", "sleep 4", "sleep 12", "sleep 12", "sleep 25", "serve",
-    "serve", "write hello", "oom", "missing", "stubborn",
+    "serve", "write hello", "oom", "missing", "stubborn", "hog", "hog", "idle",
 )  # fmt: skip
 SHORT_COMMANDS = ("exit 0", "sleep 0.05", "sleep 0.05", "sleep 0.3", "sleep 1", "sleep 0.05 3")
-SERVICE_COMMANDS = (*["serve"] * 10, "exit 3", "sleep 15 1", "sleep 15", "unhealthy", "stubborn")
+SERVICE_COMMANDS = (*["serve"] * 10, "hog", "exit 3", "sleep 15 1", "sleep 15", "unhealthy", "stubborn")
 
 _GROUPS = {
     "node nodes including hosts lost_host home held": (NODE,),
