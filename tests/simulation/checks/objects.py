@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter, defaultdict
 from itertools import combinations
 
 from tests.simulation.checks.registry import Evidence, check, end_of
@@ -61,37 +63,41 @@ def refused_changes_have_no_effect(evidence: Evidence):
                 yield listing.sent_unix_s, f"only refused requests name {route['host']}, but it is claimed: {route}"
 
 
+def _is_forbidden(evidence: Evidence, request: Exchange, field: str, allowing: object, default: object) -> bool:
+    """Return whether a field of the policy certainly restricted a request."""
+    forbidden_unix_s = math.inf if default == allowing else 0.0
+    for change in evidence.history.unrefused("(PUT|PATCH|DELETE) /v1/settings/.*"):
+        body = change.request.body or {}
+        is_relevant = change.request.arguments[0] == "policy" and (change.request.method != "PATCH" or field in body)
+        if not is_relevant or change.sent_unix_s > request.received_unix_s:
+            continue
+        if body.get(field, default) == allowing or not change.succeeded:
+            forbidden_unix_s = math.inf
+        else:
+            forbidden_unix_s = min(forbidden_unix_s, change.received_unix_s + 1)
+    is_calm = evidence.is_calm(0, request.received_unix_s)
+    return is_calm and request.request.user in USERS and forbidden_unix_s < request.sent_unix_s
+
+
 def _escapes(evidence: Evidence, field: str, allowing: object, default: object, has_privilege):
-    """Yield the services in which a regular user has gained privileged instances since the policy forbids them."""
-    changes = evidence.history.unrefused("(PUT|PATCH|DELETE) /v1/settings/.*")
-    changes = [change for change in changes if change.request.arguments[0] == "policy"]
-    for exchange, runs in evidence.healthy_services():
+    """Yield the requests by which a regular user has gained privileged instances although the policy forbids them."""
+    privileges = defaultdict(set)
+    for run in evidence.runs:
+        spec = run.allocation.spec
+        if spec.service is not None and not spec.project and not spec.deploy.is_global:
+            privileges[run.allocation.owner, spec.service.name, spec.service.version].add(has_privilege(spec))
+    granted = Counter()
+    removals = evidence.history.unrefused("DELETE /v1/services/{name}")
+    removed = {_key(removal) for removal in removals if removal.sent_unix_s < evidence.history.converged_unix_s}
+    for exchange in evidence.history.successes("(PUT|PATCH|POST) /v1/services/.*"):
         service = exchange.document
-        forbidden_unix_s = None if default == allowing else 0.0
-        for change in changes:
-            body = change.request.body or {}
-            if change.sent_unix_s > exchange.received_unix_s or (
-                change.request.method == "PATCH" and field not in body
-            ):
-                continue
-            if body.get(field, default) == allowing or not change.succeeded:
-                forbidden_unix_s = None
-            elif forbidden_unix_s is None:
-                forbidden_unix_s = change.received_unix_s + 1
-        if forbidden_unix_s is None or service["owner"] not in USERS or not evidence.is_calm(0, forbidden_unix_s):
-            continue
-        requests = evidence.history.unrefused("(PUT|PATCH|POST) /v1/services/.*")
-        requests = [request for request in requests if _key(request) == (service["owner"], service["name"])]
-        if not requests or any(request.request.user not in USERS for request in requests):
-            continue
-        earlier = [request.request.body or {} for request in requests if request.sent_unix_s <= forbidden_unix_s]
-        granted = max((body.get("replicas", 1) for body in earlier), default=0)
-        count = sum(has_privilege(run.allocation.spec) and not run.allocation.spec.deploy.is_global for run in runs)
-        if count > granted:
-            yield (
-                exchange.sent_unix_s,
-                f"{count} instances of {service['name']} use {field}, but {granted} were granted",
-            )
+        key = (service["owner"], service["name"])
+        if key in removed:
+            continue  # A new service of this name uses the same version numbers.
+        if not _is_forbidden(evidence, exchange, field, allowing, default):
+            granted[key] = max(granted[key], service["replicas"])
+        elif privileges[*key, service["version"]] == {True} and service["replicas"] > granted[key]:
+            yield exchange.sent_unix_s, f"{granted[key]} instances were granted {field} before {exchange}"
 
 
 @check

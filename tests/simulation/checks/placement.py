@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from itertools import pairwise
 
 from scheduler.model.job import Operator
@@ -37,20 +37,25 @@ def _neighbours(evidence: Evidence, run) -> list:
     return [other for other in evidence.running(run.started_unix_s) if other.host == run.host and other is not run]
 
 
-def _idle_hosts(evidence: Evidence, run, since_unix_s: float) -> list[str]:
-    """Return the other hosts that certainly could have run a container, because they were idle and its equal."""
+def _free_hosts(evidence: Evidence, run, since_unix_s: float) -> list[str]:
+    """Return the other hosts with enough capacity for a container, if one of them certainly could have run it."""
     spec = run.allocation.spec
     is_free_to_move = all(constraint.soft for constraint in spec.constraints) and not spec.request.extra
     has_own_rules = spec.placement != type(spec.placement)() or spec.files.volumes or spec.deploy.volumes or spec.gang
     if not is_free_to_move or has_own_rules or not evidence.has_uniform_nodes(run.started_unix_s):
         return []
-    busy = {
-        other.host
-        for other in evidence.all_runs
-        if other.started_unix_s < run.started_unix_s + 3 and end_of(other) > since_unix_s - 3
-    }
-    cpus = evidence.machines[run.host].cpus
-    return [name for name, machine in evidence.machines.items() if name not in busy and machine.cpus >= cpus]
+    load = Counter()
+    for other in evidence.runs:
+        if other.started_unix_s < run.started_unix_s + 3 and end_of(other) > since_unix_s - 3:
+            load[other.host] += other.allocation.spec.request.cpu_milli
+    others = {name: machine for name, machine in evidence.plan.machines.items() if name != run.host}
+    free = [name for name, machine in others.items() if load[name] + spec.request.cpu_milli < 1000 * machine.cpus]
+    bodies = str([exchange.request.body for exchange in evidence.history.exchanges])
+    may_block_more = (
+        re.search("'(gang|exclusive|memory_bytes)'", bodies) or "scheduler.queue_policy" in evidence.plan.config
+    )
+    # The first pending job can have reserved one host.
+    return free if len(free) > 1 and not may_block_more else []
 
 
 @check
@@ -156,16 +161,15 @@ def jobs_wait_for_their_conditions(evidence: Evidence):
 
 
 def _undisturbed_replicas(evidence: Evidence):
-    """Yield the containers of each healthy service none of whose instances of this version has stopped."""
-    for exchange, runs in evidence.healthy_services():
-        unix_s = exchange.received_unix_s
-        if len(runs) < 2 or not evidence.is_calm(0, unix_s) or not evidence.has_uniform_nodes(unix_s):
-            continue
-        member = runs[0].allocation.spec.service
-        started = [
-            run for run in evidence.runs if run.allocation.spec.service == member and run.started_unix_s < unix_s
-        ]
-        if len(started) == len(runs):
+    """Yield the containers of each version of a service, if all of them ran together in a healthy cluster."""
+    versions = defaultdict(list)
+    for run in evidence.runs:
+        if run.allocation.spec.service is not None:
+            versions[run.allocation.owner, run.allocation.spec.service].append(run)
+    for runs in versions.values():
+        unix_s = max(run.started_unix_s for run in runs) + 1
+        ran_together = len(runs) > 1 and unix_s < min(map(end_of, runs))
+        if ran_together and evidence.is_calm(0, unix_s) and evidence.has_uniform_nodes(unix_s):
             yield runs
 
 
@@ -180,7 +184,8 @@ def _requested_spread(evidence: Evidence, service: str) -> str | None:
 
 @check
 def replicas_obey_mandatory_spread(evidence: Evidence):
-    is_constrained = any("'constraints'" in str(exchange.request.body) for exchange in evidence.history.exchanges)
+    deployments = evidence.history.unrefused("(PUT|PATCH) .*")
+    is_constrained = any("'constraints'" in str(exchange.request.body) for exchange in deployments)
     for runs in _undisturbed_replicas(evidence):
         spec = runs[0].allocation.spec
         fits_everywhere = spec.request.cpu_milli <= 1000 and not (spec.request.extra or spec.files.volumes)
@@ -196,9 +201,9 @@ def replicas_obey_mandatory_spread(evidence: Evidence):
 def replicas_prefer_different_nodes(evidence: Evidence):
     for runs in _undisturbed_replicas(evidence):
         last = max(runs, key=lambda run: run.started_unix_s)
-        idle = [host for host in _idle_hosts(evidence, last, last.started_unix_s) if host in evidence.plan.machines]
-        if len(idle) > 1 and len({run.host for run in runs}) == 1:
-            yield last.started_unix_s, f"all of {last.allocation.spec.name} runs on {last.host}, while {idle} are idle"
+        free = _free_hosts(evidence, last, last.started_unix_s)
+        if free and len({run.host for run in runs}) == 1:
+            yield last.started_unix_s, f"all of {last.allocation.spec.name} runs on {last.host}, while {free} are free"
 
 
 @check
@@ -209,9 +214,9 @@ def retries_prefer_another_node(evidence: Evidence):
             is_retry = second.allocation and second.allocation.spec.retries and first.index == second.index
             if not is_retry or first.attempt != 1 or not first.exit or first.exit.exit_code != 3:
                 continue
-            idle = _idle_hosts(evidence, second, end_of(first))
-            if first.host == second.host and idle and evidence.is_calm():
-                yield second.started_unix_s, f"{second.name} is retried on {second.host}, while {idle} are idle"
+            free = _free_hosts(evidence, second, end_of(first))
+            if first.host == second.host and free and evidence.is_calm(0, second.started_unix_s):
+                yield second.started_unix_s, f"{second.name} is retried on {second.host}, while {free} are free"
 
 
 @check

@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tests.simulation.workload.history import Exchange
 from tests.simulation.workload.session import Session
 
 SWITCHED_OFF: tuple[str, ...] = ()
@@ -46,13 +45,6 @@ class Evidence:
             if is_relevant and change.sent_unix_s <= until_unix_s:
                 return False
         return True
-
-    def healthy_services(self) -> Iterator[tuple[Exchange, list[Any]]]:
-        """Yield each response that shows a completed rollout, with the running containers of its instances."""
-        for exchange in self.history.successes("GET /v1/services/{name}"):
-            if exchange.document["state"] == "healthy":
-                jobs = {instance["job"] for instance in exchange.document["instances"] if instance["ready"]}
-                yield exchange, [run for run in self.running(exchange.received_unix_s) if run.job in jobs]
 
 
 def end_of(run: Any) -> float:

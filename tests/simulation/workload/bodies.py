@@ -50,6 +50,8 @@ class Bodies:
         body = self._with_options(JobBody, vocabulary.BATCH_COMMANDS, self._job_sizes)
         if body.get("array") in ("0-11", "0-59") and "argv" in body:
             body["argv"] = self._values.choose(vocabulary.SHORT_COMMANDS).split()
+        if "retries" in body and "argv" in body and self._values.chance(0.5):
+            body["argv"] = ["sleep", "1", "3"]
         return body
 
     def service(self) -> Body:

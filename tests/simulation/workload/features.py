@@ -15,7 +15,7 @@ class Feature(NamedTuple):
     options: str = ""
     """A regular expression for the fields of the option table."""
     settings: str = ""
-    """Kinds of settings, each optionally with the fields to prefer, as in `partition:tier,priority`."""
+    """Kinds of settings, optionally with preferred fields and their first values: `KIND:FIELD=A|B,FIELD`."""
 
 
 _SUBMIT = "POST /v1/jobs$"
@@ -35,9 +35,11 @@ FEATURES = {
         "account user association qos licence ranking",
     ),
     "partitions": Feature(_SUBMIT, r"queueing\.(partition|reservation)|time_limit_s", "partition reservation"),
-    "preemption": Feature(_SUBMIT, "queueing.partition|cpu_milli", "partition:tier preemption:mode,run_min_s"),
+    "preemption": Feature(
+        _SUBMIT, "queueing.partition|cpu_milli", "partition:tier preemption:mode=requeue|freeze,run_min_s"
+    ),
     "services": Feature("/v1/services", r"deploy\.(?!ingress)|life\.(health|restart)|networking.publish|placement.spr"),
-    "policy": Feature(_DEPLOY, "limit.memory_bytes|security.nesting", "policy:bursting,nesting"),
+    "policy": Feature(_DEPLOY, "limit.memory_bytes|security.nesting", "policy:bursting=true,nesting=everyone"),
     "projects": Feature("/v1/projects|/v1/operations", "life.health.tcp|files.secrets"),
     "containers": Feature("/v1/containers|/v1/operations|/v1/drains"),
     "schedules": Feature("/v1/schedules", "time_limit_s|files.secrets"),

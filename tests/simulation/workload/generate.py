@@ -24,14 +24,14 @@ WRITES = [route for route in USED_ROUTES if not route.startswith("GET")]
 
 def generate(seed: int) -> Plan:
     rng = random.Random(seed)
-    count = rng.choices((3, 4, 5, 7), (30, 6, 3, 1))[0]
+    count = rng.choices((3, 4, 5, 7), (50, 6, 3, 1))[0]
     machines = {f"n{number}": _machine(rng) for number in range(1, count + 1)}
     values = Values(rng, list(machines), USERS[: rng.choice((1, 1, 2, 2, 3))])
     features = rng.sample(list(FEATURES.values()), rng.choice((1, 2, 3, 3, 5)))
     return Plan(
         seed=seed,
         machines=machines,
-        ha=values.chance(0.4),
+        ha=values.chance(0.3),
         config=_some_values(values, thresholds.CONFIG, 0.2),
         thresholds=_some_values(values, thresholds.THRESHOLDS, rng.choice((0, 0.3, 0.8))),
         steps=tuple(_steps(values, features)),
@@ -64,7 +64,7 @@ def _route_weights(values: Values, features: Sequence[Feature], routes: Sequence
     for feature in features:
         shares = {route: values.choose((0.1, 1, 2)) for route in routes if re.search(feature.routes, route)}
         for route in shares.keys() & CREATORS.values():
-            shares[route] = max(2, len(shares) / 2)
+            shares[route] = max(1.5, len(shares) / 3)
         for route, share in shares.items():
             weights[route] += share / sum(shares.values())
     return list(weights.values())
@@ -87,7 +87,7 @@ def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
     fault_kinds = rng.sample(list(FAULTS), rng.choice((0, 0, 1, 2, 3, 5)))
     lasts_weeks = values.chance(0.08)
     waiting_share = rng.choice((0.1, 0.2, 0.6))
-    for _ in range(rng.randint(25, 60)):
+    for _ in range(rng.randint(20, 45)):
         route = requests.prerequisite(rng.choices(WRITES, write_weights)[0])
         yield replace(requests.request(route), pause_s=_pause_s(rng), waits=values.chance(waiting_share))
         if fault_kinds and values.chance(0.1):
@@ -101,10 +101,14 @@ def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
 
 
 def _background(values: Values) -> Iterator[Request]:
-    """Yield the requests that make a cluster look used, with a job that cannot start or a closed node."""
+    """Yield the requests that make a cluster look used, with a job that waits for a whole node or a closed node."""
     if values.chance(0.4):
-        body = {"image": "busybox", "argv": ["serve"], "name": "backlog", "cpu_milli": 64_000}
-        yield Request(CREATORS["jobs"], body=body, user=USERS[-1], waits=True)
+        body = {"image": "busybox", "argv": ["serve"], "cpu_milli": 100}
+        for node in values.nodes:
+            monitor = body | {"name": "monitor", "kind": "service", "constraints": [f"node={node}"]}
+            yield Request(CREATORS["jobs"], body=monitor, user=USERS[-1])
+        backlog = body | {"name": "backlog", "cpu_milli": 4000, "time_limit_s": 3600}
+        yield Request(CREATORS["jobs"], body=backlog, user=USERS[-1], waits=True)
     if values.chance(0.2):
         yield Request("POST /v1/nodes/{name}/cordon", (values.choose(values.nodes),), user=OPERATOR)
 

@@ -96,16 +96,23 @@ class Requests:
         )
 
     def setting(self, route: str, description: str, name: str = "") -> Request:
-        """Return a request for a setting. `description` has the form of `Feature.settings`."""
+        """Return a request for a setting. `description` has the form of `Feature.settings`.
+
+        With `name`, the request creates that setting with its first values.
+        """
         values = self._values
         kind, _, preferred = description.partition(":")
+        is_first = bool(name)
         name = values.choose([name] if name else vocabulary.SETTING_NAMES.get(kind, ["default"]))
         body = None
         if route.startswith(("PUT", "PATCH")):
             struct = type_info(SETTING_TYPES[kind])
             body = values.struct(struct, kind, (0.5 if preferred else 2) / len(struct.fields))
-            for field in filter(None, preferred.split(",")):
+            for preference in filter(None, preferred.split(",")):
+                field, _, first_values = preference.partition("=")
                 values.set_field(body, struct, field)
+                if is_first and first_values:
+                    body[field] = first_values == "true" or values.choose(first_values.split("|"))
         user = OPERATOR if values.chance(0.95) else values.choose(values.users)
         return Request(route, (kind, name)[: route.count("{")], body=body, user=user, node=values.choose(values.nodes))
 

@@ -85,7 +85,7 @@ class Values:
         return self.rng.choice(("one", "two"))
 
     def field(self, field: inspect.Field, parent_path: str) -> Any:
-        if isinstance(field.default, bool) and self.chance(0.5):
+        if isinstance(field.default, bool) and self.chance(0.6):
             return not field.default
         return self.of(field.type, f"{parent_path}.{field.encode_name}")
 
