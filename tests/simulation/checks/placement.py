@@ -37,11 +37,23 @@ def _neighbours(evidence: Evidence, run) -> list:
     return [other for other in evidence.running(run.started_unix_s) if other.host == run.host and other is not run]
 
 
+def _deployed_body(evidence: Evidence, run) -> dict:
+    """Return the whole definition of a service's instance as its user sent it, or {} if there is none."""
+    release = dict(run.allocation.spec.env).get("RELEASE")
+    bodies = [exchange.request.body for exchange in evidence.history.unrefused("PUT /v1/services/{name}")]
+    return next((body for body in bodies if release and body.get("env") == {"RELEASE": release}), {})
+
+
 def _free_hosts(evidence: Evidence, run, since_unix_s: float) -> list[str]:
     """Return the other hosts with enough capacity for a container, if one of them certainly could have run it."""
     spec = run.allocation.spec
     is_free_to_move = all(constraint.soft for constraint in spec.constraints) and not spec.request.extra
-    has_own_rules = spec.placement != type(spec.placement)() or spec.files.volumes or spec.deploy.volumes or spec.gang
+    rules = spec.placement
+    has_preferences = rules.prefer_near or rules.prefer_apart or rules.prefer_spread
+    if spec.service is not None:  # Its controller adds preferences.
+        body = _deployed_body(evidence, run)
+        has_preferences = not body or "placement" in body
+    has_own_rules = rules.has_hard_rules or has_preferences or spec.files.volumes or spec.deploy.private_paths
     if not is_free_to_move or has_own_rules or not evidence.has_uniform_nodes(run.started_unix_s):
         return []
     load = Counter()
@@ -50,7 +62,8 @@ def _free_hosts(evidence: Evidence, run, since_unix_s: float) -> list[str]:
             load[other.host] += other.allocation.spec.request.cpu_milli
     others = {name: machine for name, machine in evidence.plan.machines.items() if name != run.host}
     free = [name for name, machine in others.items() if load[name] + spec.request.cpu_milli < 1000 * machine.cpus]
-    bodies = str([exchange.request.body for exchange in evidence.history.exchanges])
+    earlier = [exchange for exchange in evidence.history.exchanges if exchange.sent_unix_s <= run.started_unix_s]
+    bodies = str([exchange.request.body for exchange in earlier])
     may_block_more = (
         re.search("'(gang|exclusive|memory_bytes)'", bodies) or "scheduler.queue_policy" in evidence.plan.config
     )
@@ -173,28 +186,29 @@ def _undisturbed_replicas(evidence: Evidence):
             yield runs
 
 
-def _requested_spread(evidence: Evidence, service: str) -> str | None:
-    """Return the label that all deployments of a service gave to --spread. The specs of instances do not have it."""
-    labels = set()
-    for exchange in evidence.history.unrefused("PUT /v1/services/{name}"):
-        if exchange.request.arguments[0] == service and isinstance(exchange.request.body, dict):
-            labels.add(exchange.request.body.get("placement", {}).get("spread"))
-    return labels.pop() if len(labels) == 1 else None
-
-
 @check
 def replicas_obey_mandatory_spread(evidence: Evidence):
-    deployments = evidence.history.unrefused("(PUT|PATCH) .*")
-    is_constrained = any("'constraints'" in str(exchange.request.body) for exchange in deployments)
     for runs in _undisturbed_replicas(evidence):
-        spec = runs[0].allocation.spec
-        fits_everywhere = spec.request.cpu_milli <= 1000 and not (spec.request.extra or spec.files.volumes)
-        label = _requested_spread(evidence, spec.service.name)
-        if label in ("node", "rack") and fits_everywhere and not is_constrained and not spec.deploy.is_global:
+        body = _deployed_body(evidence, runs[0])
+        label = body.get("placement", {}).get("spread")
+        if (
+            label
+            and body["cpu_milli"] <= 1000
+            and not body.keys() & {"constraints", "extra", "files", "deploy", "limits"}
+        ):
             counts = Counter({evidence.labels(host)[label]: 0 for host in evidence.plan.machines})
             counts.update(evidence.labels(run.host)[label] for run in runs)
             if max(counts.values()) - min(counts.values()) > 1:
-                yield runs[-1].started_unix_s, f"{spec.name} has --spread {label}, but {dict(counts)}"
+                yield runs[-1].started_unix_s, f"the service of {runs[0].name} has --spread {label}, but {dict(counts)}"
+
+
+@check
+def replicas_obey_limit_per_node(evidence: Evidence):
+    for runs in _undisturbed_replicas(evidence):
+        limit = runs[0].allocation.spec.placement.per_node
+        counts = Counter(run.host for run in runs)
+        if 0 < limit < max(counts.values()):
+            yield runs[-1].started_unix_s, f"the service of {runs[0].name} has --per-node {limit}, but {dict(counts)}"
 
 
 @check

@@ -44,6 +44,7 @@ class Bodies:
         self._fields = fields
         self._option_share = min(values.choose((0.4, 0.8)), 4 / len(fields))
         self._job_sizes = values.choose(((100, 500), (500, 1000, 2000), (2000, 2000, 4000), (500, 1000, 64_000)))
+        self._replicas_share = values.choose((0.0, 0.5, 0.9))
         self._releases = 0
 
     def job(self) -> Body:
@@ -56,9 +57,11 @@ class Bodies:
 
     def service(self) -> Body:
         body = self._with_options(ServiceBody, vocabulary.SERVICE_COMMANDS, (100, 100, 500))
+        body.pop("array", None)
+        body.pop("gang", None)
         self._releases += 1
         body["env"] = {"RELEASE": str(self._releases)}
-        if self._values.chance(0.5):
+        if self._values.chance(self._replicas_share):
             body["replicas"] = self._values.choose((1, 2, 3, 3))
         if self._values.chance(0.1):
             body["at_once"] = 2

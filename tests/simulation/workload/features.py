@@ -39,7 +39,12 @@ FEATURES = {
         _SUBMIT, "queueing.partition|cpu_milli", "partition:tier preemption:mode=requeue|freeze,run_min_s"
     ),
     "services": Feature("/v1/services", r"deploy\.(?!ingress)|life\.(health|restart)|networking.publish|placement.spr"),
-    "policy": Feature(_DEPLOY, "limit.memory_bytes|security.nesting", "policy:bursting=true,nesting=everyone"),
+    "replicas": Feature("PUT /v1/services|scale", "placement.(spread|prefer_spread)"),
+    "policy": Feature(
+        "PUT /v1/services|scale|services.*rollback|PATCH /v1/settings",
+        "limit.memory_bytes|security.nesting",
+        "policy:bursting=true,nesting=everyone",
+    ),
     "projects": Feature("/v1/projects|/v1/operations", "life.health.tcp|files.secrets"),
     "containers": Feature("/v1/containers|/v1/operations|/v1/drains"),
     "schedules": Feature("/v1/schedules", "time_limit_s|files.secrets"),
