@@ -65,7 +65,11 @@ def _rules(placement: Placement, spec: JobSpec, job: int) -> Iterator[Constraint
             yield Constraint(RUNNING_TAGS, Operator.NEAR, (tag(selector), selector), soft)
         for selector in apart:
             yield at_most_constraint(0, selector, counts_self=selector in own_selectors, soft=soft)
-    if placement.per_node and job:
+    if placement.per_node > 1 and spec.service is not None:
+        # Each instance is a separate job, so the limit counts the label of the service's version.
+        selector = f"label:service={spec.service.born}/{spec.service.version}"
+        yield at_most_constraint(placement.per_node - 1, selector, counts_self=True)
+    elif placement.per_node and job:
         yield at_most_constraint(placement.per_node - 1, f"id:{job}", counts_self=True)
 
 

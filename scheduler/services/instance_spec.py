@@ -49,12 +49,13 @@ def instance_spec(
     # Each instance is a separate job, so a limit of one per node needs a rule between jobs.
     is_alone = placement.per_node == 1 or spec.deploy.is_global
     apart = {*apart, *([version] if is_alone else ())}
+    is_counted = spec.files.has_writable_volume or is_alone or placement.per_node > 1
     placement = replace(
         placement,
         labels=(
             *placement.labels,
             service_label,
-            *([f"{service_label}/{version}"] if spec.files.has_writable_volume or is_alone else []),
+            *([f"{service_label}/{version}"] if is_counted else []),
         ),
         apart=(*placement.apart, *(f"label:{service_label}/{each}" for each in sorted(apart)[-IMPLICIT_RULES:])),
         prefer_apart=(*placement.prefer_apart, f"label:{service_label}"),

@@ -74,7 +74,7 @@ def _is_forbidden(evidence: Evidence, request: Exchange, field: str, allowing: o
         if body.get(field, default) == allowing or not change.succeeded:
             forbidden_unix_s = math.inf
         else:
-            forbidden_unix_s = min(forbidden_unix_s, change.received_unix_s + 1)
+            forbidden_unix_s = min(forbidden_unix_s, change.received_unix_s + 0.1)
     is_calm = evidence.is_calm(0, request.received_unix_s)
     return is_calm and request.request.user in USERS and forbidden_unix_s < request.sent_unix_s
 

@@ -24,10 +24,14 @@ Body = dict[str, Any]
 OPTION_FIELDS = tuple(
     dict.fromkeys(row.field for row in (*OPTIONS, *SERVICE_OPTIONS) if not row.field.startswith(EXCLUDED_OPTIONS))
 )
-MISTAKE_SHARE = 0.04
+MISTAKE_SHARE = 0.02
 
 
 def is_valid(body: Body, kind: type[JobBody]) -> bool:
+    if kind is ServiceBody:
+        if body.keys() & {"array", "time_limit_s"}:
+            return False
+        body = body | {"kind": "service"}
     text = re.sub(r'"\$[^"]+"', UNKNOWN_JOB, json.dumps(body))
     try:
         validate(job_spec(msgspec.json.decode(text, type=kind), ""))
@@ -57,8 +61,6 @@ class Bodies:
 
     def service(self) -> Body:
         body = self._with_options(ServiceBody, vocabulary.SERVICE_COMMANDS, (100, 100, 500))
-        body.pop("array", None)
-        body.pop("gang", None)
         self._releases += 1
         body["env"] = {"RELEASE": str(self._releases)}
         if self._values.chance(self._replicas_share):

@@ -73,7 +73,9 @@ def _route_weights(values: Values, features: Sequence[Feature], routes: Sequence
 def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
     rng = values.rng
     settings = [description for feature in features for description in feature.settings.split()]
-    bodies = Bodies(values, _option_fields(values, features))
+    fields = _option_fields(values, features)
+    yield from _stored_data(values, fields)
+    bodies = Bodies(values, fields)
     requests = Requests(values, bodies, [*settings * 4, rng.choice(list(SETTING_TYPES))])
     for description in settings:
         for name in dict.fromkeys(vocabulary.SETTING_NAMES.get(description.partition(":")[0], ["default"])):
@@ -98,6 +100,15 @@ def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
         route = rng.choices(READS, read_weights)[0]
         if requests.prerequisite(route) == route:
             yield requests.request(route)
+
+
+def _stored_data(values: Values, fields: Sequence[str]) -> Iterator[Request]:
+    """Yield the requests that store the data to which options refer."""
+    for user in values.users:
+        if "files.secrets" in fields:
+            yield Request("PUT /v1/secrets/{name}", vocabulary.NAMES["secrets"], body={"content": "b25l"}, user=user)
+        if "files.uploads" in fields or "files.contents" in fields:
+            yield Request("PUT /v1/files/{digest}", vocabulary.NAMES["files"], user=user)
 
 
 def _background(values: Values) -> Iterator[Request]:

@@ -15,7 +15,6 @@ command is one of these keywords:
 from __future__ import annotations
 
 import math
-import signal
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -25,6 +24,7 @@ from typing import get_args
 import trio
 
 from node.base.host.cgroups import Demand
+from node.containers.runtime.directives import signal_number
 from node.containers.runtime.errors import (
     EnterError,
     FreezeError,
@@ -156,7 +156,7 @@ class FakeRuntime:
             at_s += container.spec.stop_grace_s if grace_s is None else grace_s
             container.plan(at_s, replace(base_exit, exit_code=KILLED, signal=9))
         else:
-            code = KILLED if grace_s == 0 else 128 + signal.Signals[f"SIG{container.spec.stop_signal}"]
+            code = KILLED if grace_s == 0 else 128 + signal_number(container.spec.stop_signal)
             container.plan(at_s, replace(base_exit, exit_code=code, signal=code - 128))
 
     @staticmethod
