@@ -20,6 +20,17 @@ from scheduler.services.instances import SETTLE_MAX_S
 from tests.scheduler.services.test_services import KEY, ServiceCluster, version
 
 
+def test_service_obeys_limit_of_two_instances_per_node():
+    cluster = ServiceCluster()
+    on_n1 = Constraint("node", Operator.IN, ("n1",))
+    spec = replace(version(1), constraints=(on_n1,), placement=Placement(per_node=2))
+    cluster.request(cluster.deploy_event(spec, 2))
+    cluster.until(lambda: cluster.healthy(1))
+    cluster.request(ScaleService(KEY, 3))
+    cluster.advance(20)
+    assert sorted(instance.node for instance in cluster.show().instances) == ["", "n1", "n1"]
+
+
 def test_global_service_runs_once_on_each_eligible_node():
     cluster = ServiceCluster()
     spec = replace(version(1), deploy=Deploy(is_global=True), placement=Placement(per_node=1))

@@ -86,7 +86,7 @@ class Bodies:
         steps: Body = {}
         for name in ("fetch", "train", "report"):
             needs = [earlier for earlier in steps if self._values.chance(0.6)]
-            steps[name] = {"job": self.job(), "needs": needs}
+            steps[name] = {"job": self.job() | {"name": name}, "needs": needs}
         return {"jobs": steps}
 
     def _with_options(self, kind: type[JobBody], commands: Sequence[str], sizes: Sequence[int]) -> Body:

@@ -24,6 +24,7 @@ _DEPLOY = "(PUT|POST) /v1/services"
 FEATURES = {
     "jobs": Feature("/v1/jobs|/v1/queue", "time_limit_s|retries|attempts_max|on_lost|priority|kind|extra"),
     "arrays": Feature("/v1/jobs", "array|retries|reuse|network$"),
+    "short tasks": Feature(f"{_SUBMIT}|DELETE /v1/jobs|hold|release|rerun", "array"),
     "gangs": Feature(f"{_SUBMIT}|requeue|explain", r"gang\."),
     "dependencies": Feature(
         f"{_SUBMIT}|workflows|rerun|release|(PATCH|DELETE) /v1/jobs", r"queueing\.(after|sing|begin|hold|unmet)|array"
@@ -59,6 +60,7 @@ FEATURES = {
 
 EXCLUDED_ROUTES = {
     "POST /v1/images/{reference:path}/build": "runs mmdebstrap",
+    "POST /v1/images/{reference:path}/pull": "needs a registry",
     "PUT /v1/registries/{host}": "needs a registry",
     "PUT /v1/backup-storage": "needs an S3 server",
     "POST /v1/cluster/recovery": "gives up acknowledged changes",

@@ -19,6 +19,8 @@ from tests.simulation.workload.values import Values
 
 DAY_S = 86_400.0
 READS = [route for route in USED_ROUTES if route.startswith("GET")]
+PUBLIC_READS = ("GET /metrics", "GET /health/ready", "GET /v1/openapi.json")
+"""These paths are not in the route table."""
 WRITES = [route for route in USED_ROUTES if not route.startswith("GET")]
 
 
@@ -95,6 +97,8 @@ def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
         if fault_kinds and values.chance(0.1):
             nodes = tuple(rng.sample(values.nodes, len(values.nodes) // 2))
             yield Fault(rng.choice(fault_kinds), nodes, rng.choice((0.5, 4.0, 4.0, 15.0, 15.0, 45.0)), _pause_s(rng))
+        if values.chance(0.03):
+            yield Request(rng.choices(PUBLIC_READS, (10, 4, 1))[0], node=values.choose(values.nodes))
         if lasts_weeks and values.chance(0.2):
             yield Fault(TIME_JUMP, (), rng.choice((1, 3, 8)) * DAY_S)
         route = rng.choices(READS, read_weights)[0]

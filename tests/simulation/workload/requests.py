@@ -116,6 +116,11 @@ class Requests:
         user = OPERATOR if values.chance(0.95) else values.choose(values.users)
         return Request(route, (kind, name)[: route.count("{")], body=body, user=user, node=values.choose(values.nodes))
 
+    def _setting_change(self) -> dict[str, Any]:
+        request = self.request(SET_SETTING)
+        kind, name = request.arguments
+        return {"kind": kind, "name": name, "fields": request.body}
+
     def _target(self, route: str, collection: str) -> Known:
         values = self._values
         known = self._known[collection]
@@ -162,6 +167,8 @@ class Requests:
         bodies = self._bodies
         if route == "POST /v1/jobs":
             return [bodies.job() for _ in range(4)] if self._values.chance(0.15) else bodies.job()
+        if route == "PATCH /v1/settings":
+            return {"changes": [self._setting_change() for _ in range(2)]}
         kind = declared.body_type or declared.types.get("body")
         if kind is None or isinstance(kind, str):
             return None

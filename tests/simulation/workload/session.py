@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import random
 import re
@@ -15,7 +16,7 @@ import trio
 from tests.simulation.cluster import Cluster, HostSpec, Unreachable
 from tests.simulation.workload.history import Exchange, History
 from tests.simulation.workload.plan import ADMIN, NOW, OPERATOR, REFERENCE, Machine, Plan, Request
-from tests.simulation.workload.requests import ALL_ROUTES
+from tests.simulation.workload.requests import ALL_ROUTES, SET_SETTING
 from tests.simulation.workload.vocabulary import ARCHIVE, GIB
 
 WAIT_S_MAX = 12.0
@@ -115,7 +116,7 @@ class Session:
     async def _send(self, request: Request) -> Exchange:
         exchange = Exchange(request, time.time())
         self.history.exchanges.append(exchange)
-        takes_bytes = isinstance(ALL_ROUTES[request.route].body_type, str)
+        takes_bytes = request.method != "GET" and isinstance(ALL_ROUTES[request.route].body_type, str)
         try:
             response = await self.cluster.request(
                 request.node,
@@ -134,7 +135,18 @@ class Session:
             if re.match(r"application/(problem\+)?json", response.headers.get("content-type", "")):
                 exchange.document = response.json()
         exchange.received_unix_s = time.time()
+        if request.route == "PATCH /v1/settings":
+            self._record_each_change(exchange)
         return exchange
+
+    def _record_each_change(self, exchange: Exchange) -> None:
+        """Record a change of several settings as single changes too, so that the checks need only one form."""
+        for change in exchange.request.body["changes"]:
+            arguments = (change["kind"], change["name"])
+            single = msgspec.structs.replace(
+                exchange.request, route=SET_SETTING, arguments=arguments, body=change["fields"]
+            )
+            self.history.exchanges.append(dataclasses.replace(exchange, request=single))
 
     async def _wait_for_effect(self, exchange: Exchange) -> None:
         document = exchange.document

@@ -85,7 +85,7 @@ _GROUPS = {
     "account_resources_max billing": ("cpu", "cpu", "gpu"),
     "name": ("alpha", "beta"),
     "image": ("busybox", "busybox", "busybox", "tools"),
-    "array": ("0-2", "0-5%2", "1-9:2", "0-3,7", "0-11", "0-59"),
+    "array": ("0-2", "0-5%2", "1-9:2", "0-3,7", "0-11", "0-59", "0-59"),
     "tasks": ("0", "1-2", "0-30"),
     "task offset first stdout stderr": (0, 0, 0, 1),
     "constraints": ("rack=a", "rack!=a", "rack in (a,b)", "ssd", "!ssd", "ssd|rack=b", f"node={NODE}"),
