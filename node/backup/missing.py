@@ -10,7 +10,7 @@ from node.ledger.protocol import Content
 from node.ledger.row_check import node_number
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.components import Components
-from scheduler.dependencies import DataKind, identifiers, workloads
+from scheduler.dependencies import DataKind, Workload, identifiers, workloads
 from scheduler.home.artifacts import archives_of_input
 from scheduler.needed_images import images_of
 
@@ -25,24 +25,59 @@ class Stranded(NamedTuple):
     """The workloads, including stored versions of services, whose imported image has lost its name."""
 
 
-def find_stranded(ledgers: Sequence[Content], unix_s: float, named_images: Collection[str] | None) -> Stranded:
+class Archive(NamedTuple):
+    """An upload, or the artifacts of a task."""
+
+    owner: str
+    digest: str
+
+
+def needed_archives(ledgers: Sequence[Content], unix_s: float) -> set[Archive]:
+    """Return the uploads and input artifacts of all unfinished and stored workloads."""
+    nodes = _load_parts(ledgers, unix_s)
+    needed: set[Archive] = set()
+    for node in nodes:
+        for workload in workloads(node):
+            needed |= _uploads(workload) | _inputs(workload, nodes)
+    return needed
+
+
+def find_stranded(
+    ledgers: Sequence[Content], unix_s: float, named_images: Collection[str] | None, saved: Collection[Archive] = ()
+) -> Stranded:
     """Return the workloads that lack data.
 
     `named_images` has the digests that an operator can export by name. If it is None, images are not checked.
+    `saved` has the archives that were saved with the backup.
     """
-    nodes = [_load(merge(ledgers, part + 1, 0, "backup"), unix_s) for part in range(len(parts_of(ledgers)))]
+    nodes = _load_parts(ledgers, unix_s)
     stranded = Stranded([], [], [])
     for workload in (each for node in nodes for each in workloads(node)):
         if workload.kind == "job" and workload.spec.service is not None:
             continue  # The service is listed instead of its instances.
-        if workload.spec.files.archives:
+        if any(archive not in saved for archive in _uploads(workload)):
             stranded.uploads.append(workload.label)
-        inputs = identifiers(workload, DataKind.INPUT)
-        if any(archives_of_input(node.home.jobs, each) for each in inputs for node in nodes):
+        if any(archive not in saved for archive in _inputs(workload, nodes)):
             stranded.artifacts.append(workload.label)
         if named_images is not None and any(each not in named_images for each in images_of(workload.spec)):
             stranded.unnamed_images.append(workload.label)
     return Stranded(*(list(dict.fromkeys(labels)) for labels in stranded))
+
+
+def _uploads(workload: Workload) -> set[Archive]:
+    return {Archive(workload.owner, digest) for digest in workload.spec.files.archives}
+
+
+def _inputs(workload: Workload, nodes: Sequence[Components]) -> set[Archive]:
+    archives: set[Archive] = set()
+    for source in identifiers(workload, DataKind.INPUT):
+        for node in nodes:
+            archives.update(Archive(*name.rsplit("/", 1)) for name in archives_of_input(node.home.jobs, source))
+    return archives
+
+
+def _load_parts(ledgers: Sequence[Content], unix_s: float) -> list[Components]:
+    return [_load(merge(ledgers, part + 1, 0, "backup"), unix_s) for part in range(len(parts_of(ledgers)))]
 
 
 def _load(rows: Content, unix_s: float) -> Components:

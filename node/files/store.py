@@ -31,6 +31,13 @@ SPACE_CHECK_BYTES = 16 << 20
 _OWNER_PREFIX = "user-"
 
 
+def archive_path(root: Path, owner: str, digest: str) -> Path:
+    """Return the location of an archive in the store `root`. Raises InvalidValue if the digest is malformed."""
+    if not DIGEST.fullmatch(digest):
+        raise InvalidValue("digest", digest, DIGEST_EXPECTED)
+    return root / f"{_OWNER_PREFIX}{quote(owner, safe='')}" / digest.removeprefix(DIGEST_PREFIX)
+
+
 class FileStore:
     """The archives on this node. The constructor blocks.
 
@@ -76,9 +83,7 @@ class FileStore:
 
     def path(self, owner: str, digest: str) -> Path:
         """Return the location of an archive. Raises InvalidValue if the digest is malformed."""
-        if not DIGEST.fullmatch(digest):
-            raise InvalidValue("digest", digest, DIGEST_EXPECTED)
-        return self._root / f"{_OWNER_PREFIX}{quote(owner, safe='')}" / digest.removeprefix(DIGEST_PREFIX)
+        return archive_path(self._root, owner, digest)
 
     def expires_unix_s(self, owner: str, digest: str) -> float:
         try:

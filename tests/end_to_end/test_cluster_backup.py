@@ -125,3 +125,23 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
     assert (summary["nodes"], summary["jobs"]) == (["new1", "new2", "new3"], len(last.ok("jobs", "--json").json))
     refused = fofoca("cluster", "restore", file, "--passphrase-file", passphrase, *first.options)
     assert "already has jobs" in refused.err
+
+
+def test_restored_job_has_its_upload(fofoca: CommandLine, tmp_path: Path, cleanup: ExitStack, monkeypatch) -> None:
+    fofoca.ok("lab", "up", "--nodes", 1, "--runtime", "process")
+    monkeypatch.chdir(tmp_path)
+    Path("text").write_text("correct horse\n")
+    job = fofoca.submit(*SMALL, "--hold", "--upload", "text", "--", "grep", "horse", "text")
+    options = ("backup", "--passphrase-file", "text", "--files", "files")
+    assert "lack" not in fofoca.ok("cluster", "backup", *options).out
+    (saved,) = tmp_path.glob("files/*/*")
+    saved.write_text("damage")
+    assert f"lack their uploads: job {job}" in fofoca.ok("cluster", "restore", "--check", *options).out
+    fofoca.ok("cluster", "backup", *options)
+    fofoca.ok("lab", "down")
+
+    host = NewHost(fofoca, tmp_path, 1, cleanup)
+    fofoca.ok("cluster", "restore", *options, *host.options)
+    host.start()
+    host.client().ok("release", job)
+    host.client().ok("wait", job)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,6 +23,7 @@ from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
     from node.backup.archive import ClusterBackup
+    from node.backup.missing import Archive
     from node.base.config.agent import AgentConfig
 
 TIMEOUT_S = 900.0
@@ -47,9 +48,15 @@ _passphrase_option = click.option(
     "--images", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path),
     help="Also copy the imported and built images to this directory, unencrypted. Only new ones are transferred.",
 )  # fmt: skip
+@click.option(
+    "--files", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path),
+    help="Also copy the uploads and artifacts that workloads need to this directory, unencrypted.",
+)  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def backup(file: Path, passphrase_file: Path | None, partial: bool, images: Path | None, as_json: bool) -> None:
+def backup(
+    file: Path, passphrase_file: Path | None, partial: bool, images: Path | None, files: Path | None, as_json: bool
+) -> None:
     """Write the cluster's job records, settings, services, schedules, sites, keys, token revocations and suspensions to
     FILE. The cluster keeps running.
 
@@ -58,6 +65,8 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, images: Path
     role. With high availability, a majority of the etcd members must be reachable, even with --partial.
     """
     from node.backup import archive
+    from node.backup.missing import needed_archives
+    from node.cli.commands.file_backup import save_files
 
     if not os.path.isdir(file.parent):
         raise CommandError(f"Cannot write {file}: the directory {file.parent} does not exist. Create it first.")
@@ -74,11 +83,15 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, images: Path
     with _explain_failure("Cannot verify the downloaded backup."):  # before it replaces an older backup
         contents = archive.decrypt(content, passphrase)
     output.write_atomically(file, [content], 0o600)
+    saved: set[Archive] = set()
+    if files is not None:
+        with _explain_failure("Cannot save the uploads and artifacts."):
+            saved = save_files(files, needed_archives(list(contents.ledgers.values()), contents.unix_s))
     if images is not None:
         with _explain_failure("Cannot save the images."):
             save_images(images, contents.images)
     headline = f"Wrote {file} ({output.size(len(content))}){f' and the images in {images}' if images else ''}."
-    _report(file, contents, headline, as_json, has_images=images is not None)
+    _report(file, contents, headline, as_json, saved, has_images=images is not None)
 
 
 @click.command("restore", short_help="Restore a cluster from a backup, starting with this host.")
@@ -87,10 +100,14 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, images: Path
 @click.option("--check", is_flag=True, help="Only verify the backup and print its contents.")
 @click.option("--keep-config", is_flag=True, help="Use the existing configuration file, and do not start the agent.")
 @click.option("--part", default=1, show_default=True, type=click.IntRange(1), help="Part of a large backup to restore.")
+@click.option(
+    "--files", metavar="DIRECTORY", type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Also restore the uploads and artifacts that `fofoca cluster backup --files` has saved there.",
+)  # fmt: skip
 @host_start.host_options
 def restore(
     file: Path, passphrase_file: Path | None, check: bool, keep_config: bool, part: int, name: str | None,
-    address: str | None, network: str | None, path: Path, force: bool, as_json: bool,
+    address: str | None, network: str | None, path: Path, force: bool, as_json: bool, files: Path | None,
 ) -> None:  # fmt: skip
     """Restore a cluster from FILE, with this host as its first node. Power off the old hosts first.
 
@@ -108,9 +125,10 @@ def restore(
         raise click.UsageError("Cannot use --name, --address or --network with --check, --keep-config or --part.")
     with _explain_failure(f"Cannot restore {file}."):
         contents = _read_backup(file, passphrase_file)
+        saved = _find_saved(files, contents)
         if check:
             prepare_ledger(contents, part, 0)
-            _report(file, contents, f"{file} is intact.", as_json)
+            _report(file, contents, f"{file} is intact.", as_json, saved)
             return
         config = agent.load(path) if keep_config else host_setup.existing_config(path)
         if keep_config and contents.keys and config.key_file is None:
@@ -118,7 +136,7 @@ def restore(
         if configures:
             host_start.check_host(config, force)
             address = address or host_setup.default_address()
-        _restore_data(contents, config, path, part)
+        _restore_data(contents, config, path, part, files, saved)
     if configures:
         assert address is not None
         ports = (contents.gossip_port, contents.api_port)
@@ -127,7 +145,7 @@ def restore(
         )
     elif keep_config and contents.keys and config.key_file is not None:
         host_setup.write_key(config.key_file, contents.keys)
-    _report(file, contents, f"Restored part {part} of {file}." if part > 1 else f"Restored {file}.", as_json)
+    _report(file, contents, f"Restored part {part} of {file}." if part > 1 else f"Restored {file}.", as_json, saved)
     if configures:
         _start_cluster(contents, config, path, as_json)
     else:
@@ -151,12 +169,24 @@ def _require_replaceable(file: Path) -> None:
     )
 
 
-def _restore_data(contents: ClusterBackup, config: AgentConfig, path: Path, part: int) -> None:
+def _find_saved(files: Path | None, contents: ClusterBackup) -> set[Archive]:
+    from node.backup.missing import needed_archives
+    from node.cli.commands.file_backup import find_saved
+
+    if files is None:
+        return set()
+    return find_saved(files, needed_archives(list(contents.ledgers.values()), contents.unix_s))
+
+
+def _restore_data(
+    contents: ClusterBackup, config: AgentConfig, path: Path, part: int, files: Path | None, saved: set[Archive]
+) -> None:
     from node.agent import removal
     from node.agent.data_directory import DataDirectory
     from node.agent.earlier_formats import backed_up_files
     from node.backup import restore as restoring
     from node.backup.archive import BackupError
+    from node.cli.commands.file_backup import restore_files
     from node.ledger.factory import in_use
     from node.peers.joining import host_setup
 
@@ -170,6 +200,8 @@ def _restore_data(contents: ClusterBackup, config: AgentConfig, path: Path, part
     restoring.require_unused(directory.ledger)  # The agent may have accepted a job before it stopped.
     removal.leave(config, forget=True)
     directory.prepare()
+    if files is not None:  # Jobs resume as soon as the agent starts, and fail without their uploads.
+        restore_files(files, saved, directory.files)
     restoring.write(contents, rows, directory.ledger, backed_up_files(directory), directory.homes, directory.objects)
 
 
@@ -215,7 +247,15 @@ def _read_passphrase(path: Path | None, *, confirm: bool) -> str:
     return str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True))
 
 
-def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool, *, has_images: bool = False) -> None:
+def _report(
+    file: Path,
+    contents: ClusterBackup,
+    headline: str,
+    as_json: bool,
+    saved: Collection[Archive],
+    *,
+    has_images: bool = False,
+) -> None:
     from node.agent.earlier_formats import entries_in_backup
     from node.backup.merge import count_records, parts_of
     from node.backup.missing import find_stranded
@@ -226,7 +266,7 @@ def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool, *
     counts, parts = {table: count_records(ledgers, table) for table in COUNTED_TABLES}, len(parts_of(ledgers))
     counts["settings"] += sum(each.quota is not None for each in entries_in_backup(contents, VOLUME_QUOTAS))
     volumes = sorted(each.key for each in entries_in_backup(contents, VOLUMES) if each.node)
-    stranded = find_stranded(ledgers, contents.unix_s, contents.image_digests)
+    stranded = find_stranded(ledgers, contents.unix_s, contents.image_digests, saved)
     if as_json:
         result: dict[str, Any] = {"file": str(file), "cluster": contents.cluster, "unix_s": contents.unix_s}
         result |= {"nodes": list(contents.ledgers), "missing": contents.missing, "images": contents.images}
@@ -247,5 +287,7 @@ def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool, *
     ):
         if labels:
             print(f"After a restore, these workloads lack {data}: {abbreviate_list(labels, NAMES_SHOWN_MAX)}.")
+    if (stranded.uploads or stranded.artifacts) and not saved:
+        print("To include uploads and artifacts, use the same --files DIRECTORY for the backup and the restore.")
     if parts > 1:
         print(f"The backup has {parts} parts. Restore each on a different host, with --part 1 to --part {parts}.")

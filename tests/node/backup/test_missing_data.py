@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 from msgspec.structs import replace
 
-from node.backup.missing import Stranded, find_stranded
+from node.backup.missing import Stranded, find_stranded, needed_archives
 from scheduler.model.actions import StartContainer
 from scheduler.model.events import CancelJob, ContainerEnded, ContainerStarted
 from scheduler.model.spec.files import Files
@@ -36,3 +36,6 @@ async def test_only_unfinished_jobs_whose_data_is_lost_are_named(autojump_clock)
     assert find_stranded([ledger.durable], 100.0, {NAMED}) == Stranded(
         [f"job {upload}"], [f"job {step}"], [f"job {unnamed}"]
     )
+    needed = needed_archives([ledger.durable], 100.0)
+    assert [archive.digest for archive in needed] == [OTHER]
+    assert find_stranded([ledger.durable], 100.0, None, needed) == Stranded([], [], [])
