@@ -65,7 +65,19 @@ def site_settings(
     if any(kind == "partition" and fields["default"] for (kind, _), fields in settings.items()):
         for name in (each for each in tree.names("partition") if ("partition", each) not in settings):
             settings["partition", name] = tree.fields("partition", name) | {"default": False}
+    skipped += _refused_services(settings, tree)
     return settings, skipped
+
+
+def _refused_services(settings: Settings, tree: AccountTree) -> Iterator[Hazard]:
+    """Yield a note if services would use a partition with a maximum time, which refuses them."""
+    partitions = {name: fields for (kind, name), fields in {**tree.settings, **settings}.items() if kind == "partition"}
+    if any(fields.get("default_for_services") for fields in partitions.values()):
+        return
+    advice = "To allow them, run `fofoca settings set partition/services default_for_services=true`"
+    for name, fields in partitions.items():
+        if fields.get("default") and fields.get("time_limit_max_s"):
+            yield Hazard(f"a partition for services (the MaxTime of {name} refuses them. {advice})")
 
 
 def remove_inactive_fields(settings: Settings, cluster_version: int) -> list[Hazard]:

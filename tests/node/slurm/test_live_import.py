@@ -264,3 +264,11 @@ def test_import_during_an_upgrade_lists_the_fields_that_must_wait(tmp_path: Path
     assert not remove_inactive_fields(settings, 6)
     assert [note.split()[0] for note in remove_inactive_fields(settings, 5)] == ["requeue", "batch_lost_grace_s"]
     assert "requeue" not in settings["partition", "p"]
+
+
+@pytest.mark.parametrize(("limit", "refuses"), [("1-0", True), ("UNLIMITED", False)])
+def test_plan_warns_if_the_default_partition_refuses_services(limit, refuses, tmp_path: Path):
+    path = tmp_path / "slurm.conf"
+    path.write_text(f"NodeName=n1\nPartitionName=p Nodes=n1 MaxTime={limit}")
+    _, skipped = site_settings(str(path), None, None, NOTHING)
+    assert any("default_for_services" in note for note in skipped) == refuses
