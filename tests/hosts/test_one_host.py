@@ -166,6 +166,14 @@ def test_directory_user_has_same_identity_in_batch_script(host: Host) -> None:
 
 
 @pytest.mark.short
+def test_batch_script_keeps_the_group_that_sg_selected(host: Host) -> None:
+    gid = host.run("stat -c %g /export/data/project300").strip()
+    group = host.run(f"getent group {gid}").partition(":")[0]
+    host.run(f"""sg {group} -c 'sbatch --wait --mem=50M -o group.out --wrap "id -g"'""", user=USER)
+    assert host.run("cat /export/home/ana/group.out").strip() == gid
+
+
+@pytest.mark.short
 def test_batch_script_uses_nfs_and_autofs(host: Host) -> None:
     assert host.attempt("findmnt /home/bo || findmnt /projects/genome").stdout == ""
     script = "cat /home/bo/note /projects/genome/note; echo result >/data/project300/result"
