@@ -492,6 +492,7 @@ class JobSummaryDocument(TypedDict):
     former_billing_weights: NotRequired[dict[str, dict[str, float]]]
     dependency_states: NotRequired[list[str]]
     cancelled_by: NotRequired[str]
+    nodes: NotRequired[list[str]]
     operator_holds: NotRequired[str]
 
 class KeysDocument(TypedDict):
@@ -1012,9 +1013,18 @@ class ServiceDocument(TypedDict):
     instances: list[InstanceDocument]
     starts: int
     changes: list[str]
+    stopped_replicas: NotRequired[int]
+    definition: NotRequired[dict[str, Any]]
     would_fail: NotRequired[str]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
+
+class ServiceVersionDocument(TypedDict):
+    number: int
+    current: bool
+    outcome: str
+    image_digest: str
+    definition: dict[str, Any]
 
 class SessionDocument(TypedDict):
     session: str

@@ -359,6 +359,9 @@ class _Routes(BaseApi):
     def scale_service(self, name, body, /, **query):
         return self.post(f"/v1/services/{segment(name)}/scale", body, **query)
 
+    def list_service_versions(self, name, /, **query):
+        return self.get(f"/v1/services/{segment(name)}/versions", **query)
+
     def remove_session(self, session, /, **query):
         return self.delete(f"/v1/sessions/{segment(session)}", **query)
 

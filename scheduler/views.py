@@ -99,6 +99,8 @@ class JobSummary(JobFacts, frozen=True):
     why_limit: Limit | None = None
     operator_holds: str = ""
     """The array tasks that an operator has held individually, as a list such as `0-24,30`."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that run the job's tasks, or the node on which its only task has finished."""
 
 
 class JobView(JobFacts, frozen=True):
@@ -216,8 +218,16 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
         cancelled_by=record.cancelled_by,
         why_limit=waiting.limit,
+        nodes=_nodes(job),
         operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
+
+
+def _nodes(job: Job) -> tuple[str, ...]:
+    indices = job.indices if job.finished and len(job.indices) == 1 else job.live
+    nodes = {job.task(index).node for index in indices}
+    nodes.update(bound.node for bound in job.ranges.values())
+    return tuple(sorted(nodes - {""}))
 
 
 def _dependency_states(job: Job) -> tuple[str, ...]:

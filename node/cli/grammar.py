@@ -75,7 +75,10 @@ VERBS: dict[str, dict[str, str]] = {
         "cp": "cp:cp", "queue": "queue:queue", "history": "history:history", "advise": "advise:advise",
     },
     "schedule": {"create": "schedule_creation:create"},
-    "service": {"create": "service:deploy", "deploy": "service:deploy", "logs": "logs:logs", "exec": "exec:exec"},
+    "service": {
+        "create": "service:deploy", "deploy": "service:deploy", "logs": "logs:logs", "exec": "exec:exec",
+        "history": "service_versions:history", "diff": "service_versions:diff", "export": "service_versions:export",
+    },
     "compose": {"show": "compose ps", "ps": "compose ps", "create": "compose up", "up": "compose up",
                 "rm": "compose down", "down": "compose down"},
     "container": {"show": "inspection:container", "logs": "logs:logs", "exec": "exec:exec", "cp": "cp:cp"},

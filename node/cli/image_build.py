@@ -19,6 +19,7 @@ from node.base.errors import ApiProblem
 from node.base.notation.toml_files import read_text
 from node.base.plain_text import printable
 from node.cli.commands.run import follow_output
+from node.cli.commands.volume import volumes_by_name
 from node.cli.dockerfile import base_images, context_paths
 from node.cli.progress import transfer_progress
 from node.command_support import connect
@@ -81,6 +82,8 @@ class Build(NamedTuple):
 def check_build(build: Build) -> str:
     """Raise CommandError if the cluster would refuse a build. Otherwise return the builder's image."""
     text, _ = build.read()
+    if _cache_problem(build):
+        build = build._replace(use_cache=False)
     settings = connect.agents().list_settings_of_kind("policy").json()
     policy = next((setting for setting in settings if setting["kind"] == "policy"), None)
     if policy is None or not policy.get("user_images_bytes_max"):
@@ -99,6 +102,9 @@ def check_build(build: Build) -> str:
 
 def run_build(build: Build) -> None:
     """Build an image, and print the output on stderr. Raises CommandError if that fails."""
+    if problem := _cache_problem(build):
+        print(printable(f"fofoca: Building without the cache, because {problem}."), file=sys.stderr)
+        build = build._replace(use_cache=False)
     agents, builder, (text, paths) = connect.agents(), check_build(build), build.read()
     try:
         archives = {"build": pack_bytes({"Dockerfile": text.encode()}), "context": pack_selection(build.context, paths)}
@@ -111,6 +117,21 @@ def run_build(build: Build) -> None:
     print(printable(f"fofoca: Building {build.name} in job {accepted['id']}."), file=sys.stderr, flush=True)
     if follow_output(accepted, quiet=False, stdout_fd=2):
         raise CommandError(f"Cannot build {build.name}. See `fofoca logs {accepted['id']}`.", TASK_FAILED)
+
+
+def _cache_problem(build: Build) -> str:
+    """Return why the build's job could not start on the node of its cache, or ""."""
+    volume = volumes_by_name(None).get(CACHE_VOLUME) if build.use_cache else None
+    if volume is None:
+        return ""
+    node = volume["node"]
+    if volume.get("lost") or volume.get("missing"):
+        return f"it was lost on {node}. To start a new one, run `fofoca volume rm --lost {CACHE_VOLUME}`"
+    if volume.get("unreachable"):
+        return f"its node, {node}, is unreachable"
+    if not connect.agents().get_node(node).json()["accepting"]:
+        return f"its node, {node}, accepts no tasks"
+    return ""
 
 
 def _job(build: Build, builder: str, dockerfile: str, contents: list[dict[str, str]]) -> dict[str, Any]:

@@ -21,9 +21,10 @@ COMMAND_SHOWN_MAX = 50
 FINISHED_SHOWN_MAX = 15
 ACTIVE_STATES = ("running", "pending")
 HEAD = ("ID", "NAME", "OWNER", "HOME", "STATE", "AGE", "TASKS", *REQUEST_COLUMNS)
+NODES_COLUMN = HEAD.index("TASKS") + 1
 REDUCTIONS = (
-    ("RUNS", 12), ("HOME", OMIT), ("RUNS", OMIT), ("OWNER", 8), ("NAME", 18), ("MEMORY", OMIT), ("CPU", OMIT),
-    ("TASKS", 16), ("NAME", 10), ("OWNER", OMIT),
+    ("HOME", OMIT), ("NODES", 12), ("RUNS", 12), ("RUNS", OMIT), ("OWNER", 8), ("NAME", 18), ("MEMORY", OMIT),
+    ("CPU", OMIT), ("TASKS", 16), ("NAME", 10), ("OWNER", OMIT), ("NODES", OMIT),
 )  # fmt: skip
 
 
@@ -76,7 +77,13 @@ def active_first(jobs: list[JobSummaryDocument]) -> list[JobSummaryDocument]:
 
 
 def print_compact_jobs(jobs: list[JobSummaryDocument], width: int) -> None:
-    print_compact(HEAD, (_job_row(each, whole=width == UNLIMITED) for each in jobs), width, REDUCTIONS)
+    head = list(HEAD)
+    rows = [_job_row(job, whole=width == UNLIMITED) for job in jobs]
+    if table_width(wide=False) is not None:  # Scripts rely on the columns that a pipe gets, also with --wide.
+        head.insert(NODES_COLUMN, "NODES")
+        for row, job in zip(rows, jobs, strict=True):
+            row.insert(NODES_COLUMN, ",".join(job.get("nodes", ())))
+    print_compact(head, rows, width, REDUCTIONS)
 
 
 def _job_row(entry: JobSummaryDocument, *, whole: bool = False) -> list[Any]:

@@ -68,6 +68,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """How many candidate addresses the service skipped because older services had them."""
     fallback_replicas: int | None = None
     """The most instances that run if the current rollout fails, because the policy forbids more of version `proven`."""
+    stopped_replicas: int = 0
+    """The number of instances before a user stopped the service, or 0 if it is not stopped."""
 
     @property
     def key(self) -> str:

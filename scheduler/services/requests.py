@@ -246,7 +246,8 @@ class ServiceRequests(Component):
         if new == old:
             return Proposal(self._definitions, None, answer)
         if old is not None:
-            new = replace(new, fallback_replicas=self._fallback_replicas(old, new))
+            stopped_replicas = 0 if new.replicas else old.replicas or old.stopped_replicas
+            new = replace(new, fallback_replicas=self._fallback_replicas(old, new), stopped_replicas=stopped_replicas)
         emit_change_event(fx, old, new, by)
         return self._definitions.propose(fx, new.key, new, answer)
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import random
 from itertools import pairwise
 
 import pytest
 import trio
 
+from node.api.schema.job_schema import JobBody
 from tests.simulation.cluster import IMAGE, HostSpec, simulate
+from tests.simulation.workload.bodies import OPTION_FIELDS
+from tests.simulation.workload.values import Values, type_info
 
 SMALL = {"image": IMAGE, "cpu_milli": 50, "memory_bytes": 16 << 20}
 
@@ -102,5 +106,75 @@ def test_rollback_after_a_failed_deployment_ends_on_the_last_good_release(broken
         for expected in ("good",) if "detach" in broken else ("good", "old"):
             assert await outcome(cluster, await send(cluster, "POST", "projects/shop/rollback", {})) == "succeeded"
             assert await release(cluster) == expected
+
+    simulate(1, scenario)
+
+
+@pytest.mark.parametrize("project", ["", "shop"])
+def test_exported_definition_deploys_unchanged_and_a_stop_remembers_the_replicas(project):
+    body = SMALL | {
+        "argv": ["serve"],
+        "project": project,
+        "replicas": 3,
+        "env": {"MODE": "fast"},
+        "limit": {"memory_bytes": 32 << 20},
+        "constraints": ["node in (n1, n2)|gpu", "!slow"],
+        "life": {"health": {"command": ["exit", "0"]}},
+        "files": {
+            "secrets": [{"name": "key", "content": "c2VjcmV0"}],
+            "volumes": [{"name": "data", "target": "/data", "read_only": True}],
+        },
+    }
+
+    async def scenario(cluster):
+        await cluster.start([HostSpec()])
+        await trio.sleep(5)
+        created = await send(cluster, "PUT", "services/web", body)
+        assert "name" in created, created
+        await trio.sleep(15)
+        (version,) = await send(cluster, "GET", "services/web/versions")
+        assert version["outcome"] == "healthy", (await send(cluster, "GET", "services/web"))["failed_reason"]
+        exported = version["definition"]
+        assert exported == (await send(cluster, "GET", "services/web"))["definition"]
+        assert (exported["env"], exported["life"]) == (body["env"], body["life"])
+        assert "c2VjcmV0" not in str(exported)
+        again = await send(cluster, "PUT", f"services/{exported['name']}", exported)
+        assert (again["name"], again["version"], again["replicas"]) == (created["name"], 1, 3)
+        assert [job["nodes"] for job in await send(cluster, "GET", "jobs")] == [["n1"]] * 3
+        foreign = await cluster.request("n1", "GET", "/v1/services/web/versions?owner=ana", user="eve")
+        assert foreign.is_client_error
+        for _ in range(2):
+            assert (await send(cluster, "POST", "services/web/scale", {"replicas": 0}))["stopped_replicas"] == 3
+
+    simulate(1, scenario)
+
+
+def test_project_starts_with_the_replicas_that_it_had():
+    async def scenario(cluster):
+        await cluster.start([HostSpec()])
+        await outcome(cluster, await deploy(cluster, "serve"))
+        await send(cluster, "POST", "services/web/scale", {"replicas": 3})
+        for action in ("stop", "start"):
+            assert await outcome(cluster, await send(cluster, "POST", f"projects/shop/{action}", {})) == "succeeded"
+        assert (await send(cluster, "GET", "services/web"))["ready"] == 3
+
+    simulate(1, scenario)
+
+
+def test_every_accepted_option_survives_an_export():
+    async def scenario(cluster):
+        await cluster.start([HostSpec()])
+        values = Values(random.Random(0), ["n1"], ["ana"])
+        changes = {}
+        for field in OPTION_FIELDS:
+            body = SMALL | {"argv": ["serve"], "replicas": 0}
+            values.set_field(body, type_info(JobBody), field)
+            created = await send(cluster, "PUT", "services/web", body)
+            if "name" in created:
+                exported = (await send(cluster, "GET", f"services/{created['name']}"))["definition"]
+                plan = await send(cluster, "PUT", "services/web?plan=1", exported)
+                changes[field] = plan.get("changes", plan)
+        assert len(changes) > len(OPTION_FIELDS) / 2
+        assert not {field: change for field, change in changes.items() if change}
 
     simulate(1, scenario)

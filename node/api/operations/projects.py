@@ -168,7 +168,11 @@ def _completed(context: RequestContext, body: Selection) -> Selection:
     if (stored := operations(context).projects.get("/".join(owner_and_name(context)))) is None:
         return body
     newest = stored.versions[-1]
-    replicas = {name: each.replicas for name, each in newest.members.items()} | (body.replicas or {})
+    replicas = {name: each.replicas for name, each in newest.members.items()}
+    for view in context.services.services.all_of(context.owner_named()):
+        if view.service.stopped_replicas:
+            replicas[view.service.name] = view.service.stopped_replicas
+    replicas |= body.replicas or {}
     return replace(body, depends_on=newest.depends_on | (body.depends_on or {}), replicas=replicas)
 
 

@@ -364,6 +364,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `former_billing_weights` has the weights of each partition in which its earlier attempts started.
     `dependency_states` has `satisfied`, `failed` or `pending` for each entry of `asked.after` except `singleton`.
     `why_limit` has the quota and the dimension of the limit for which the job waits.
+    `nodes` lists the nodes that run its tasks, or the node on which its only task has finished.
     `cancelled_by` names the user who cancelled the job, unless that was its owner.
     `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
     """
@@ -395,6 +396,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     former_billing_weights: dict[str, dict[str, float]] | msgspec.UnsetType = msgspec.UNSET
     dependency_states: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     cancelled_by: str | msgspec.UnsetType = msgspec.UNSET
+    nodes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     operator_holds: str | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -661,6 +663,8 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `leaving`: the number of instances that are stopping.
     - `volumes`: the user volumes that the service mounts.
     - `project`: the Compose project that the service belongs to, or an empty string.
+    - `stopped_replicas`: the number of instances that a stopped service had. It is absent while the service runs.
+    - `definition`: the body that deploys the current version. It is present when one service is read without `wait_s`.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
     - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.
     - `warnings`: possible mistakes in the deployment or in the placement of its instances.
@@ -690,9 +694,25 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     instances: list[InstanceDocument]
     starts: int = 0
     changes: list[str] = []
+    stopped_replicas: int | msgspec.UnsetType = msgspec.UNSET
+    definition: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     would_fail: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
     warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
+
+
+class ServiceVersionDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored version of a service.
+
+    - `outcome`: healthy if all its instances have been ready, failed if its rollout failed, and otherwise unproven.
+    - `definition`: the body that deploys it, with the service's current `replicas` and `at_once`.
+    """
+
+    number: int
+    current: bool
+    outcome: str
+    image_digest: str
+    definition: dict[str, Any]
 
 
 class NodeKeysDocument(msgspec.Struct, frozen=True):

@@ -88,6 +88,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         billing_weights=job.billing_weights or msgspec.UNSET,
         former_billing_weights=job.former_billing_weights or msgspec.UNSET,
         dependency_states=job.dependency_states or msgspec.UNSET,
+        nodes=job.nodes or msgspec.UNSET,
         cancelled_by=job.cancelled_by or msgspec.UNSET,
         operator_holds=job.operator_holds or msgspec.UNSET,
     )

@@ -21,10 +21,11 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.plain_processes import has_no_containers, host_addresses, ignored_image
-from node.api.schema.documents import InstanceDocument, ServiceDocument
+from node.api.schema.documents import InstanceDocument, ServiceDocument, ServiceVersionDocument
 from node.api.schema.job_schema import JobBody, job_spec
 from node.api.schema.partial_spec import changed_spec, fields_of
 from node.api.schema.render import to_document
+from node.api.schema.service_definition import definition
 from node.base.errors import InvalidValue
 from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
@@ -136,11 +137,32 @@ async def show(context: RequestContext) -> Any:
 
     async def handle_locally() -> ServiceDocument:
         if not wait_s:
-            return document(context, _mark_suspect_nodes(context, services.show(key)))
+            view = _mark_suspect_nodes(context, services.show(key))
+            spec = view.service.spec_of(view.service.version) or view.service.versions[-1].spec
+            return msgspec.structs.replace(document(context, view), definition=definition(view.service, spec))
         with context.services.long_polls.by(context.principal.name):
             return document(context, _mark_suspect_nodes(context, await services.wait(key, revision, wait_s)))
 
     return await at_controller(context, key, handle_locally, wait_s, local_fallback=True)
+
+
+@route("GET /v1/services/{name}/versions", OF_USER)
+async def list_versions(context: RequestContext) -> list[ServiceVersionDocument]:
+    """List the stored versions of a service with their definitions, oldest first."""
+    service = context.services.services.show(_key(context)).service
+    versions = []
+    for version in service.versions:
+        outcome = "healthy" if version.well else "unproven"
+        versions.append(
+            ServiceVersionDocument(
+                number=version.number,
+                current=version.number == service.version,
+                outcome="failed" if version.number == service.failed else outcome,
+                image_digest=version.spec.image_digest,
+                definition=definition(service, version.spec),
+            )
+        )
+    return versions
 
 
 @route("PUT /v1/services/{name}", OF_USER, _PLAN, _SHARED, responses=(ResponseType(ServiceDocument),))
@@ -336,6 +358,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         versions=[each.number for each in service.versions],
         failed_version=service.failed or None,
         failed_reason=service.why,
+        stopped_replicas=service.stopped_replicas or msgspec.UNSET,
         instances=[_instance(context, each) for each in view.instances],
         warnings=warnings or msgspec.UNSET,
     )

@@ -219,10 +219,13 @@ def stop(services: tuple[str, ...]) -> None:
 @project_options()
 @shared_option
 def start(services: tuple[str, ...], shared_volumes: bool) -> None:
-    """Start stopped services and their dependencies, with the number of instances that the file requests."""
+    """Start stopped services and their dependencies, with the number of instances that they had before."""
     project = Project.selected(needs_file=True)
     names = project.file.with_dependencies(map(project.file.require, _deployed(project, services)))
     replicas = {project.full_name(each): project.file.replicas(each) for each in names}
+    for status in project.deployed.values():
+        if "stopped_replicas" in status:
+            replicas[status["name"]] = status["stopped_replicas"]
     project.control("start", names, replicas=replicas, shared_volumes=shared_volumes)
 
 

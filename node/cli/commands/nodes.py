@@ -10,9 +10,17 @@ from typing import Any
 
 import click
 
-from fofoca.documents import AmountsDocument, MemberDocument, NodeDocument, NodeReservationDocument, PartialNodeDocument
+from fofoca.documents import (
+    AmountsDocument,
+    HeldTaskDocument,
+    MemberDocument,
+    NodeDocument,
+    NodeReservationDocument,
+    PartialNodeDocument,
+)
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError
+from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
 from node.cli import output
 from node.cli.commands.protection import describe_fault_tolerance
@@ -38,7 +46,10 @@ TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: bool, as_json: bool) -> None:
-    """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks."""
+    """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks.
+
+    On a terminal, that includes its overcommit ratios and the measured usage of each task.
+    """
     agents = connect.agents()
     if as_json:
         output.print_json(agents.get_node(name).json() if name else agents.list_nodes().json())
@@ -49,6 +60,9 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: b
         width = table_width(wide)
         if labels or overcommit:
             (print_labels if labels else print_overcommit)(listed)
+            return
+        if name and width is not None and table_width(wide=False) is not None:
+            print_node(agents, listed[0], width)
             return
         print_nodes(listed, width)
         if name:
@@ -99,6 +113,48 @@ def _current_node_row(node: NodeDocument) -> list[Any]:
     """Return a node's row without the amounts of an unreachable node, which are out of date."""
     row = _node_row(node)
     return row if node["state"] in ("alive", "suspect") else [*row[:2], "-", "", "-", "-", "", "-", "-", row[-1]]
+
+
+def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
+    """Print a node's state, its overcommit ratios, and the cgroup usage of the node and its tasks."""
+    name = node["name"]
+    capacity = node["capacity"]
+    print(printable(f"{name}: {node['state']}, at {node['address'] or 'an unknown address'}"))
+    amounts = [f"{output.cores(capacity['cpu_milli'])} CPU", f"{output.size(capacity['memory_bytes'])} memory"]
+    amounts += [f"{count} {resource}" for resource, count in capacity.get("extra", {}).items()]
+    print(printable(f"capacity: {', '.join(amounts)}"))
+    if notes := _node_row(node)[-1]:
+        print(printable(f"notes: {notes}"))
+    if node["state"] != "alive":
+        print_tasks(agents, name, width)
+        return
+    ratios = node["overcommit"]
+    print(f"committed: x{ratios['cpu']:.3g} of the allocatable CPU, x{ratios['memory']:.3g} of the memory\n")
+    print_overcommit([node])
+    try:
+        tasks = [task for task in agents.list_node_tasks(name).json() if not task["ended"]]
+    except ApiProblem:  # The node has just failed. `print_tasks` reports that, and lists the recorded tasks.
+        print_tasks(agents, name, width)
+        return
+    if tasks:
+        print()
+        head = ["TASK", "NAME", "OWNER", "CPU", "USED", "MEMORY", "USED", "NOTE"]
+        print_compact(head, map(_measured_task_row, tasks), width, (("NOTE", 18), *TASK_REDUCTIONS))
+
+
+def _measured_task_row(task: HeldTaskDocument) -> list[str]:
+    cpu_milli = task.get("used_cpu_milli")
+    memory_bytes = task.get("used_memory_bytes")
+    return [
+        f"{task['job']}.{task['index']}",
+        task["name"],
+        task["owner"],
+        output.cores(task["cpu_milli"]),
+        "-" if cpu_milli is None else output.cores(cpu_milli),
+        output.size(task["memory_bytes"]),
+        "-" if memory_bytes is None else output.size(memory_bytes),
+        task["home_away"],
+    ]
 
 
 def print_tasks(agents: Agents, node: str, width: int | None) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -26,6 +25,7 @@ from node.cli.operating import wait_for_service
 from node.cli.options import job
 from node.cli.options.project import checked_project
 from node.cli.options.service_file import read_service_file
+from node.cli.service_definition import definition_lines, read_definition
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import TERMINAL
@@ -43,6 +43,8 @@ EXPLAINED_MAX = 20
 FILE_COMMAND, PER_SERVICE_ARGS, FIRST = "service_file", "each_service", "first_word"
 PROJECT, AWAITED, COPIES = "service_project", "service_awaited", "service_copies_folders"
 DEPENDS_ON = "service_depends_on"
+EXPORTED = "service_exported_definition"
+OPTIONS_FOR_EXPORTED = ("replicas", "at_once", "anew", "plan", "shared_volumes", "detach", "as_json", "owner")
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 owner_option = click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
@@ -147,7 +149,13 @@ class FileOption(click.Option):
 
 
 def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
-    if paths and not context.resilient_parsing:
+    if context.resilient_parsing:
+        return
+    if len(paths) == 1 and paths[0].lower().endswith(".json"):
+        definition = context.meta[EXPORTED] = read_definition(paths[0])
+        context.meta[job.NAME] = context.meta[job.NAME] or definition.get("name", "")
+        context.meta[PROJECT] = context.meta[PROJECT] or definition.get("project", "")
+    elif paths:
         copies = context.meta[COPIES]
         from_file = read_service_file(
             paths, context.meta[job.NAME], context.meta[PROJECT], context.command, copy_directories=copies
@@ -178,7 +186,7 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     expose_value=False,
     is_eager=True,
     callback=_load_file,
-    help="Read options and the command from a TOML file, or services from a Compose file. "
+    help="Read options and the command from a TOML file, services from a Compose file, or an exported .json file. "
     "Additional Compose files override the first.",
 )
 @click.option(
@@ -249,11 +257,14 @@ def _deployment(context: click.Context) -> Deployment:
         )
     body = {**job_body.body_of(given["command"], given), "name": name}
     body |= job_body.fields_of(given, SERVICE_OPTIONS)
+    if EXPORTED in context.meta:
+        _refuse_job_options(context)
+        body = context.meta[EXPORTED] | {"name": name}
     job_body.reject_empty_values(context, {**given, "owner": None})
     body |= {key: given[key] for key in ("replicas", "at_once") if given[key] is not None}
     if project := truncate_with_hash(context.meta[PROJECT], PROJECT_LENGTH_MAX):
         body["project"] = project
-    if _has_reserved_names(body):
+    if EXPORTED not in context.meta and _has_reserved_names(body):
         body["literal_labels"] = True
     if given["owner"] and (
         given["contents"]
@@ -274,11 +285,19 @@ def _deployment(context: click.Context) -> Deployment:
         project=project,
         body=body,
         archives=compose_volumes.add_contents(body, given["contents"]),
-        is_whole=given["anew"] or FILE_COMMAND in context.meta,
+        is_whole=given["anew"] or FILE_COMMAND in context.meta or EXPORTED in context.meta,
         awaited=context.meta.get(AWAITED, ""),
         depends_on=context.meta.get(DEPENDS_ON, ()),
         job_name=name,
     )
+
+
+def _refuse_job_options(context: click.Context) -> None:
+    for parameter in context.command.params:
+        name = parameter.name or ""
+        is_typed = context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
+        if is_typed and context.params.get(name) not in (None, ()) and name not in OPTIONS_FOR_EXPORTED:
+            raise CommandError(f"Cannot combine {parameter.opts[0]} with an exported file. Edit the file instead.")
 
 
 def _set_secret_access(body: dict[str, Any], entries: Sequence[str]) -> None:
@@ -354,7 +373,10 @@ def _describe_failed_deployment(service: ServiceDocument) -> str:
 @output.json_option(lambda status: _print_service(status))
 @connect.connection_options
 def show(name: str, owner: str | None) -> ServiceDocument:
-    """Show a service's state, its current activity, and the nodes that run its instances."""
+    """Show a service's state, its current activity, and the nodes that run its instances.
+
+    On a terminal and with --json, the output includes the service's definition.
+    """
     return connect.agents().get_service(name, owner=owner).json()
 
 
@@ -376,6 +398,8 @@ def _print_service(status: ServiceDocument) -> None:
     if failure := _describe_failed_deployment(status):
         print(printable(failure))
     _print_instances(status["instances"])
+    if "definition" in status and table_width(wide=False) is not None:  # Scripts read the table up to the end.
+        print("", *definition_lines(status["definition"]), sep="\n")
     output.print_warnings(status)
 
 
@@ -413,10 +437,6 @@ def stop(names: tuple[str, ...], owner: str | None) -> None:
     """Scale services to zero. Their definitions, addresses and volumes remain."""
 
     def stop_one(name: str) -> None:
-        if (replicas := connect.agents().get_service(name, owner=owner).json()["replicas"]) > 1:
-            print(
-                f"fofoca: To start it again, run `fofoca service start {name} --replicas {replicas}`.", file=sys.stderr
-            )
         click.get_current_context().invoke(scale, name=name, replicas=0, owner=owner)
 
     for_each(names, stop_one)
@@ -424,14 +444,18 @@ def stop(names: tuple[str, ...], owner: str | None) -> None:
 
 @service.command("start", short_help="Start a stopped service.")
 @name_argument
-@click.option("--replicas", type=click.IntRange(1), metavar="N", help="Number of instances.  [default: 1 if stopped]")
+@click.option(
+    "--replicas", type=click.IntRange(1), metavar="N", help="Number of instances.  [default: as before the stop]"
+)
 @shared_option
 @detach_option
 @owner_option
 @connect.connection_options
 def start(name: str, replicas: int | None, owner: str | None, **options: bool) -> None:
     """Start a service that has no instances, and wait until it is healthy."""
-    replicas = replicas or connect.agents().get_service(name, owner=owner).json()["replicas"] or 1
+    if replicas is None:
+        status = connect.agents().get_service(name, owner=owner).json()
+        replicas = status["replicas"] or status.get("stopped_replicas", 1)
     click.get_current_context().invoke(scale, name=name, replicas=replicas, owner=owner, **options)
 
 

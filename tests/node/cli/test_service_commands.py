@@ -215,3 +215,31 @@ def test_plan_exits_with_code_1_if_the_deployment_would_fail(fofoca: Callable[..
     result = fofoca("service", "deploy", "web", "--image", "shop", "--plan")
     assert result.code == 1
     assert "Deployment of version 2 of web would fail: insufficient cpu" in result.err
+
+
+def test_versions_can_be_listed_compared_exported_and_deployed(fofoca, agent, tmp_path):
+    definitions = [{"name": "web", "image": "shop", "argv": ["serve"], "env": {"V": value}} for value in "ab"]
+    versions = [
+        {"number": number, "current": number == 1, "outcome": "healthy", "image_digest": "", "definition": definition}
+        for number, definition in enumerate(definitions, 1)
+    ]
+    agent.prepare("GET", f"{PATH}/versions", versions)
+    agent.prepare("PUT", PATH, service())
+    assert fofoca("service", "history", "web").out.splitlines()[1].split() == ["1", "yes", "healthy", "shop", "serve"]
+    assert fofoca("service", "diff", "web").out.splitlines()[2:] == ['-env.V: "a"', '+env.V: "b"']
+    assert "versions: 1, 2" in fofoca("service", "diff", "web", "7").err
+    path = tmp_path / "web.json"
+    path.write_text(fofoca("service", "export", "web").out, encoding="utf-16")
+    assert fofoca("service", "deploy", "-f", str(path), "--replicas", "2").code == 0
+    assert agent.requests[-1] == ("PUT", PATH, definitions[0] | {"replicas": 2})
+    assert "Cannot combine --env" in fofoca("service", "deploy", "-f", str(path), "--env", "V=c").err
+    for text in ("", "[]", '{"files": 1}', '{"name": "a", "name": "b"}'):
+        path.write_text(text)
+        assert "Use the JSON format" in fofoca("service", "deploy", "-f", str(path)).err
+
+
+def test_start_restores_the_number_of_instances(fofoca, agent):
+    agent.prepare("GET", PATH, service(replicas=0, stopped_replicas=3))
+    agent.prepare("POST", f"{PATH}/scale", service())
+    assert fofoca("service", "start", "web").code == 0
+    assert agent.requests[-1][2] == {"replicas": 3}

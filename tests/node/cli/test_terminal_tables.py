@@ -125,3 +125,19 @@ def test_q_quits_live_screen_and_restores_terminal():
         process.wait()
         os.close(keyboard)
         os.close(screen)
+
+
+def test_job_list_shows_where_a_job_runs(fofoca, agent, terminal):
+    agent.responses["GET", "/v1/jobs"] = [[job(1, "running") | {"nodes": ["n4", "n5"]}]]
+    assert "n4,n5" in fofoca("job", "ls").out
+
+
+def test_node_shows_its_ratios_and_the_usage_of_its_tasks(fofoca, agent, terminal):
+    ratios = {"cpu": 1.5, "memory": 1.0}
+    details = {"address": "10.0.0.1:7070", "capacity": AMOUNTS, "overcommit": ratios, "permitted": ratios}
+    task = {"job": 1001, "index": 0, "name": "train", "owner": "ana", "ended": False, "home_away": "", **AMOUNTS}
+    agent.prepare("GET", "/v1/nodes/n1", node("n1", "alive") | details)
+    agent.prepare("GET", "/v1/nodes/n1/tasks", [task | {"used_cpu_milli": 250, "used_memory_bytes": 5 << 20}])
+    text = fofoca("node", "show", "n1").out
+    assert "x1.5 of the allocatable CPU" in text
+    assert text.splitlines()[-1].split() == ["1001.0", "train", "ana", "128", "250m", "512G", "5M"]

@@ -2,6 +2,7 @@
 
 import { ownedPath, perform } from './actions.js';
 import { h } from './dom.js';
+import { plural } from './format.js';
 import { link } from './url.js';
 
 /** A system container is a service whose root file system is in this volume (scheduler/model/system_container.py). */
@@ -34,7 +35,8 @@ export function serviceActions(context) {
     start: {
       label: 'Start', when: (service) => !service.replicas,
       async run(service) {
-        const started = await send(service, 'scale', { question: `Start ${service.name}?`, detail: 'One instance will start.', yes: 'Start', body: () => ({ replicas: 1 }) });
+        const replicas = service.stopped_replicas ?? 1;
+        const started = await send(service, 'scale', { question: `Start ${service.name}?`, detail: `${plural(replicas, 'instance')} will start.`, yes: 'Start', body: () => ({ replicas }) });
         if (!started || started.version) return;
         // Its first deployment failed, so it has no version to run.
         await context.api.send('POST', ownedPath('services', service, 'restart')).catch((error) => context.showStatus(error.message, true));

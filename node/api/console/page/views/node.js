@@ -17,8 +17,8 @@ const REFRESH_MS = 10_000;
 
 export function node(context, name) {
   let found = null;
-  let held = { tasks: [] };
-  let recentEvents = [];
+  let held = null;
+  let recentEvents = null;
   let requestedMs = 0;
   const past = {};
   const at = (verb) => `/v1/nodes/${encodeURIComponent(name)}/${verb}`;
@@ -50,33 +50,42 @@ export function node(context, name) {
     bytes(task.memory_bytes), measured(task.used_memory_bytes, bytes), time(task.started_unix_s), whyLink(task.job, false),
   ] });
 
+  const loading = () => h('p', { class: 'note' }, 'Loading ...');
+
+  function tasks() {
+    return [
+      missing(held.unreachable ?? [], 'jobs submitted through these nodes are not shown'),
+      held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) ? 'No job lists a task on this node any more.' : 'No running tasks.')
+        : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', 'started', 'placement'],
+          held.tasks.slice(0, TASKS_MAX).map(taskRow)),
+    ];
+  }
+
   function draw() {
     const back = h('p', {}, h('a', { href: '#/cluster' }, '← Cluster'));
-    if (found === null) return [back, h('p', { class: 'note' }, 'Loading ...')];
+    if (found === null) return [back, loading()];
     if (found === undefined) return [back, h('h1', {}, name), h('p', {}, 'Node not found.')];
     return [
       back,
       h('h1', {}, `${name} `, badge(statusText(found), condition(found))),
       h('p', { class: 'note' }, `Node number ${found.number ?? '?'} at ${found.address || 'an unknown address'};`
-        + ` ${plural(found.containers, 'container')}${isStale(found) ? ' at its last report' : ''};`
+        + (found.stand_in ? '' : ` ${plural(found.containers, 'container')}${isStale(found) ? ' at its last report' : ''};`)
         + ` ${found.draining ? 'draining' : found.accepting && found.state === 'alive' ? 'accepting tasks' : 'not accepting tasks'}${found.leader ? '; queue leader' : ''}`),
       found.trouble && h('p', { class: 'bad' }, found.trouble),
       found.suspect && h('p', { class: 'bad' }, found.suspect),
-      isStale(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), 'This node is unreachable. The amounts below are from its last report.'),
+      isStale(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), 'This node is unreachable. ',
+        found.stand_in ? 'Only its capacity is known.' : 'The amounts below are from its last report.'),
       buttons(),
       h('section', { class: `card${isStale(found) ? ' stale' : ''}`, 'aria-label': `Node ${name}` },
         amounts(),
-        !isStale(found) && [packing(found, held), packingLegend()],
+        held && !isStale(found) && [packing(found, held), packingLegend()],
         labels(false),
         h('details', {}, h('summary', {}, 'Built-in labels'), labels(true))),
       trends(past, ['CPU', 'Memory', 'Running tasks', 'Finished tasks']),
       h('h2', {}, 'Tasks on this node'),
-      missing(held.unreachable ?? [], 'jobs submitted through these nodes are not shown'),
-      held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) ? 'No job lists a task on this node any more.' : 'No running tasks.')
-        : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', 'started', 'placement'],
-          held.tasks.slice(0, TASKS_MAX).map(taskRow)),
+      held ? tasks() : loading(),
       h('h2', {}, 'Events'),
-      events(recentEvents),
+      recentEvents ? events(recentEvents) : loading(),
     ];
   }
 

@@ -22,7 +22,7 @@ export function queue(context, tab = 'waiting') {
   let limit = PAGE;
 
   const BY = {
-    job: (job) => job.id, name: (job) => job.name, owner: (job) => job.owner, home: (job) => job.home, state: (job) => job.state,
+    job: (job) => job.id, name: (job) => job.name, owner: (job) => job.owner, nodes: (job) => job.nodes?.[0] ?? '', state: (job) => job.state,
     submitted: (job) => job.submitted_unix_s, waits: (job) => -job.submitted_unix_s, tasks: (job) => job.tasks.pending ?? 0,
     ended: (job) => job.ended_unix_s ?? 0,
   };
@@ -40,7 +40,7 @@ export function queue(context, tab = 'waiting') {
 
   function found() {
     const word = param('filter').toLowerCase();
-    const text = (job) => `${job.id} ${job.name} ${job.owner} ${job.home} ${job.state} ${imageAndCommand(job)}`.toLowerCase();
+    const text = (job) => `${job.id} ${job.name} ${job.owner} ${job.nodes ?? ''} ${job.state} ${imageAndCommand(job)}`.toLowerCase();
     const jobs = cache.jobs.filter((job) => text(job).includes(word));
     if (current !== 'waiting') return sorted(jobs, param('sort'), BY);
     // Queued jobs come first, in scheduling order. Held jobs and jobs that wait for dependencies follow.
@@ -73,8 +73,9 @@ export function queue(context, tab = 'waiting') {
     ];
   }
 
+  const nodeList = ({ nodes = [] }) => (nodes.length > 3 ? plural(nodes.length, 'node') : nodes.join(', '));
   const otherRow = (job) => ({ key: String(job.id), cells: [
-    toJob(job.id), named(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy')], taskCounts(job.tasks), requested(job), job.owner, job.home,
+    toJob(job.id), named(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy')], taskCounts(job.tasks), requested(job), job.owner, nodeList(job),
     time(job.submitted_unix_s), time(job.ended_unix_s),
   ] });
 
@@ -100,7 +101,7 @@ export function queue(context, tab = 'waiting') {
       rows.length === 0 && h('p', { class: 'note' }, 'No matching jobs.'),
       rows.length > 0 && (current === 'waiting'
         ? waitingTables(rows, order)
-        : table(plural(rows.length, 'job'), ['#job', 'name', 'state', 'tasks', 'requests', 'owner', 'home|home node', 'submitted', 'ended|finished'], rows.map(otherRow), order)),
+        : table(plural(rows.length, 'job'), ['#job', 'name', 'state', 'tasks', 'requests', 'owner', 'nodes', 'submitted', 'ended|finished'], rows.map(otherRow), order)),
       !whole && h('p', {}, `Only the newest ${plural(jobs.length, 'job')} were loaded. `, limit < JOBS_MAX && h('button', { 'data-act': 'more' }, 'Load older jobs')),
     ];
   }

@@ -41,8 +41,10 @@ export function service(context, owner, name) {
       h('h2', {}, 'Definition'),
       definitions({
         command: data.command.length > 0 && command(data.command), image: data.image, address: data.address, published: data.publish.join(', '),
-        volumes: data.volumes?.join(', '), 'stored versions': data.versions.join(', '), controller: toNode(data.keeper),
+        volumes: data.volumes?.join(', '), 'stored versions': data.versions.join(', '),
       }),
+      data.definition && h('details', { 'data-key': 'definition' }, h('summary', {}, 'All settings'),
+        definitions(Object.fromEntries(Object.entries(data.definition).map(([field, value]) => [field, h('code', {}, JSON.stringify(value))])))),
     ];
   }
 
