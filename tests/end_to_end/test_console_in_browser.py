@@ -288,7 +288,7 @@ def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
         browser.click("tbody a")
         browser.until_text("learned", "table.amounts")
         heads = browser.run("[...document.querySelectorAll('.amounts th[scope=col]')].map(each => each.innerText)")
-        assert heads == ["used", "peak", "committed", "permitted", "allocatable", "pressure", "capacity"]
+        assert heads == ["used", "predicted peak", "committed", "permitted", "allocatable", "pressure", "capacity"]
         assert browser.console_errors == []
 
 

@@ -127,8 +127,7 @@ def test_exported_definition_deploys_unchanged_and_a_stop_remembers_the_replicas
     }
 
     async def scenario(cluster):
-        await cluster.start([HostSpec()])
-        await trio.sleep(5)
+        await cluster.start([HostSpec(config={"files": {"own_volumes_bytes": 1 << 30}})])
         created = await send(cluster, "PUT", "services/web", body)
         assert "name" in created, created
         await trio.sleep(15)

@@ -105,6 +105,7 @@ def test_help_is_short_and_help_all_has_the_other_options(fofoca, command):
 
 
 WITHOUT_JSON = """
+service.diff service.export
 compose.down compose.exec compose.logs compose.run compose.start compose.stop compose.up
 run logs exec cp top history lab.exec lab.console lab.log lab.demo image.export completion version
 files.rm cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm

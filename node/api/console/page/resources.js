@@ -7,9 +7,10 @@ import { isStale } from './nodes.js';
 
 /** Each resource is [label, field in amounts, field in ratios, formatter]. */
 export const RESOURCES = [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]];
-export const COLUMNS = ['used', 'peak', 'committed', 'permitted', 'allocatable', 'pressure'];
+export const COLUMNS = ['used', 'predicted peak', 'committed', 'permitted', 'allocatable', 'pressure'];
 
 const fractionOfAllocatable = (part) => ([node, [, field]]) => (node[part]?.[field] ?? 0) / (node.allocatable[field] || 1);
+const SORT_KEYS = { pressure: 'waiting', 'predicted peak': 'peak' };
 const BY = {
   node: ([node]) => node.name,
   used: fractionOfAllocatable('used'),
@@ -38,7 +39,7 @@ export function cells(node, [, field, ratio, format]) {
  */
 export function resourceTable(nodes, shown, sort, currentLink) {
   const row = (name, of, resource) => ({ key: `${resource[0]} of ${of.name}`, cells: [name, resource[0], ...cells(of, resource)] });
-  const columns = COLUMNS.map((name) => (name === 'pressure' ? '#waiting|pressure' : `#${name}`));
+  const columns = COLUMNS.map((name) => `#${SORT_KEYS[name] ?? name}|${name}`);
   const all = combine(nodes.filter((node) => node.state === 'alive'));
   const lines = sorted(nodes.flatMap((node) => RESOURCES.map((resource) => [node, resource])), sort, BY).slice(0, shown * RESOURCES.length);
   return table(plural(nodes.length, 'node'), ['node', 'resource', ...columns], [
