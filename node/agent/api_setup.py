@@ -106,18 +106,22 @@ def services(
         sites=parts.sites.directory,
         services=parts.services.control,
         applications=parts.sites.catalogue,
-        measures=lambda: Measures(
-            counts={str(name): count for name, count in parts.driver.machine.counts.items()},
-            gossip=base.gossip.counters,
-            door=parts.sites.metrics.as_dict() if parts.sites.config.listen else {},
-            timings=parts.driver.timings,
-            pressure=base.runtime.meter.pressure(),
-        ),
+        measures=partial(_measures, base, parts),
         bounds=RequestLimits(
             body_bytes_max=api.body_bytes_max,
             image_bytes_max=api.image_bytes_max,
             stall_timeout_s=api.stall_timeout_s,
         ),
+    )
+
+
+def _measures(base: BaseParts, parts: SchedulerParts) -> Measures:
+    return Measures(
+        counts={str(name): count for name, count in parts.driver.machine.counts.items()},
+        gossip=base.gossip.counters,
+        door=parts.sites.metrics.as_dict() if parts.sites.config.listen else {},
+        timings=parts.driver.timings,
+        pressure=base.runtime.meter.pressure(),
     )
 
 
