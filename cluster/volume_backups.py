@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
@@ -13,6 +13,12 @@ RETRY_S = 60.0
 MOVE_FAILED = "cannot move the repository"
 LATE_S_MIN = 300.0
 AUTO_RESTORE_S_MIN = 30.0
+VERIFY_S, VERIFY_RETRY_S = 86_400.0, 600.0
+LONG_PAUSE_CODE = "pause-too-long"
+LONG_PAUSE_RETRY_S = 3_600.0
+COPIES = 2
+RETIRED_MAX, AVOIDED_MAX = 32, 8
+RETIRED_S_MIN = 7 * 86_400.0
 PERIOD_S = {"h": 3_600, "d": 86_400, "w": 7 * 86_400, "m": 30 * 86_400}
 KEEP = re.compile(r"[1-9][0-9]{0,2}[hdwm](,[1-9][0-9]{0,2}[hdwm]){0,3}")
 
@@ -47,7 +53,7 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a volume's latest attempt, which the volume's node records."""
 
     node: str = ""
-    """The node that stores the repository."""
+    """The node that stores the repository, unless the volume has a `Layout`."""
     latest: Backup | None = None
     attempt_unix_s: float = 0.0
     error: str = ""
@@ -55,6 +61,43 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The node with which an earlier repository was lost."""
     lost_unix_s: float = 0.0
     error_code: str = ""
+    verified_unix_s: float = 0.0
+    """When all data was last read and found intact."""
+    check_unix_s: float = 0.0
+    """When the last verification finished, with any outcome."""
+    check_error: str = ""
+    """Why that verification could not read the repository."""
+    suspicion: str = ""
+    """A sign of damage that no verification has examined yet."""
+    damage: str = ""
+    """The outcome of the last verification that found damage."""
+    damage_unix_s: float = 0.0
+    copy_error: str = ""
+    """Why the repository has no second copy, although there is a host for it."""
+    avoided: tuple[str, ...] = ()
+    """The nodes whose disks were full or damaged the repository, with the most recent one last."""
+
+
+class Repository(msgspec.Struct, frozen=True):
+    """A restic repository."""
+
+    name: str
+    nodes: tuple[str, ...] = ()
+    """The nodes whose copies are up to date. restic writes to the first one. A repository in S3 has none."""
+    retired_unix_s: float = 0.0
+    is_damaged: bool = False
+    is_missing: bool = False
+    """Whether its last node has reported that it lacks the files."""
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """The repositories of one volume, which share a password. Retired ones are only read.
+
+    This is separate from `BackupStatus`, which a partitioned node continues to overwrite.
+    """
+
+    current: Repository
+    retired: tuple[Repository, ...] = ()
 
 
 class BackupState(enum.StrEnum):
@@ -73,6 +116,9 @@ def is_due(policy: BackupPolicy, status: BackupStatus, unix_s: float, *, is_expo
     `is_exposed` means that the loss of the volume's host would leave no backup. A backup then moves the repository or
     starts a new one.
     """
+    if status.error_code == LONG_PAUSE_CODE and status.attempt_unix_s >= policy.since_unix_s:
+        is_wanted = is_exposed or bool(policy.every_s)
+        return is_wanted and not 0 <= unix_s - status.attempt_unix_s < LONG_PAUSE_RETRY_S
     if is_exposed:
         return not 0 <= unix_s - status.attempt_unix_s < (RETRY_S if status.error else INTERVAL_S_MIN)
     wait_s = min(RETRY_S, policy.every_s) if status.error else policy.every_s
@@ -85,9 +131,9 @@ def state_of(
 ) -> BackupState:
     if policy is None:
         return BackupState.NONE
-    if status.error:
+    if status.error or status.suspicion or status.check_error:
         return BackupState.FAILING
-    if is_exposed:
+    if is_exposed or status.copy_error:
         return BackupState.LATE
     since_unix_s = status.latest.unix_s if status.latest else policy.since_unix_s
     if policy.every_s and unix_s - since_unix_s > policy.every_s + max(policy.every_s, LATE_S_MIN):
@@ -108,3 +154,41 @@ def retained(backups: Sequence[Backup], keep: str) -> set[str]:
         recent = [each for each in ordered if ordered[-1].unix_s - each.unix_s < int(rule[:-1]) * period_s]
         ids.update({each.id if rule[-1] == "h" else each.unix_s // period_s: each.id for each in recent}.values())
     return ids
+
+
+def is_verification_due(status: BackupStatus, unix_s: float) -> bool:
+    if status.latest is None and not status.suspicion:
+        return False
+    wait_s = VERIFY_RETRY_S if status.suspicion or status.check_error else VERIFY_S
+    return not 0 <= unix_s - status.check_unix_s < wait_s
+
+
+def has_expired(retired: Repository, keep: str, newest: Backup) -> bool:
+    """Return whether a retired repository can have no backup that the rule `keep` retains."""
+    longest_s = max(int(rule[:-1]) * PERIOD_S[rule[-1]] for rule in keep.split(","))
+    return newest.unix_s - retired.retired_unix_s > max(longest_s, RETIRED_S_MIN)
+
+
+def family_of(repository: str) -> str:
+    """Return the prefix that the names of all repositories of one volume share."""
+    return repository[:24]
+
+
+def rank_hosts(
+    loads: Mapping[str, int],
+    holders: Sequence[str],
+    volume_node: str,
+    cordoned: Collection[str],
+    avoided: Sequence[str],
+) -> list[str]:
+    """Return the hosts for a repository's copies, best first. `loads` counts the copies on each reachable host.
+
+    The volume's own node gets no new copy, but retains one that no other host can take.
+    """
+
+    def cost(host: str) -> tuple[bool, bool, int, int, int, str]:
+        failure_rank = avoided.index(host) if host in avoided else -1
+        holder_rank = holders.index(host) if host in holders else len(holders)
+        return host == volume_node, host in cordoned, failure_rank, holder_rank, loads[host], host
+
+    return sorted((host for host in loads if host != volume_node or host in holders), key=cost)

@@ -144,6 +144,10 @@ class AssociationDocument(TypedDict):
     user_running_jobs_max: int | None
     user_submitted_jobs_max: int | None
 
+class BackupCredentialsDocument(TypedDict):
+    repositories: list[BackupRepositoryDocument]
+    env: dict[str, str]
+
 class BackupDocument(TypedDict):
     id: str
     unix_s: float
@@ -169,7 +173,14 @@ class BackupPolicyDocument(TypedDict):
     error: str
     note: str
     is_moving: bool
+    nodes: list[str]
+    verified_unix_s: float | None
     error_code: NotRequired[str]
+
+class BackupRepositoryDocument(TypedDict):
+    location: str
+    nodes: list[str]
+    is_damaged: bool
 
 class BackupRequestBody(TypedDict):
     public_key: str
@@ -180,6 +191,8 @@ class BackupStorageBody(TypedDict):
     s3_url: NotRequired[str]
     access_key_id: NotRequired[str]
     secret_access_key: NotRequired[str]
+    region: NotRequired[str]
+    session_token: NotRequired[str]
 
 class BackupStorageDocument(TypedDict):
     s3_url: str
@@ -1186,11 +1199,12 @@ class TokenDocument(TypedDict):
     expires_unix_s: int
 
 class TransferBody(TypedDict):
-    kind: Literal["backup", "copy", "export", "import", "move", "restore"]
+    kind: Literal["backup", "copy", "export", "import", "move", "restore", "verify"]
     node: NotRequired[str]
     to: NotRequired[str]
     replace: NotRequired[bool]
     backup: NotRequired[str]
+    partial: NotRequired[bool]
 
 class TransferDocument(TypedDict):
     id: str
@@ -1317,6 +1331,9 @@ class VolumeRestoreBody(TypedDict):
     at_unix_s: NotRequired[float | None]
     node: NotRequired[str]
     if_unavailable: NotRequired[bool]
+    backup: NotRequired[str]
+    to: NotRequired[str]
+    partial: NotRequired[bool]
 
 class WaitingDocument(TypedDict):
     job: int

@@ -470,6 +470,9 @@ class _Routes(BaseApi):
     def update_volume_backups(self, name, body, /, **query):
         return self.patch(f"/v1/volumes/{segment(name)}/backups", body, **query)
 
+    def get_volume_backups_credentials(self, name, /, **query):
+        return self.get(f"/v1/volumes/{segment(name)}/backups/credentials", **query)
+
     def transfer_volume(self, name, body, /, **query):
         return self.post(f"/v1/volumes/{segment(name)}/transfers", body, **query)
 

@@ -31,7 +31,15 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
 
     volumes, set_frozen = base.volumes, parts.runner.freezer.set_frozen
     catalogue = BackupCatalogue(
-        directory, volumes.registry, base.credentials, base.peers, volumes.hosts, is_gone, is_cordoned, restic
+        directory,
+        volumes.registry,
+        base.credentials,
+        base.peers,
+        volumes.hosts,
+        is_gone,
+        is_cordoned,
+        restic,
+        base.version,
     )
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, set_frozen)
 
@@ -47,22 +55,25 @@ async def restore_automatically(base: BaseParts, backups: VolumeBackups, send: S
         lambda changes: is_wanted.set() if any(each and each.auto_restore_s for each in changes.values()) else None
     )
     await is_wanted.wait()
-    due_s: dict[str, float] = {}
+    # The time is per volume and node, because a restored volume's new host can fail between two polls.
+    due_s: dict[tuple[str, str], float] = {}
     while True:
         await trio.sleep(CHECK_S)
         # An agent that was stopped, as for an upgrade, has left. Its tasks still run and write to their volumes.
         left = [name for name, state in base.gossip.states().items() if state == "left"]
         now_s, reachable = trio.current_time(), [*base.volumes.hosts(), *left]
-        due_s = {
-            key: due_s.get(key, now_s + policy.auto_restore_s)
-            for key, policy in catalogue.policies.items()
-            if policy.auto_restore_s and base.volumes.registry.node_of(*key.split("/", 1)) not in ("", *reachable)
-        }
+        earlier_due_s = due_s
+        due_s = {}
+        for key, policy in catalogue.policies.items():
+            node = base.volumes.registry.node_of(*key.split("/", 1))
+            if policy.auto_restore_s and node and node not in reachable:
+                due_s[key, node] = earlier_due_s.get((key, node), now_s + policy.auto_restore_s)
         if min(base.volumes.hosts(), default="") != base.peers.name or not base.store.has_quorum_writes:
             continue
         restoring = {(each.owner, each.subject) for each in base.operations.all() if not each.is_finished}
-        for key in [key for key, at_s in due_s.items() if at_s <= now_s]:
-            (owner, _, name), due_s[key] = key.partition("/"), now_s + RETRY_S
+        for key, node in [location for location, at_s in due_s.items() if at_s <= now_s]:
+            owner, _, name = key.partition("/")
+            due_s[key, node] = now_s + RETRY_S
             request = API.post("/v1/volume-restores", {"volumes": [name], "if_unavailable": True}, owner=owner)
             try:
                 if (owner, name) not in restoring:

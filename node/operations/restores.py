@@ -38,6 +38,9 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `at_unix_s` selects the last backup up to that time. `node` is the destination. By default, an available volume
     stays on its node, and Fofoca chooses a node for any other. With `if_unavailable` or `lost_host`, a volume is
     skipped if it has become available by its turn.
+
+    `backup` selects a backup of one volume by its ID. `to` restores it into a new volume of that name, and stops no
+    service. `partial` accepts a damaged backup, and restores its intact files.
     """
 
     volumes: list[str] = []
@@ -45,16 +48,21 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     at_unix_s: float | None = None
     node: str = ""
     if_unavailable: bool = False
+    backup: str = ""
+    to: str = ""
+    partial: bool = False
 
 
 class RestoreVolume(Step, frozen=True):
-    """Replace a volume with a backup. The earlier files become a separate volume."""
+    """Replace a volume with a backup. The earlier files become a separate volume. `to` creates a volume instead."""
 
     name: str
     backup: str
     unix_s: float
     node: str = ""
     if_unavailable: bool = False
+    to: str = ""
+    partial: bool = False
     is_exclusive = True
 
     @property
@@ -62,15 +70,20 @@ class RestoreVolume(Step, frozen=True):
         return f"restore the {describe_volume(self.name)}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        volume = yield from await_release(self.name, self.owner)
+        volume = yield from await_release(self.to or self.name, self.owner)
         if self.if_unavailable and not (volume and is_unavailable(volume)):
             yield result(f"{describe_volume(self.name)}: not restored, because it is no longer unavailable.")
             return
         body: TransferBody = {"kind": "restore", "node": self.node, "backup": self.backup}
+        if self.to:
+            body["to"] = self.to
+        if self.partial:
+            body["partial"] = True
         status = yield from run_transfer(self.name, self.owner, body, memo)
         taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_s))
         age = format_duration(max(0, round(time.time() - self.unix_s)))
-        yield result(f"{describe_volume(self.name)}: restored on {status['node']}. The data is {age} old ({taken}).")
+        restored = describe_volume(self.to or self.name)
+        yield result(f"{restored}: restored on {status['node']}. The data is {age} old ({taken}).")
 
 
 class BackUpVolume(Step, frozen=True):
@@ -94,6 +107,9 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     """Plan a restore. For a lost host without `owner`, an operator restores the volumes of all users."""
     if body.node:
         yield from require_node(body.node)
+    if body.to:
+        return (yield from _plan_beside(body, (yield from user_name(owner))))
+    if body.node:
         for name, volume in (yield from volumes_of(owner)).items():
             if name in body.volumes and volume["node"] != body.node and not volume.get("unreachable"):
                 advice = "Omit --node, or move the volume first."
@@ -130,8 +146,16 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
         else:
             awaited.setdefault(each["owner"], []).append(key)
     waits = [AwaitServices(tuple(keys), owner=user) for user, keys in awaited.items()]
-    backups = [BackUpVolume(each.name, owner=each.owner, when=When.ALWAYS) for each in steps if body.at_unix_s]
+    is_rollback = bool(body.at_unix_s or body.backup)
+    backups = [BackUpVolume(each.name, owner=each.owner, when=When.ALWAYS) for each in steps if is_rollback]
     return Plan([*stop, *steps, *start, *waits, *backups], [each["name"] for each in services])
+
+
+def _plan_beside(body: RestoreBody, owner: str) -> Program[Plan]:
+    (name,) = body.volumes
+    if body.to in (yield from volumes_of(owner)):
+        raise problem(f"Cannot restore {name} as {body.to}: that volume already exists. Choose another name.")
+    return Plan([(yield from _step(name, owner, body))])
 
 
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
@@ -161,8 +185,15 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
 
 def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
     backups = yield from call(API.list_volume_backups(name, owner=owner))
+    if body.backup:
+        backups = [backup for backup in backups if backup["id"].startswith(body.backup[:12])]
+        if len(backups) != 1:
+            advice = f"Run `fofoca volume backup ls {name}`."
+            raise problem(f"Cannot restore the volume {name}: it has no backup {body.backup}. {advice}")
     if not (eligible := [each for each in backups if body.at_unix_s is None or each["unix_s"] <= body.at_unix_s]):
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
     backup, if_unavailable = eligible[-1], body.if_unavailable or bool(body.lost_host)
-    return RestoreVolume(name, backup["id"], backup["unix_s"], body.node, if_unavailable, owner=owner)
+    return RestoreVolume(
+        name, backup["id"], backup["unix_s"], body.node, if_unavailable, body.to, body.partial, owner=owner
+    )

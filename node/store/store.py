@@ -136,12 +136,19 @@ class Store:
             reason = "" if is_on_a_disk else f"this node cannot write to its disk ({failure})"
         return Receipt(unconfirmed, reason)
 
+    async def confirm_current(self, timeout_s: float) -> bool:
+        """Fetch all committed changes. Return False if they are committed to etcd, and no quorum has responded."""
+        authority = self._active_authority()
+        if authority is None:
+            return True
+        with trio.move_on_after(timeout_s):
+            return await authority.fetch() is not None
+        return False
+
     async def refresh(self) -> bool:
         """Fetch the changes that this node may have missed. Return False if sources exist and none responded."""
-        if (authority := self._active_authority()) is not None:
-            with trio.move_on_after(SEND_TIMEOUT_S):
-                if await authority.fetch() is not None:
-                    return True
+        if self.has_quorum_writes and await self.confirm_current(SEND_TIMEOUT_S):
+            return True
         digests, nodes = self.exchange.digests, list(self._alive())
         sources = dict.fromkeys((*digests.differing(self.cache.replica.digest, nodes), *nodes))
         responses = await call_all(list(sources)[:REFRESH_PEERS], self._refresh_from)

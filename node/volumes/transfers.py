@@ -50,6 +50,8 @@ WRITE_METHOD = Method("volumes.write", msgpack(tuple[str, int, bytes]), msgpack(
 """Takes the ID of a transfer, an offset and a chunk."""
 CANCEL_METHOD = Method("volumes.cancel", msgpack(UserVolume), NOTHING)
 COMMIT_METHOD = Method("volumes.commit", msgpack(UserVolume), NOTHING)
+Fetch = Callable[[Transfer, Path], Awaitable[Path]]
+"""Receives an empty directory, and returns the subdirectory that it has filled."""
 
 log = logs.get("volumes")
 
@@ -155,11 +157,31 @@ class VolumeTransfers:
         """Start a transfer that locks the volume itself."""
         return self._start(owner, name, ExitStack(), work)
 
-    def restore(self, owner: str, name: str, id_: str, fetch: Callable[[Path], Awaitable[Path]]) -> Transfer:
+    def create(self, owner: str, name: str, fetch: Fetch) -> Transfer:
+        """Start to create a volume on this node from the files of a backup."""
+
+        async def fill(transfer: Transfer, directory: Path) -> None:
+            staged = await self._stage(owner, staging.PARTIAL + name)
+            try:
+                files = await fetch(transfer, staged)
+                await flush(files)
+                await trio.Path(files).rename(directory)
+            finally:
+                await _discard(staged)
+            if self._volumes.has_directory(owner, name):
+                raise Conflict(f"a task has created the volume {name} meanwhile. Choose another name")
+
+        if self._volumes.registry.get(owner, name) is not None:
+            raise Conflict(f"The volume {name} already exists. Choose another name.")
+        self._volumes.check_quota(owner)
+        with ExitStack() as locks:
+            locks.enter_context(self._volumes.locked(owner, name, "restored"))
+            return self._start(owner, name, locks, partial(self._fill, fill))
+
+    def restore(self, owner: str, name: str, id_: str, fetch: Fetch) -> Transfer:
         """Start to replace a volume on any node with a new copy on this one. Its earlier files are set aside.
 
-        `fetch` receives an empty directory, and returns the subdirectory that it has filled. The copy is committed
-        like that of a move, so a failure leaves either the earlier volume or the complete copy.
+        The copy is committed like that of a move, so a failure leaves either the earlier volume or the complete copy.
         """
         volumes, path = self._volumes, self._root / owner / name
         former = volumes.registry.table.get(f"{owner}/{name}") or UserVolume(owner, name, "", 0)
@@ -172,7 +194,7 @@ class VolumeTransfers:
                 staging.received_path(self._root, entry),
             )
             try:
-                files = await fetch(staged)
+                files = await fetch(transfer, staged)
                 await flush(files)
                 await trio.Path(files).rename(received)
             finally:

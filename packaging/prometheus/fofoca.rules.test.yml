@@ -39,6 +39,7 @@ tests:
       - {eval_time: 60m, alertname: FofocaServiceUnproven, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaTasksFail, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaTasksRestart, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaBackupsDamaged, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaBackupsBehind, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaVolumesWithoutBackup, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaLedgerSlow, exp_alerts: []}
@@ -98,11 +99,13 @@ tests:
   - name: volumes lack backups
     interval: 5m
     input_series:
+      - {series: 'fofoca_damaged_backup_repositories{instance="n1"}', values: "1x300"}
       - {series: 'fofoca_volumes{instance="n1", backup="ok"}', values: "3x300"}
       - {series: 'fofoca_volumes{instance="n1", backup="late"}', values: "0x300"}
       - {series: 'fofoca_volumes{instance="n1", backup="failing"}', values: "1x300"}
       - {series: 'fofoca_volumes{instance="n1", backup="none"}', values: "2x300"}
     promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="FofocaBackupsDamaged", alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: "{}", value: 1}]}
       - {expr: 'count(ALERTS{alertname="FofocaBackupsBehind", alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: "{}", value: 1}]}
       - {expr: 'count(ALERTS{alertname="FofocaVolumesWithoutBackup", alertstate="firing"})', eval_time: 1h, exp_samples: []}
       - {expr: 'count(ALERTS{alertname="FofocaVolumesWithoutBackup", alertstate="firing"})', eval_time: 25h, exp_samples: [{labels: "{}", value: 1}]}

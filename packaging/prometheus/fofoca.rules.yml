@@ -97,6 +97,13 @@ groups:
         annotations:
           summary: "The backups of {{ $value }} volumes are {{ $labels.backup }}."
           runbook: docs/operations/troubleshooting.md#fofocabackupsbehind
+      - alert: FofocaBackupsDamaged
+        expr: max(fofoca_damaged_backup_repositories) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Damage was found in the backups of {{ $value }} volumes."
+          runbook: docs/operations/troubleshooting.md#fofocabackupsdamaged
       - alert: FofocaVolumesWithoutBackup
         expr: quantile(0.5, fofoca_volumes{backup="none"}) > 0
         for: 1d

@@ -130,6 +130,8 @@ class NodeCollector:
             states = Counter(backups.catalogue.state(each.key) for each in self._services.volumes.registry.of(""))
             help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
             yield _labelled_gauge("backup", "volumes", help_text, {each.value: states[each] for each in BackupState})
+            help_text = "Number of volumes in whose backups damage was found during the last day."
+            yield _gauge("damaged_backup_repositories", help_text, backups.catalogue.count_damaged())
 
     def _service_states(self) -> Iterator[Metric]:
         """Yield the service metrics.

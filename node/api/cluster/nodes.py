@@ -118,7 +118,7 @@ def _backup_risks(context: RequestContext, name: str) -> list[Risk]:
     if (backups := context.services.volume_backups) is None:
         return []
     catalogue = backups.catalogue
-    if not (stored := [key for key, _ in catalogue.policies.items() if catalogue.status(key).node == name]):
+    if not (stored := [key for key, _ in catalogue.policies.items() if catalogue.nodes(key) == [name]]):
         return []
     danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(stored, NAMED_MAX)}."
     remedy = f"If the host still works, start it and run `fofoca node drain {name} --move-volumes` first."

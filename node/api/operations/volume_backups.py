@@ -44,6 +44,7 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `repository` is a node or an S3 address. `error` explains `failing`, and `note` explains any state. `is_moving`
     means that the repository is leaving a cordoned node. `error_code` is `move-failed` if that has failed.
+    `nodes` lists all nodes with an up-to-date copy. `verified_unix_s` is when all data was last read and found intact.
     """
 
     name: str
@@ -59,6 +60,8 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     error: str
     note: str
     is_moving: bool
+    nodes: list[str] = []
+    verified_unix_s: float | None = None
     error_code: str | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -68,6 +71,23 @@ class BackupStorageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     s3_url: str = ""
     access_key_id: str = ""
     secret_access_key: str = ""
+    region: Annotated[str, msgspec.Meta(pattern="^[!-~]{0,64}$")] = ""
+    session_token: Annotated[str, msgspec.Meta(pattern="^[!-~]*$", max_length=8192)] = ""
+
+
+class BackupRepositoryDocument(msgspec.Struct, frozen=True):
+    """A restic repository. `location` is an S3 address, or a path in the data directory of each of the `nodes`."""
+
+    location: str
+    nodes: list[str]
+    is_damaged: bool
+
+
+class BackupCredentialsDocument(msgspec.Struct, frozen=True):
+    """A volume's repositories, newest first, and the environment variables with which restic opens them."""
+
+    repositories: list[BackupRepositoryDocument]
+    env: dict[str, str]
 
 
 class BackupStorageDocument(msgspec.Struct, frozen=True):
@@ -87,15 +107,18 @@ def _key(context: RequestContext) -> str:
 
 def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
     (owner, _, name), policy, status = key.partition("/"), catalogue.require(key), catalogue.status(key)
+    current = catalogue.layout(key).current
     return BackupPolicyDocument(
         **{field: getattr(policy, field) for field in BackupPolicyBody.__struct_fields__},
         name=name,
         owner=owner,
         state=catalogue.state(key),
-        repository=policy.s3_url or status.node,
-        repository_id=policy.repository,
-        latest=status.latest,
-        error=status.error,
+        repository=policy.s3_url or next(iter(current.nodes), ""),
+        repository_id=current.name,
+        nodes=list(current.nodes),
+        verified_unix_s=status.verified_unix_s or None,
+        latest=catalogue.latest(key),
+        error=catalogue.error(key),
         error_code=status.error_code or msgspec.UNSET,
         note=catalogue.note(key),
         is_moving=catalogue.should_move(key),
@@ -116,6 +139,21 @@ async def list_backups(context: RequestContext) -> list[Backup]:
     """List the backups in a volume's repository, oldest first."""
     key = _key(context)
     return await _catalogue(context).backups(key)
+
+
+@route("GET /v1/volumes/{name}/backups/credentials", OF_USER, admins="read the credentials of backups")
+async def show_credentials(context: RequestContext) -> BackupCredentialsDocument:
+    """Return the locations and secrets with which restic alone can restore a volume."""
+    key = _key(context)
+    catalogue = _catalogue(context)
+    s3_url = catalogue.require(key).s3_url
+    parent = f"s3:{s3_url}" if s3_url else "backups"
+    layout = catalogue.layout(key)
+    repositories = [
+        BackupRepositoryDocument(f"{parent}/{repository.name}", list(repository.nodes), repository.is_damaged)
+        for repository in (layout.current, *reversed(layout.retired))
+    ]
+    return BackupCredentialsDocument(repositories, catalogue.environment(key))
 
 
 @route("PATCH /v1/volumes/{name}/backups", OF_USER)
@@ -153,7 +191,11 @@ async def set_storage(context: RequestContext, body: BackupStorageBody) -> Backu
     for field in ("access_key_id", "secret_access_key") if url else ():
         if not _S3_KEY.fullmatch(getattr(body, field)):
             raise InvalidValue(field, "(not shown)", "Use 1 to 256 printable characters.")
-    await _catalogue(context).set_storage(url, body.access_key_id, body.secret_access_key)
+    optional = {"AWS_DEFAULT_REGION": body.region, "AWS_SESSION_TOKEN": body.session_token}
+    variables = {name: value for name, value in optional.items() if value}
+    if variables:
+        context.services.cluster_version.require(6, "A bucket's region or session token")
+    await _catalogue(context).set_storage(url, body.access_key_id, body.secret_access_key, variables)
     return BackupStorageDocument(url)
 
 
@@ -163,5 +205,11 @@ async def restore(context: RequestContext, body: RestoreBody) -> OperationDocume
     owner = context.owner_named() if context.is_given("owner") else None
     if bool(body.volumes) == bool(body.lost_host) or len(body.volumes) > VOLUMES_MAX or not all(body.volumes):
         raise InvalidValue("volumes", len(body.volumes), f"Name either 1 to {VOLUMES_MAX} volumes or a lost host.")
+    if (body.backup or body.to) and (len(body.volumes) != 1 or body.if_unavailable):
+        raise InvalidValue("volumes", len(body.volumes), "A backup's ID or a new name applies to exactly one volume.")
+    if body.backup and (body.at_unix_s is not None or not re.fullmatch("[0-9a-f]{8,64}", body.backup)):
+        raise InvalidValue("backup", body.backup[:80], "Use an ID from `fofoca volume backup ls NAME`, and no time.")
+    if body.to or body.partial:
+        context.services.cluster_version.require(6, "A restore with --as or --partial")
     subject = abbreviate_list(body.volumes, 5) if body.volumes else f"the volumes of {body.lost_host[:100]}"
     return await start(context, "restore", subject, plan_restore(body, owner))

@@ -33,14 +33,16 @@ class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `node` is the destination of a move, or of an import that creates the volume. By default, Fofoca chooses it. `to`
     is the volume that a copy creates on the same node. With `replace`, that volume may exist, and loses its files.
-    `backup` is the ID of the backup that a restore uses.
+    `backup` is the ID of the backup that a restore uses. A restore with `to` creates that volume instead of replacing
+    this one. With `partial`, it succeeds without the files that are damaged in the backup.
     """
 
-    kind: Literal["export", "import", "move", "copy", "backup", "restore"]
+    kind: Literal["export", "import", "move", "copy", "backup", "restore", "verify"]
     node: str = ""
     to: str = ""
     replace: bool = False
     backup: str = ""
+    partial: bool = False
 
 
 @route("POST /v1/volumes/{name}/transfers", OF_USER, responses=STATUS)
@@ -74,6 +76,8 @@ async def _restore_destination(context: RequestContext, body: TransferBody, owne
     _backups(context).catalogue.require(f"{owner}/{name}")
     if context.forwarded:
         return context.services.node
+    if body.to and body.node:
+        return await volumes.destination(owner, body.to, body.node)
     if (node := volumes.registry.node_of(owner, name)) not in volumes.hosts():
         return await volumes.destination(owner, name, body.node)
     if body.node not in ("", node):
@@ -93,10 +97,15 @@ def _check(context: RequestContext, body: TransferBody) -> None:
         raise InvalidValue("node", body.node, "Only an import, a move or a restore has a destination node.")
     if body.node and body.node not in (nodes := [each.name for each in context.services.jobs.machine.nodes()]):
         raise NotFound(f"There is no node {body.node!r}.{did_you_mean(body.node, nodes)}")
-    if body.kind == "copy":
+    if body.partial and body.kind != "restore":
+        raise InvalidValue("partial", body.partial, "Only a restore can be partial.")
+    is_beside = body.kind == "restore" and bool(body.to) and not body.replace
+    if is_beside or body.partial or body.kind == "verify":
+        context.services.cluster_version.require(6, "A verification, or a restore with --as or --partial")
+    if body.kind == "copy" or is_beside:
         _check_name("to", body.to)
     elif body.to or body.replace:
-        raise InvalidValue("to", body.to, "Only a copy has the fields `to` and `replace`.")
+        raise InvalidValue("to", body.to, "Only a copy has the field `replace`, and only a copy or a restore has `to`.")
 
 
 def _check_name(field: str, name: str) -> None:
@@ -107,13 +116,15 @@ def _check_name(field: str, name: str) -> None:
 async def _start(context: RequestContext, body: TransferBody, owner: str, name: str) -> Transfer:
     volumes, transfers, here = context.services.volumes, _transfers(context), context.services.node
     if body.kind == "restore":
-        return _backups(context).start_restore(owner, name, body.backup)
+        return _backups(context).start_restore(owner, name, body.backup, body.to, is_partial=body.partial)
     volumes.require_present(owner, name)
     if body.kind == "import":
         return await _check_overwrite(context, transfers.import_(owner, name))
     entry = require_volume(context, owner, name)
     if body.kind == "backup":
         return _backups(context).start_backup(entry)
+    if body.kind == "verify":
+        return _backups(context).start_verification(entry)
     if body.kind == "export":
         return transfers.export(entry)
     if body.kind == "move":

@@ -83,7 +83,7 @@ def backup_fields(context: RequestContext, key: str) -> dict[str, Any]:
     """Return the fields `backup` and `backup_unix_s` for a volume's document."""
     if (backups := context.services.volume_backups) is None:
         return {}
-    latest = backups.catalogue.status(key).latest
+    latest = backups.catalogue.latest(key)
     return {"backup": backups.catalogue.state(key), "backup_unix_s": latest.unix_s if latest else None}
 
 

@@ -2,29 +2,48 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import time
-from collections.abc import Callable, Collection
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import trio
 
-from cluster.volume_backups import Backup, BackupPolicy, BackupState, BackupStatus, state_of
+from cluster.volume_backups import (
+    COPIES,
+    Backup,
+    BackupPolicy,
+    BackupState,
+    BackupStatus,
+    Layout,
+    Repository,
+    family_of,
+    rank_hosts,
+    state_of,
+)
 from node.backup.volumes.repositories import CONFIG, RemoteRepository, RepositoryHost
 from node.backup.volumes.restic import Restic
 from node.base import logs
-from node.base.errors import Busy, Conflict, NotFound, PeerError
+from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError
 from node.peers.rpc import Peers, call_all
 from node.store.credentials import Credentials
 from node.store.tables import Kind, Table
 from node.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
+from scheduler.model.cluster_version import ActiveVersion
 
 POLICIES, STATUSES = Kind("backup-policies", BackupPolicy), Kind("backup-statuses", BackupStatus)
+LAYOUTS = Kind("backup-layouts", Layout)
 STORAGE = Kind("backup-storage", str)
 """The object `default` is the S3 address for new repositories."""
-PASSWORDS, S3_KEYS = "restic", "s3"
-LIST_TIMEOUT_S = 20.0
+PASSWORDS, S3_KEYS, S3_VARIABLES = "restic", "s3", "s3-variables"
+PROXY_VARIABLES = ("http_proxy", "https_proxy", "no_proxy")
+LIST_TIMEOUT_S, LOCATE_TIMEOUT_S = 20.0, 10.0
+CONFIRM_TIMEOUT_S = 10.0
+DAMAGE_ALERT_S = 86_400.0
 LOSS_SHOWN_S = 7 * 86_400.0
 
 log = logs.get("backups")
@@ -39,65 +58,183 @@ class BackupCatalogue:
     def __init__(
         self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
         hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool], is_cordoned: Callable[[str], bool],
-        restic_type: type[Restic],
+        restic_type: type[Restic], version: ActiveVersion,
     ) -> None:  # fmt: skip
         self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
+        self._layouts = Table(registry.store, LAYOUTS)
+        self._loads: Counter[str] | None = None
+        self._layouts.subscribe(self._forget_loads)
+        self.statuses.subscribe(self._forget_loads)
+        self.node = peers.name
+        self.version = version
         self._restic_type = restic_type
         self.work = directory / "work"
         self._registry, self._credentials, self._peers = registry, credentials, peers
         self.hosts, self._is_gone, self._is_cordoned = hosts, is_gone, is_cordoned
         self._listings = trio.CapacityLimiter(2)
-        RepositoryHost(directory, peers, self._writer_of)
+        self.local = RepositoryHost(directory, peers, self._writer_of)
 
     def _writer_of(self, repository: str) -> str:
-        keys = (key for key, policy in self.policies.items() if policy.repository == repository)
+        keys = (key for key, policy in self.policies.items() if family_of(policy.repository) == family_of(repository))
         return next(map(self.writer, keys), "")
+
+    def _volume_node(self, key: str) -> str:
+        return self._registry.node_of(*key.split("/", 1))
 
     def writer(self, key: str) -> str:
         """Return the only node that changes a repository: that of the volume, or its own if the volume is deleted."""
-        return self._registry.node_of(*key.split("/", 1)) or self.status(key).node
+        return self._volume_node(key) or next(iter(self.nodes(key)), "")
+
+    # --- Placement
+
+    def layout(self, key: str) -> Layout:
+        policy = self.policies.get(key)
+        name = policy.repository if policy else ""
+        node = self.status(key).node
+        return self._layouts.get(name) or Layout(Repository(name, (node,) if node else ()))
+
+    async def set_layout(self, key: str, layout: Layout) -> None:
+        """Replace the layout that `layout(key)` returns now. Raises Conflict if another node has changed it."""
+        name = self.require(key).repository
+        expected = self._layouts.get(name)
+
+        def changed(stored: Layout | None) -> Layout:
+            if stored not in (expected, layout):
+                raise Conflict("another node has changed its repositories. Try again", code="try-again")
+            return layout
+
+        if not self.version.allows(6):
+            self.record(key, node=layout.current.nodes[0])
+        elif layout != expected:
+            await self._layouts.update(name, changed)
+
+    def nodes(self, key: str) -> list[str]:
+        """Return the hosts of the cluster that have an up-to-date copy of the current repository."""
+        return [node for node in self.layout(key).current.nodes if not self._is_gone(node)]
+
+    @property
+    def copy_count(self) -> int:
+        return COPIES if self.version.allows(6) else 1
+
+    def _forget_loads(self, _changes: object) -> None:
+        self._loads = None
+
+    def ranked_hosts(self, key: str, repository: Repository) -> list[str]:
+        if self._loads is None:
+            self._loads = Counter(node for other, _ in self.policies.items() for node in self.nodes(other))
+        loads = {host: self._loads[host] for host in self.hosts()}
+        cordoned = set(filter(self._is_cordoned, loads))
+        return rank_hosts(loads, repository.nodes, self._volume_node(key), cordoned, self.status(key).avoided)
+
+    def is_misplaced(self, key: str, repository: Repository) -> bool:
+        """Return whether a reachable repository lacks a copy, or has one on a worse host than necessary."""
+        if set(repository.nodes).isdisjoint(self.hosts()):
+            return False
+        return tuple(self.ranked_hosts(key, repository)[: self.copy_count]) != repository.nodes
 
     def should_move(self, key: str) -> bool:
-        """Return whether a repository's node is cordoned, and another node can take the repository."""
-        node, writer, hosts = self.status(key).node, self.writer(key), self.hosts()
-        if node not in hosts or writer not in hosts or not self._is_cordoned(node):
+        """Return whether a repository's first node is cordoned, and another node can take the repository."""
+        hosts = self.hosts()
+        node = next(iter(self.nodes(key)), "")
+        if node not in hosts or self.writer(key) not in hosts or not self._is_cordoned(node):
             return False
-        return any(each != writer and not self._is_cordoned(each) for each in hosts)
+        return any(host != self._volume_node(key) and not self._is_cordoned(host) for host in hosts)
+
+    # --- State
 
     def status(self, key: str) -> BackupStatus:
         policy = self.policies.get(key)
         return (policy and self.statuses.get(policy.repository)) or BackupStatus()
 
+    def record(self, key: str, **changes: object) -> None:
+        """Change fields of a volume's status, if this node is its writer."""
+        policy = self.policies.get(key)
+        if policy is not None and self.writer(key) == self.node:
+            status = msgspec.structs.replace(self.status(key), **changes)
+            self.statuses.offer_soon(policy.repository, status, announce=True)
+
+    async def suspect(self, key: str, repository: Repository, reason: str) -> None:
+        """Report a sign of damage from any node, so that the writer verifies the repository."""
+
+        def changed(status: BackupStatus | None) -> BackupStatus | None:
+            return status and msgspec.structs.replace(status, suspicion=reason, check_unix_s=0.0)
+
+        try:
+            if not repository.retired_unix_s:
+                await self.statuses.update(self.require(key).repository, changed)
+        except NodeError as error:
+            log.warning("cannot record the damage of a repository", volume=key, why=str(error))
+
+    def latest(self, key: str) -> Backup | None:
+        return None if self.layout(key).current.is_missing else self.status(key).latest
+
     def is_exposed(self, key: str) -> bool:
-        """Return whether a volume's repository is on the volume's own host or on a removed one, or is another's."""
-        policy, node = self.policies.get(key), self.status(key).node
-        if policy is None or (volume := self._registry.get(*key.split("/", 1))) is None or not volume.node:
+        """Return whether a volume has had backups, but would have no intact one after the loss of its host."""
+        policy = self.policies.get(key)
+        volume = self._registry.get(*key.split("/", 1))
+        if policy is None or volume is None or not volume.node:
             return False
-        is_another = bool(volume.id) and volume.id != policy.volume_id
-        return is_another or (bool(node) and (node == volume.node or self._is_gone(node)))
+        if volume.id and volume.id != policy.volume_id:
+            return True
+        layout = self.layout(key)
+        if layout.current.is_missing or (layout.retired and self.status(key).latest is None):
+            return True
+        return bool(layout.current.nodes) and set(self.nodes(key)) <= {volume.node}
+
+    def unreachable_nodes(self, key: str) -> list[str]:
+        return [node for node in self.nodes(key) if node not in self.hosts()]
 
     def state(self, key: str) -> BackupState:
+        current = self.layout(key).current
+        if current.is_missing:
+            return BackupState.FAILING
+        is_exposed = self.is_exposed(key) or any(node not in self.hosts() for node in current.nodes)
+        return state_of(self.policies.get(key), self.status(key), time.time(), is_exposed=is_exposed)
+
+    def count_damaged(self) -> int:
+        """Return the number of volumes in whose backups damage was found recently, even if it was repaired."""
+        return sum(time.time() - status.damage_unix_s < DAMAGE_ALERT_S for status in self.statuses.entries())
+
+    def error(self, key: str) -> str:
+        """Explain the state `failing`, or return ""."""
+        current = self.layout(key).current
+        if current.is_missing:
+            return f"{current.nodes[0]} does not have the repository backups/{current.name}"
         status = self.status(key)
-        is_exposed = self.is_exposed(key) or (bool(status.node) and status.node not in self.hosts())
-        return state_of(self.policies.get(key), status, time.time(), is_exposed=is_exposed)
+        return status.error or status.suspicion or status.check_error
 
     def note(self, key: str) -> str:
         """Explain a volume's backup state, or return "" if there is nothing to explain."""
-        status, node = self.status(key), self._registry.node_of(*key.split("/", 1))
-        if status.error:
-            return status.error
-        if status.node and status.node not in self.hosts():
-            is_gone = self._is_gone(status.node)
-            return f"the backups were lost with {status.node}" if is_gone else f"{status.node} is unreachable"
+        return self.error(key) or self._placement_note(key) or self._history_note(key)
+
+    def _placement_note(self, key: str) -> str:
+        recorded = self.layout(key).current.nodes
+        node = self._volume_node(key)
+        if recorded and not self.nodes(key):
+            return f"the backups were lost with {recorded[0]}"
+        if unreachable := self.unreachable_nodes(key):
+            return f"{unreachable[0]} is unreachable"
         if not node:
             return "the volume was deleted"
         if node not in self.hosts():
             return f"the volume's node {node} is unreachable"
-        if node == status.node:
-            return "the repository is on the volume's own node"
-        is_recent = time.time() - status.lost_unix_s < LOSS_SHOWN_S
-        return f"earlier backups were lost with {status.lost_with}" if is_recent else ""
+        return "the repository is on the volume's own node" if self.nodes(key) == [node] else ""
+
+    def _history_note(self, key: str) -> str:
+        status = self.status(key)
+        if status.copy_error:
+            return f"the repository has no second copy: {status.copy_error}"
+        if time.time() - status.damage_unix_s < LOSS_SHOWN_S:
+            return status.damage
+        if time.time() - status.lost_unix_s < LOSS_SHOWN_S:
+            return f"earlier backups were lost with {status.lost_with}"
+        for repository in self.layout(key).retired:
+            if repository.nodes and set(repository.nodes).isdisjoint(self.hosts()):
+                return f"earlier backups are on {repository.nodes[0]}, which is unreachable"
+        return ""
+
+    # --- Policies
 
     def require(self, key: str) -> BackupPolicy:
         if (policy := self.policies.get(key)) is None:
@@ -128,123 +265,138 @@ class BackupCatalogue:
             repository=repository, volume_id="", every_s=3600, keep="24h,7d,4w", since_unix_s=0, s3_url=s3_url
         )
 
-    async def set_storage(self, url: str, key_id: str, secret: str) -> None:
+    async def set_storage(self, url: str, key_id: str, secret: str, variables: Mapping[str, str]) -> None:
         """Choose the bucket for new repositories. The keys of earlier buckets remain for their repositories."""
         changes = [self.storage.change("default", lambda _: url or None)]
         if url:
             changes.append(self._credentials.change(S3_KEYS, url, msgspec.json.encode((key_id, secret))))
+            encoded = msgspec.json.encode(variables) if variables else None
+            changes.append(self._credentials.change(S3_VARIABLES, url, encoded))
         await self._registry.store.commit(*changes)
 
     async def remove(self, key: str) -> None:
         """Delete a policy, its password, and its repository on every reachable host."""
         policy = self.require(key)
+        layout = self.layout(key)
         await self._registry.store.commit(
+            self._layouts.change(policy.repository, lambda _: None),
             self.policies.change(key, lambda _: None),
             self.statuses.change(policy.repository, lambda _: None),
             self._credentials.change(PASSWORDS, policy.repository, None),
         )
+        for repository in (layout.current, *layout.retired):
+            await self.destroy(repository, self.hosts())
 
-        async def destroy(node: str) -> None:
+    # --- Access
+
+    def remote(self, repository: Repository, node: str) -> RemoteRepository:
+        return RemoteRepository(self._peers, node, repository.name)
+
+    async def destroy(self, repository: Repository, nodes: Collection[str]) -> None:
+        async def destroy_on(node: str) -> None:
             try:
-                await RemoteRepository(self._peers, node, policy.repository).destroy()
+                await self.remote(repository, node).destroy()
             except (PeerError, Busy) as error:
-                log.warning("cannot delete a repository", node=node, repository=policy.repository, why=str(error))
+                log.warning("cannot delete a repository", node=node, repository=repository.name, why=str(error))
 
-        await call_all(self.hosts(), destroy)
+        await call_all(nodes, destroy_on)
+
+    async def locate(self, repository: Repository) -> tuple[list[str], list[str]]:
+        """Return the hosts that have a repository, best first, and those of its nodes that did not respond."""
+
+        async def has_copy(host: str) -> bool | None:
+            try:
+                with trio.fail_after(LOCATE_TIMEOUT_S):
+                    return await self.remote(repository, host).size(CONFIG) is not None
+            except (PeerError, Busy, trio.TooSlowError) as error:
+                log.info("cannot search a node for a repository", node=host, why=str(error))
+                return None
+
+        hosts = self.hosts()
+        responses = await call_all([node for node in repository.nodes if node in hosts], has_copy)
+        holders = [node for node in repository.nodes if responses.get(node)]
+        unreachable = [node for node in repository.nodes if responses.get(node) is None and not self._is_gone(node)]
+        if not holders:
+            # After a cluster restore, an operator can have copied the repository to any host.
+            responses = await call_all([host for host in hosts if host not in repository.nodes], has_copy)
+            holders = sorted(host for host, is_there in responses.items() if is_there)
+        return holders, unreachable
+
+    async def _open(self, key: str, repository: Repository) -> list[Restic]:
+        """Return the readable copies of a repository. Raises Conflict if all are unreachable."""
+        if self.require(key).s3_url:
+            restic = self.restic(key, repository, "")
+            return [restic] if self.status(key).latest is not None or await restic.exists() else []
+        holders, unreachable = await self.locate(repository)
+        if unreachable and not holders:
+            raise Conflict(f"The backup repository is on {unreachable[0]}, which is unreachable. Start that host.")
+        return [self.restic(key, repository, node) for node in holders]
+
+    async def _list(self, key: str, repository: Repository) -> list[Backup]:
+        """Return the backups in the first readable copy. A retired repository without one counts as empty."""
+        failures = []
+        try:
+            for restic in await self._open(key, repository):
+                try:
+                    return (await restic.snapshots()).backups
+                except Conflict as error:
+                    failures.append(error)
+        except Conflict as error:
+            failures.append(error)
+        if failures and not repository.retired_unix_s:
+            raise failures[0]
+        return []
 
     async def backups(self, key: str) -> list[Backup]:
         """Return a volume's backups, oldest first. Raises NotFound or Conflict."""
-        with trio.move_on_after(LIST_TIMEOUT_S):
-            async with self._listings:
-                restic = await self.open(key)
-                if restic is None or (self.status(key).latest is None and not await _exists(restic)):
-                    return []
-                return (await restic.snapshots())[0]
-        raise Conflict(f"The backup repository did not respond within {LIST_TIMEOUT_S:g} s. Try again.")
+        layout = self.layout(key)
+        backups = []
+        for repository in (layout.current, *layout.retired):
+            with trio.move_on_after(LIST_TIMEOUT_S) as scope:
+                async with self._listings:
+                    backups += await self._list(key, repository)
+            if scope.cancelled_caught and not repository.retired_unix_s:
+                raise Conflict(f"The backup repository did not respond within {LIST_TIMEOUT_S:g} s. Try again.")
+        return sorted(backups, key=lambda backup: backup.unix_s)
 
-    async def open(self, key: str) -> Restic | None:
-        """Return a volume's repository, or None if no node has one. Raises Conflict if its node is unreachable."""
-        policy, node = self.require(key), self.status(key).node
-        if policy.s3_url:
-            return self._restic(policy, "")
+    async def find(self, key: str, backup_id: str) -> tuple[Repository, list[Restic]]:
+        """Return the repository from which to restore a backup, and its readable copies."""
+        layout = self.layout(key)
+        for repository in layout.retired:
+            with trio.move_on_after(LIST_TIMEOUT_S):
+                if any(backup.id.startswith(backup_id[:12]) for backup in await self._list(key, repository)):
+                    return repository, await self._open(key, repository)
+        return layout.current, await self._open(key, layout.current)
 
-        async def has_repository(host: str) -> bool:
-            try:
-                return await RemoteRepository(self._peers, host, policy.repository).size(CONFIG) is not None
-            except (PeerError, Busy) as error:
-                if host == node:
-                    raise Conflict(f"The backup repository on {node} is unavailable: {error}") from None
-                log.info("cannot search a node for a repository", node=host, why=str(error))
-                return False
-
-        hosts = self.hosts()
-        if node in hosts and await has_repository(node):
-            return self._restic(policy, node)
-        # After a cluster restore, an operator can have copied the repository to any host.
-        responses = await call_all((each for each in hosts if each != node), has_repository)
-        if holders := sorted(host for host, is_there in responses.items() if is_there):
-            return self._restic(policy, holders[0])
-        if node and node not in hosts and not self._is_gone(node):
-            raise Conflict(
-                f"The backup repository is on {node}, which is unreachable. If that host is permanently gone, run "
-                f"`fofoca cluster remove {node}`, which gives up its backups and starts a new repository."
-            )
-        return None
-
-    async def open_for_writing(self, key: str) -> Restic:
-        """Return a repository that this node writes. It is created, or moved off this node or a cordoned one."""
-        policy, restic, me = self.require(key), await self.open(key), self._peers.name
-        if restic is not None and isinstance(restic.location, str):
-            if self.status(key).latest is None:
-                await _initialize_bucket(restic)
-            return restic
-        source = restic.location if restic is not None else None
-        others = [each for each in self.hosts() if each != me]
-        others = [each for each in others if not self._is_cordoned(each)] or others
-        if restic is not None and isinstance(source, RemoteRepository) and source.node in others:
-            return restic
-        if not others:
-            raise Conflict(
-                "no other host that stores volumes is reachable. Add a host, or use `fofoca volume backup storage`"
-            )
-        counts = [status.node for _, status in self.statuses.items()]
-        node = min(others, key=lambda each: (counts.count(each), each))
-        restic = self._restic(policy, node)
-        if isinstance(source, RemoteRepository):
-            await source.copy_to(RemoteRepository(self._peers, node, policy.repository))
-        else:
-            await restic.run("init")
-        status = self.status(key)
-        if source is None and status.latest is not None:
-            status = msgspec.structs.replace(status, latest=None, lost_with=status.node, lost_unix_s=time.time())
-        self.statuses.offer_soon(policy.repository, msgspec.structs.replace(status, node=node), announce=True)
-        if isinstance(source, RemoteRepository):
-            await source.destroy()
-        return restic
-
-    def _restic(self, policy: BackupPolicy, node: str) -> Restic:
+    def environment(self, key: str) -> dict[str, str]:
+        """Return the variables with which restic opens a volume's repositories."""
+        policy = self.require(key)
         if (password := self._credentials.get(PASSWORDS, policy.repository)) is None:
             raise Conflict("The password of the backup repository is unavailable. Was its cluster key removed?")
         env = {"RESTIC_PASSWORD": password.decode()}
+        if policy.s3_url:
+            # Without keys, restic would request some from a cloud's metadata service.
+            if (keys := self._credentials.get(S3_KEYS, policy.s3_url)) is None:
+                raise Conflict(f"The cluster has no keys for {policy.s3_url}. Run `fofoca volume backup storage`.")
+            env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"] = msgspec.json.decode(keys)
+            env |= msgspec.json.decode(self._credentials.get(S3_VARIABLES, policy.s3_url) or b"{}")
+        return env
+
+    def restic(self, key: str, repository: Repository, node: str) -> Restic:
+        """Return the copy of a repository on `node`, or in S3 if that is empty."""
+        env = self.environment(key)
         if node:
-            return self._restic_type(RemoteRepository(self._peers, node, policy.repository), env, self.work)
-        # Without keys, restic would request some from a cloud's metadata service.
-        if (keys := self._credentials.get(S3_KEYS, policy.s3_url)) is None:
-            raise Conflict(f"The cluster has no keys for {policy.s3_url}. Run `fofoca volume backup storage`.")
-        env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"] = msgspec.json.decode(keys)
-        return self._restic_type(f"s3:{policy.s3_url}/{policy.repository}", env, self.work)
+            return self._restic_type(self.remote(repository, node), env, self.work)
+        env |= {name: value for name, value in os.environ.items() if name.lower() in PROXY_VARIABLES}
+        address = f"s3:{self.require(key).s3_url}/{repository.name}"
+        return self._restic_type(address, env, self.work, partial(self._confirm_writer, key))
 
-
-async def _initialize_bucket(restic: Restic) -> None:
-    """Create a repository in S3 unless an earlier attempt has. restic refuses to replace an existing one."""
-    if not await _exists(restic):
-        await restic.run("init")
-
-
-async def _exists(restic: Restic) -> bool:
-    try:
-        await restic.run("cat", "config", "--no-lock")
-    except Conflict as error:
-        log.info("cannot open a repository that has no backup yet", why=str(error))
-        return False
-    return True
+    async def _confirm_writer(self, key: str) -> None:
+        """Raise Conflict unless this node still has the volume. Unlike a node, a bucket accepts any writer."""
+        with trio.move_on_after(CONFIRM_TIMEOUT_S) as scope:
+            while not await self._registry.store.confirm_current(CONFIRM_TIMEOUT_S):  # noqa: ASYNC110
+                await trio.sleep(1)  # A long backup must survive an election in etcd.
+        if scope.cancelled_caught:
+            raise Conflict(f"{self.node} cannot reach a quorum to confirm that it still has the volume")
+        if self.writer(key) != self.node:
+            raise Conflict(f"the volume is no longer on {self.node}")

@@ -5,6 +5,7 @@ The files are encrypted by restic, and travel in calls between nodes. No node op
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shutil
@@ -15,6 +16,7 @@ from typing import Literal
 import msgspec
 import trio
 
+from node.base import logs
 from node.base.errors import Conflict
 from node.base.host.durable_file import sync_directory
 from node.peers.method import Method, Response, msgpack
@@ -29,7 +31,10 @@ CONFIG = "config"
 DIRECTORIES = ("keys", "data", "index", "snapshots", "locks")
 NAME = re.compile(rf"{CONFIG}|({'|'.join(DIRECTORIES)})/([0-9a-f]{{64}})?")
 _REPOSITORY = re.compile(r"[0-9a-f]{32}")
-Action = Literal["size", "list", "read", "write", "delete", "destroy"]
+Action = Literal["size", "list", "read", "write", "delete", "destroy", "sweep", "verify"]
+"""`sweep` and `verify` need cluster version 6."""
+
+log = logs.get("backups")
 
 
 class FileCall(msgspec.Struct, frozen=True):
@@ -47,6 +52,7 @@ FileResult = int | dict[str, int] | bytes | None
 METHOD: Method[FileCall, FileResult] = Method("backups.file", msgpack(FileCall), msgpack(FileResult))
 # The action decides the type of the result.
 _SIZE: Method[FileCall, int | None] = Method(METHOD.name, METHOD.request, msgpack(int | None))
+_NUMBER = Method(METHOD.name, METHOD.request, msgpack(int))
 _LIST = Method(METHOD.name, METHOD.request, msgpack(dict[str, int]))
 _READ = Method(METHOD.name, METHOD.request, msgpack(bytes))
 
@@ -58,11 +64,16 @@ class RepositoryHost:
         self._directory, self._writer_of = directory, writer_of
         peers.register(METHOD, self._on_call)
 
+    async def names(self) -> set[str]:
+        """Return the names of the complete repositories on this node."""
+        configs = await trio.to_thread.run_sync(lambda: list(self._directory.glob(f"*/{CONFIG}")))
+        return {config.parent.name for config in configs}
+
     async def _on_call(self, sender: str, call: FileCall) -> FileResult:
         if not (_REPOSITORY.fullmatch(call.repository) and NAME.fullmatch(call.name)):
             raise Conflict("the name is not that of a repository's file")
         # A host that was given up can still be running, and must not add its outdated data as the newest backup.
-        if call.action in ("write", "delete") and self._writer_of(call.repository) != sender:
+        if call.action in ("write", "delete", "sweep") and self._writer_of(call.repository) != sender:
             raise Conflict(f"the volume is no longer on {sender}")
         try:
             return await trio.to_thread.run_sync(self._perform, call)
@@ -89,7 +100,27 @@ class RepositoryHost:
                 path.unlink(missing_ok=True)
             case "destroy":
                 staging.delete(root)
+            case "sweep":
+                return _sweep(root)
+            case "verify":
+                return int(_is_intact(path))
         return None
+
+
+def _sweep(root: Path) -> int:
+    for partial in list(root.rglob(".*")):
+        partial.unlink(missing_ok=True)
+    root.parent.mkdir(parents=True, exist_ok=True)
+    return shutil.disk_usage(root.parent).free - FREE_BYTES_MIN
+
+
+def _is_intact(path: Path) -> bool:
+    try:
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest() == path.name
+    except OSError as error:
+        log.info("cannot read a file of a repository", file=str(path), why=str(error))
+        return False
 
 
 def _write(root: Path, path: Path, call: FileCall) -> None:
@@ -155,9 +186,10 @@ class RemoteRepository:
     async def destroy(self) -> None:
         await self._call(METHOD, "destroy", CONFIG)
 
-    async def copy_to(self, target: RemoteRepository) -> None:
-        """Copy the repository. Its configuration is copied last, because that file marks a repository as complete."""
-        for directory in DIRECTORIES:
-            for name, size in (await self.sizes(f"{directory}/")).items():
-                await target.write(f"{directory}/{name}", self.read(f"{directory}/{name}", 0, size))
-        await target.write(CONFIG, self.read(CONFIG, 0, await self.size(CONFIG) or 0))
+    async def sweep(self) -> int:
+        """Delete the files of interrupted writes. Return the free bytes above the reserve, which can be negative."""
+        return await self._call(_NUMBER, "sweep", CONFIG)
+
+    async def is_intact(self, name: str) -> bool:
+        """Return whether a file exists and matches the digest in its name."""
+        return await self._call(_NUMBER, "verify", name) == 1

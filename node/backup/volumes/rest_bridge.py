@@ -16,7 +16,7 @@ import trio
 
 from node.backup.volumes.repositories import NAME, RemoteRepository
 from node.base import logs
-from node.base.errors import Busy, PeerError
+from node.base.errors import Busy, PeerError, PeerRefused
 
 LISTING_TYPE = "application/vnd.x.restic.rest.v2"
 _RANGE = re.compile(rb"bytes=(\d+)-(\d*)")
@@ -31,6 +31,8 @@ class RestBridge:
         self._repository, self._failed = repository, failed
         self._prefix = f"/{secrets.token_hex(16)}/"
         self.error = ""
+        self.is_refused = False
+        """Whether the node responded with the error, as it does if its disk is full."""
 
     async def start(self, nursery: trio.Nursery) -> str:
         """Start to listen, and return the repository's address for restic."""
@@ -51,6 +53,7 @@ class RestBridge:
             log.debug("restic closed a connection", why=str(error))
         except (PeerError, Busy) as error:
             self.error = str(error)
+            self.is_refused = isinstance(error, PeerRefused)
             self._failed.cancel()
 
     async def _respond(self, client: _Client, request: h11.Request) -> None:

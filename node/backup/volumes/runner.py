@@ -1,30 +1,31 @@
-"""Back up the volumes of one node, and restore volumes onto it.
-
-The tasks that use a volume are frozen while its final state is read. On a file system that clones files, that takes
-one clone. Elsewhere restic first stores the files of the running tasks, and then reads only those that have changed.
-"""
+"""Back up the volumes of one node, and restore volumes onto it."""
 
 from __future__ import annotations
 
-import fcntl
-import os
-import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
 import trio
-from msgspec.structs import replace
 
-from cluster.volume_backups import MOVE_FAILED, RETRY_S, BackupPolicy, is_due, retained
+from cluster.volume_backups import LONG_PAUSE_CODE, MOVE_FAILED, RETRY_S, BackupPolicy, is_due, is_verification_due
+from node.backup.volumes import restorer
+from node.backup.volumes.capture import Capture, PauseTooLong
 from node.backup.volumes.catalogue import BackupCatalogue
+from node.backup.volumes.maintenance import Maintenance, report_local_copies
 from node.backup.volumes.pause import Pauses
 from node.backup.volumes.repositories import RemoteRepository
-from node.backup.volumes.restic import OUTPUT_BYTES_MAX, TOP, Restic, run_program
+from node.backup.volumes.restic import (
+    CACHES,
+    TOP,
+    Listing,
+    RepositoryDamaged,
+    Restic,
+    StorageRefused,
+)
 from node.base import logs
-from node.base.errors import Busy, Conflict, NodeError
-from node.containers.runtime.errors import ContainerError
+from node.base.errors import Conflict, NodeError
 from node.containers.runtime.runtime import Runtime
 from node.volumes import staging
 from node.volumes.registry import UserVolume
@@ -36,10 +37,10 @@ from scheduler.model.reasons import MOVE_FAILED_CODE
 
 CHECK_S = 2.0
 BACKUPS_AT_ONCE = 2
-PAUSE_S_MAX, BEFORE_S_MAX, BACKUP_S_MAX = 60.0, 600.0, 86_400.0
-FREEZE_ATTEMPTS = 3
-FORGET_AT_ONCE = 1_000
-FICLONE = 0x40049409
+BACKUP_S_MAX = 86_400.0
+LOCAL_COPIES_S = 15.0
+REPLACE_COPY_S = 600.0
+"""How long a host can be unreachable between two backups before its copy is replaced. A reboot takes less."""
 
 log = logs.get("backups")
 
@@ -52,22 +53,31 @@ class VolumeBackups:
         runtime: Runtime, set_frozen: Callable[[str, bool], Awaitable[None]],
     ) -> None:  # fmt: skip
         self.catalogue = catalogue
-        self._node, self._volumes, self._transfers, self._runtime = node, volumes, transfers, runtime
+        self._node, self._volumes, self._transfers = node, volumes, transfers
         self._pauses = Pauses(catalogue.work / "frozen", runtime, set_frozen)
+        self._capture = Capture(volumes, runtime, self._pauses, self._require_local)
         self._slots = trio.CapacityLimiter(BACKUPS_AT_ONCE)
-        self._pause_lock = trio.Lock()
-        """One pause at a time, because a task can use several volumes."""
         self._locks: dict[str, trio.Lock] = {}
         self._scheduled: set[str] = set()
         self._restores: dict[str, Transfer] = {}
+        self._verifications: dict[str, trio.CancelScope] = {}
+        self._verification_slot = trio.CapacityLimiter(1)
+        self._distribute_after_s: dict[str, float] = {}
+        self._reachable_s: dict[str, float] = {}
+        """When all copies of each volume's repository were last reachable."""
         self._has_policies = trio.Event()
         catalogue.policies.subscribe(lambda changes: self._has_policies.set() if changes else None)
 
     async def run(self) -> None:
         """Start the backups that are due, until cancelled."""
         await self._pauses.recover()
+        try:
+            await trio.to_thread.run_sync(staging.delete, self.catalogue.work / CACHES)
+        except OSError as error:
+            log.warning("cannot delete the caches of interrupted backups", why=str(error))
         await self._has_policies.wait()
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_local_copies)
             while True:
                 for key, policy in self.catalogue.policies.items():
                     if key not in self._scheduled and (work := self._due_work(key, policy)) is not None:
@@ -75,29 +85,110 @@ class VolumeBackups:
                         nursery.start_soon(self._run_scheduled, key, work)
                 await trio.sleep(CHECK_S)
 
-    def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
-        if key in self._restores and self._restores[key].finished.is_set():
-            del self._restores[key]
-            # The error was about the files that the restore has replaced.
-            self._record(key, error="", error_code="")
-        if key in self._restores or self.catalogue.writer(key) != self._node:
-            return None
-        status, is_stored = self.catalogue.status(key), self._volumes.registry.node_of(*key.split("/", 1))
-        if is_stored and is_due(policy, status, time.time(), is_exposed=self.catalogue.is_exposed(key)):
-            return self.back_up
-        return self._move_repository if self.catalogue.should_move(key) else None
+    async def _watch_local_copies(self) -> None:
+        while True:
+            try:
+                if self.catalogue.version.allows(6) and self._volumes.has_disk:
+                    await report_local_copies(self.catalogue)
+            except OSError as error:
+                log.warning("cannot list the backup repositories", why=str(error))
+            await trio.sleep(LOCAL_COPIES_S)
 
-    async def _move_repository(self, key: str) -> None:
+    def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
+        catalogue = self.catalogue
+        if key in self._restores and self._restores[key].finished.is_set():
+            self._finish_restore(key, policy)
+        if key in self._restores or catalogue.writer(key) != self._node or self._lock(key).locked():
+            return None
+        status = catalogue.status(key)
+        unreachable = catalogue.unreachable_nodes(key)
+        if not unreachable or key not in self._reachable_s:
+            self._reachable_s[key] = trio.current_time()
+        can_verify = not unreachable and self._verification_slot.available_tokens
+        if can_verify and is_verification_due(status, time.time()):
+            return self._verify_in_background
+        is_stored = self._volumes.registry.node_of(*key.split("/", 1))
+        if is_stored and is_due(policy, status, time.time(), is_exposed=catalogue.is_exposed(key)):
+            return self.back_up
+        is_awaited = bool(unreachable) and trio.current_time() < self._reachable_s[key] + REPLACE_COPY_S
+        if trio.current_time() < self._distribute_after_s.get(key, 0.0):
+            return None
+        if catalogue.should_move(key) or (self._is_misplaced(key) and not is_awaited):
+            return self._distribute
+        return None
+
+    def _finish_restore(self, key: str, policy: BackupPolicy) -> None:
+        if self._restores.pop(key).status.error:
+            return
+        # The error was about the files that the restore has replaced.
+        self.catalogue.record(key, error="", error_code="")
+        if policy.s3_url:  # The next backup fences the former node, so it is due at once.
+            self.catalogue.record(key, attempt_unix_s=0.0)
+
+    def _is_misplaced(self, key: str) -> bool:
+        layout = self.catalogue.layout(key)
+        return any(self.catalogue.is_misplaced(key, repository) for repository in (layout.current, *layout.retired))
+
+    async def _distribute(self, key: str) -> None:
+        catalogue = self.catalogue
         try:
             async with self._lock(key), self._slots:
-                await self.catalogue.open_for_writing(key)
+                await Maintenance(catalogue, key).distribute()
+            if catalogue.should_move(key):
+                raise Conflict(catalogue.status(key).copy_error or "no other host accepts it")
         except (NodeError, OSError) as failure:
-            self._record(key, error=f"{MOVE_FAILED}: {failure}", error_code=MOVE_FAILED_CODE)
-            await trio.sleep(RETRY_S)
+            self._note_damage(key, failure)
+            if catalogue.should_move(key):
+                catalogue.record(key, error=f"{MOVE_FAILED}: {failure}", error_code=MOVE_FAILED_CODE)
             raise
-        status = self.catalogue.status(key)
+        finally:
+            if self._is_misplaced(key) or catalogue.should_move(key):
+                self._distribute_after_s[key] = trio.current_time() + RETRY_S
+        status = catalogue.status(key)
         if (status.error_code or released_reasons.backup_error_code(status.error)) == MOVE_FAILED_CODE:
-            self._record(key, error="", error_code="")
+            catalogue.record(key, error="", error_code="")
+
+    def _note_damage(self, key: str, failure: Exception) -> None:
+        if isinstance(failure, RepositoryDamaged) and not self.catalogue.status(key).suspicion:
+            self.catalogue.record(key, suspicion=str(failure), check_unix_s=0.0)
+
+    def start_verification(self, entry: UserVolume) -> Transfer:
+        """Start to verify a volume's repository on request. Raises NotFound or Conflict if it has no backup."""
+        self.catalogue.require(entry.key)
+        if self.catalogue.status(entry.key).latest is None:
+            raise Conflict(f"There is no backup to verify. Run `fofoca volume backup create {entry.name}`.")
+
+        async def work(_transfer: Transfer) -> None:
+            self._interrupt_verification(entry.key)
+            async with self._lock(entry.key), self._slots:
+                await self._verify(entry.key)
+
+        return self._transfers.start(entry.owner, entry.name, work)
+
+    async def _verify_in_background(self, key: str) -> None:
+        if not self._verification_slot.available_tokens:
+            return  # Waiting for the slot would delay this volume's backups.
+        try:
+            with trio.CancelScope() as self._verifications[key]:
+                async with self._verification_slot, self._lock(key):
+                    await self._verify(key)
+        finally:
+            del self._verifications[key]
+
+    def _interrupt_verification(self, key: str) -> None:
+        """Cancel a scheduled verification, which can take hours. It remains due."""
+        if key in self._verifications:
+            self._verifications[key].cancel()
+
+    async def _verify(self, key: str) -> None:
+        try:
+            await _within_a_day(Maintenance(self.catalogue, key).verify)
+        except (NodeError, OSError) as failure:
+            is_replaced = self.catalogue.status(key).latest is None and isinstance(failure, RepositoryDamaged)
+            if not is_replaced:
+                self.catalogue.record(key, check_unix_s=time.time(), check_error=f"cannot verify: {failure}")
+            raise
+        self.catalogue.record(key, check_unix_s=time.time())
 
     def _lock(self, key: str) -> trio.Lock:
         return self._locks.setdefault(key, trio.Lock())
@@ -106,10 +197,10 @@ class VolumeBackups:
         try:
             await work(key)
         except (NodeError, OSError) as error:
-            log.warning("cannot back up a volume", volume=key, why=str(error))
+            log.warning("cannot back up a volume or maintain its repository", volume=key, why=str(error))
         except Exception:
             log.exception("a backup failed with an internal error", volume=key)
-            await trio.sleep(PAUSE_S_MAX)
+            await trio.sleep(RETRY_S)
         finally:
             self._scheduled.discard(key)
 
@@ -123,20 +214,13 @@ class VolumeBackups:
         async with self._lock(key), self._slots:
             started_unix_s = time.time()
             try:
-                with trio.move_on_after(BACKUP_S_MAX) as scope:
-                    await self._back_up(key)
-                if scope.cancelled_caught:
-                    raise Conflict("it did not finish within a day")
+                await _within_a_day(partial(self._back_up, key))
             except (NodeError, OSError) as failure:
-                self._record(key, attempt_unix_s=started_unix_s, error=str(failure), error_code="")
+                self._note_damage(key, failure)
+                code = LONG_PAUSE_CODE if isinstance(failure, PauseTooLong) else ""
+                self.catalogue.record(key, attempt_unix_s=time.time(), error=str(failure), error_code=code)
                 raise
-            self._record(key, attempt_unix_s=started_unix_s, error="", error_code="")
-
-    def _record(self, key: str, **changes: object) -> None:
-        policy = self.catalogue.policies.get(key)
-        if policy is not None and self.catalogue.writer(key) == self._node:
-            status = replace(self.catalogue.status(key), **changes)
-            self.catalogue.statuses.offer_soon(policy.repository, status, announce=True)
+            self.catalogue.record(key, attempt_unix_s=started_unix_s, error="", error_code="")
 
     def _require_local(self, key: str) -> UserVolume:
         owner, _, name = key.partition("/")
@@ -154,137 +238,91 @@ class VolumeBackups:
         return entry
 
     async def _back_up(self, key: str) -> None:
-        entry, policy = self._require_local(key), self.catalogue.require(key)
-        restic = await self.catalogue.open_for_writing(key)
-        await restic.run("unlock", "--remove-all")  # Only this node writes, so any lock is from a killed restic.
-        earlier, _ = await restic.snapshots()
-        if policy.before:
-            await self._run_before(entry, policy.before)
-        snapshot, unix_s, pause_s = await self._store(restic, entry, earlier[-1].id if earlier else "")
         self._require_local(key)
-        await restic.complete(snapshot, unix_s, pause_s)
-        backups, incomplete = await restic.snapshots()
-        node = restic.location.node if isinstance(restic.location, RemoteRepository) else ""
-        self._record(key, node=node, latest=backups[-1])
-        kept = retained(backups, policy.keep)
-        if expired := [*incomplete, *(each.id for each in backups if each.id not in kept)]:
-            await restic.run("forget", "--prune", "--quiet", *expired[:FORGET_AT_ONCE])
+        if self.catalogue.status(key).suspicion:  # A new backup would share the damaged data.
+            try:
+                await self._verify(key)
+            except Conflict as error:
+                log.warning("a repository failed its verification", volume=key, why=str(error))
+        maintenance = Maintenance(self.catalogue, key)
+        restic = await maintenance.open_for_writing()
+        async with restic.cached():
+            earlier = await self._list_as_writer(key, restic)
+            try:
+                await restic.unlock()
+                await self._add_backup(key, restic, earlier.backups[-1].id if earlier.backups else "")
+            except (NodeError, OSError) as failure:
+                if isinstance(failure, StorageRefused) and isinstance(restic.location, RemoteRepository):
+                    maintenance.avoid(restic.location.node)
+                await self._clean_up(key, restic, maintenance)
+                raise
+            listing = await self._list_as_writer(key, restic)
+            self.catalogue.record(key, latest=listing.backups[-1])
+            try:
+                await maintenance.prune(restic, listing)
+            except Conflict:
+                await maintenance.distribute()
+                raise
+        await maintenance.distribute(is_pruned=True)
 
-    async def _run_before(self, entry: UserVolume, command: str) -> None:
-        """Run the owner's command in the oldest task that uses the volume. Without a task, the files are at rest."""
-        if not (users := self._containers(entry)):
-            return
+    async def _add_backup(self, key: str, restic: Restic, parent: str) -> None:
+        entry = self._require_local(key)
+        policy = self.catalogue.require(key)
+        if policy.before:
+            await self._capture.run_before(entry, policy.before)
+        snapshot, unix_s, pause_s = await self._capture.store(restic, entry, parent)
+        self._require_local(key)
+        if policy.s3_url:
+            await self._list_as_writer(key, restic)
+        await restic.complete(snapshot, unix_s, pause_s, entry.version)
+
+    async def _clean_up(self, key: str, restic: Restic, maintenance: Maintenance) -> None:
+        """Apply the retention after a failed backup, and free the space that it has used."""
         try:
-            attach = self._runtime.access.attach_command(users[0])
-        except ContainerError as error:
-            raise Conflict(f"the --before command cannot run in task {users[0]}: {error}") from None
-        code, errors = 1, f"it did not finish within {BEFORE_S_MAX:g} s"
-        with trio.move_on_after(BEFORE_S_MAX):
-            code, _, errors = await run_program(
-                [*attach.command, "sh", "-c", command], dict(attach.env), captures=False
-            )
-        if code:
-            raise Conflict(f"the --before command failed in task {users[0]}: {errors or f'exit code {code}'}")
+            listing = await self._list_as_writer(key, restic)
+            await restic.unlock()
+            await maintenance.prune(restic, listing)
+            await maintenance.distribute(is_pruned=True)
+        except (NodeError, OSError) as error:
+            self._note_damage(key, error)
+            log.warning("cannot clean up after a failed backup", volume=key, why=str(error))
 
-    def _containers(self, entry: UserVolume) -> list[str]:
-        return [str(each) for each in sorted(user.id for user in self._volumes.users(entry.owner, entry.name))]
+    async def _list_as_writer(self, key: str, restic: Restic) -> Listing:
+        """List the snapshots. Raises Conflict if a later node of the volume has written one.
 
-    async def _store(self, restic: Restic, entry: UserVolume, parent: str) -> tuple[str, float, float]:
-        """Store a consistent snapshot. Return its ID, the time of its data and the length of the pause."""
-        path = self._volumes.directory / entry.key
-        if await trio.to_thread.run_sync(_can_clone, path.parent):
-            clone = path.with_name(f"{staging.CLONE}{entry.name}")
-            try:
-                _, unix_s, pause_s = await self._paused(entry, partial(_clone, path, clone))
-                return await restic.store(clone, parent, is_clone=True), unix_s, pause_s
-            finally:
-                with trio.CancelScope(shield=True):
-                    await trio.to_thread.run_sync(staging.delete, clone)
-        with self._volumes.locked(entry.owner, entry.name, "backed up", exclusive=False):
-            since_unix_s = time.time() - 1
-            await run_program(["sync", "--file-system", str(path)], {})
-            parent = await restic.store(path, parent, is_live=True)
-        return await self._paused(entry, partial(_store_changes, restic, path, parent, since_unix_s))
+        Without high availability, this is the only way for a partitioned node to detect that it has lost the volume.
+        """
+        listing = await restic.snapshots()
+        entry = self._require_local(key)
+        policy = self.catalogue.require(key)
+        for backup in listing.backups:
+            if policy.s3_url and listing.versions[backup.id] > entry.version and backup.unix_s > policy.since_unix_s:
+                raise Conflict(
+                    f"another node has restored the volume and backs it up. If the files on {self._node} are the "
+                    f"current ones, run `fofoca volume backup set {entry.name}`"
+                )
+        return listing
 
-    async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[str]]) -> tuple[str, float, float]:
-        """Call `read` while nothing can change the volume. Tasks that are starting or exiting cause a retry."""
-        for _ in range(FREEZE_ATTEMPTS - 1):
-            try:
-                return await self._pause_once(entry, read)
-            except Busy as error:
-                log.info("retrying the pause of a backup", volume=entry.key, why=str(error))
-                await trio.sleep(CHECK_S)
-        return await self._pause_once(entry, read)
-
-    async def _pause_once(self, entry: UserVolume, read: Callable[[], Awaitable[str]]) -> tuple[str, float, float]:
-        async with self._pause_lock:
-            with self._volumes.locked(entry.owner, entry.name, "backed up"), trio.move_on_after(PAUSE_S_MAX):
-                self._require_local(entry.key)
-                containers, start_s, unix_s = self._containers(entry), trio.current_time(), time.time()
-                async with self._pauses.frozen(containers):
-                    result = await read()
-                return result, unix_s, trio.current_time() - start_s if containers else 0.0
-        raise Conflict(
-            f"reading the changed files would pause its tasks for more than {PAUSE_S_MAX:g} s. Store the node's "
-            "volumes on btrfs or XFS, which clone files"
-        )
-
-    def start_restore(self, owner: str, name: str, backup: str) -> Transfer:
-        """Start to restore a volume onto this node. Raises NotFound, Conflict or Busy."""
+    def start_restore(self, owner: str, name: str, backup: str, to: str = "", *, is_partial: bool = False) -> Transfer:
+        """Start to restore a volume onto this node, or into the new volume `to`. Raises NotFound, Conflict or Busy."""
         key = f"{owner}/{name}"
         policy = self.catalogue.require(key)
 
-        async def fetch(directory: Path) -> Path:
-            async with self._lock(key):  # The repository must not move meanwhile.
-                if (restic := await self.catalogue.open(key)) is None:
-                    raise Conflict("no reachable host has its backup repository")
-                await restic.run("restore", "--no-lock", "--quiet", "--target", str(directory), backup)
-            if not await trio.Path(directory / TOP).is_dir():
-                raise Conflict(f"the repository has no backup {backup}")
+        async def fetch(transfer: Transfer, directory: Path) -> Path:
+            self._interrupt_verification(key)
+            async with self._lock(key):  # The repository must not move or be pruned meanwhile.
+                warnings = await restorer.fetch(self.catalogue, key, backup, directory, is_partial=is_partial)
+            transfer.status.warnings += warnings
             return directory / TOP
 
+        if to:
+            return self._transfers.create(owner, to, fetch)
         self._restores[key] = self._transfers.restore(owner, name, policy.volume_id, fetch)
         return self._restores[key]
 
 
-def _can_clone(directory: Path) -> bool:
-    """Return whether the file system of `directory` can copy a file without copying its data."""
-    with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=directory) as target:
-        try:
-            fcntl.ioctl(target, FICLONE, source.fileno())
-        except OSError as error:
-            log.debug("the file system of volumes does not clone files", why=str(error))
-            return False
-    return True
-
-
-async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: float) -> str:
-    """Store a frozen volume, and read every file that has changed since its file system was synced.
-
-    restic compares times, but a write to a mapped page sets them only if the page was clean. These files therefore get
-    a new ctime before this pass, and another for the next backup.
-    """
-    find = ["find", str(path), "-xdev", "-type", "f", "-newerct", f"@{since_unix_s:.0f}", "-print0"]
-    code, output, _ = await run_program(find, {})
-    if code or len(output) >= OUTPUT_BYTES_MAX:
-        return await restic.store(path, "")
-
-    def renew_ctimes() -> None:
-        for name in output.split(b"\0")[:-1]:
-            status = os.lstat(name)
-            os.utime(name, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
-
-    await trio.to_thread.run_sync(renew_ctimes)
-    try:
-        return await restic.store(path, parent)
-    finally:
-        with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(renew_ctimes)
-
-
-async def _clone(path: Path, clone: Path) -> str:
-    await trio.to_thread.run_sync(staging.delete, clone)
-    code, _, errors = await run_program(["cp", "-aT", "--reflink=auto", "--", str(path), str(clone)], {})
-    if code:
-        raise Conflict(f"its files cannot be cloned: {errors}")
-    return ""
+async def _within_a_day(work: Callable[[], Awaitable[None]]) -> None:
+    with trio.move_on_after(BACKUP_S_MAX) as scope:
+        await work()
+    if scope.cancelled_caught:
+        raise Conflict("it did not finish within a day")

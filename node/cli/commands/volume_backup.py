@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import os
+import shlex
 import time
 
 import click
 
-from fofoca.documents import BackupDocument, BackupPolicyBody, BackupPolicyDocument, VolumeRestoreBody
+from fofoca.documents import (
+    BackupCredentialsDocument,
+    BackupDocument,
+    BackupPolicyBody,
+    BackupPolicyDocument,
+    BackupStorageBody,
+    VolumeRestoreBody,
+)
 from fofoca.quantities import parse_duration
 from fofoca.routes import API
 from fofoca.timestamps import parse_since
@@ -37,9 +45,14 @@ _print_policies = output.Table[BackupPolicyDocument](
     KEEP=lambda policy: policy["keep"],
     LATEST=lambda policy: policy["latest"] and output.age(policy["latest"]["unix_s"]),
     PAUSE=lambda policy: policy["latest"] and f"{policy['latest']['pause_s']:.2f}s",
-    REPOSITORY=lambda policy: policy["repository"],
+    VERIFIED=lambda policy: _verified(policy.get("verified_unix_s")),
+    REPOSITORY=lambda policy: ",".join(policy.get("nodes", ())) or policy["repository"],
     NOTE=lambda policy: policy["note"],
 )
+
+
+def _verified(unix_s: float | None) -> str:
+    return output.age(unix_s) if unix_s else "never"
 
 
 def _seconds(text: str | None, option: str) -> float | None:
@@ -108,6 +121,35 @@ def create(name: str, owner: str | None) -> BackupDocument:
     return connect.agents().list_volume_backups(name, owner=owner).json()[-1]
 
 
+@backup.command("verify", short_help="Check the backups of a volume now.")
+@click.argument("name")
+@OWNER
+@connect.connection_options
+def verify(name: str, owner: str | None) -> None:
+    """Read all data in a volume's repository, and repair damage from its second copy. This also runs every day."""
+    evaluate(run_transfer(name, owner, {"kind": "verify"}, {}))
+    print(f"The current repository of {name} is intact.")
+
+
+def _print_credentials(document: BackupCredentialsDocument) -> None:
+    for repository in document["repositories"]:
+        nodes = f" in the data directory of {', '.join(repository['nodes'])}" if repository["nodes"] else ""
+        print(f"# {repository['location']}{nodes}{' (damaged)' if repository['is_damaged'] else ''}")
+    env = {"RESTIC_REPOSITORY": document["repositories"][0]["location"], **document["env"]}
+    for variable, value in env.items():
+        print(f"export {variable}={shlex.quote(value)}")
+
+
+@backup.command("credentials", short_help="Print the secrets for a restore with restic.")
+@click.argument("name")
+@OWNER
+@connect.connection_options
+@output.json_option(_print_credentials)
+def credentials(name: str, owner: str | None) -> BackupCredentialsDocument:
+    """Print the location and password of a volume's repository as shell commands (administrators only)."""
+    return connect.agents().get_volume_backups_credentials(name, owner=owner).json()
+
+
 @backup.command("rm", short_help="Delete all backups of a volume.")
 @click.argument("name")
 @click.option("--force", is_flag=True, help="Confirm that all backups of the volume are deleted.")
@@ -127,29 +169,50 @@ def remove(name: str, force: bool, owner: str | None) -> None:
 
 @backup.command("storage", short_help="Choose S3 or other nodes for new backups.")
 @click.argument("url", metavar="URL|nodes")
+@click.option("--region", metavar="NAME", help="Region of the bucket, if the server does not report it.")
 @connect.connection_options
-def storage(url: str) -> None:
+def storage(url: str, region: str | None) -> None:
     """Store new backup repositories in the S3 bucket https://HOST/BUCKET, or on other nodes (operators only).
 
-    The bucket's keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Existing repositories do not move.
+    The bucket's keys are read from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN. Existing
+    repositories do not move.
     """
     key_id = os.environ.get("AWS_ACCESS_KEY_ID", "")
     secret_key = os.environ.get("AWS_SECRET_ACCESS_KEY", "")
     if url != "nodes" and not (key_id and secret_key):
         raise CommandError("The bucket's keys are missing. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
-    connect.agents().put_backup_storage(
-        {} if url == "nodes" else {"s3_url": url, "access_key_id": key_id, "secret_access_key": secret_key}
-    )
+    body: BackupStorageBody = {}
+    if url != "nodes":
+        body = {"s3_url": url, "access_key_id": key_id, "secret_access_key": secret_key}
+        if region:
+            body["region"] = region
+        if token := os.environ.get("AWS_SESSION_TOKEN"):
+            body["session_token"] = token
+    elif region:
+        raise click.UsageError("Only an S3 bucket has a region. Omit --region.")
+    connect.agents().put_backup_storage(body)
 
 
 @click.command("restore", short_help="Restore volumes from their backups.")
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.option("--lost-host", metavar="NODE", default="", help="Restore all unavailable volumes of this host.")
 @click.option("--at", metavar="TIME", help="Use the last backup up to this time or age, such as 2h.")
+@click.option("--backup", "backup_id", metavar="ID", help="Use this backup from `fofoca volume backup ls NAME`.")
+@click.option("--as", "new_name", metavar="NAME", help="Restore into a new volume, and stop no service.")
+@click.option("--partial", is_flag=True, help="If the backup is damaged, restore its intact files.")
 @click.option("--node", type=NODE, metavar="NODE", default="", help="Restore onto this node.")
 @OWNER
 @connect.connection_options
-def restore(names: tuple[str, ...], lost_host: str, at: str | None, node: str, owner: str | None) -> None:
+def restore(
+    names: tuple[str, ...],
+    lost_host: str,
+    at: str | None,
+    backup_id: str | None,
+    new_name: str | None,
+    partial: bool,
+    node: str,
+    owner: str | None,
+) -> None:
     """Restore volumes from their backups, and restart the services that mount them.
 
     No files are deleted. The earlier files of a volume become the volume NAME-on-NODE.
@@ -158,4 +221,13 @@ def restore(names: tuple[str, ...], lost_host: str, at: str | None, node: str, o
         raise click.UsageError("Specify either the names of volumes or --lost-host.")
     at_unix_s = None if at is None else adapted(parse_since)(at, time.time(), "--at")
     body: VolumeRestoreBody = {"volumes": names, "lost_host": lost_host, "at_unix_s": at_unix_s, "node": node}
-    operate(API.post_volume_restores(body, owner=owner))
+    if "" in (backup_id, new_name):  # An unset shell variable must not turn a drill into a restore of production.
+        raise click.UsageError("The value of --backup or --as is empty.")
+    if backup_id:
+        body["backup"] = backup_id
+    if new_name:
+        body["to"] = new_name
+    if partial:
+        body["partial"] = True
+    with errors_named({"backup": "--backup"}):
+        operate(API.post_volume_restores(body, owner=owner))

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from node.backup.volumes.repositories import RemoteRepository, RepositoryHost
-from node.backup.volumes.restic import TOP
+from node.backup.volumes.restic import TOP, RepositoryDamaged
 from node.base.errors import Conflict
 from node.gateway.ingress import caddy_config
 from node.gateway.ingress.caddy_process import PORTS, CaddyProcess
@@ -61,15 +61,21 @@ def test_snapshot_is_a_backup_once_completed_and_needs_its_password(check):
         with pytest.raises(Conflict, match="wrong password"):
             await edges.restic(repository, {"RESTIC_PASSWORD": "wrong"}, directory / "work").snapshots()
         snapshot = await restic.store(volume_in(directory), "")
-        backups, (incomplete,) = await restic.snapshots()
+        backups, (incomplete,), _ = await restic.snapshots()
         assert backups == []
         assert incomplete.startswith(snapshot)
-        await restic.complete(snapshot, 100.0, 2.0)
-        (backup,), others = await restic.snapshots()
-        assert (backup.unix_s, others) == (100.0, [])
-        await restic.run("restore", "--no-lock", "--quiet", "--target", str(directory / "target"), backup.id)
+        await restic.complete(snapshot, 100.0, 2.0, 7)
+        (backup,), others, versions = await restic.snapshots()
+        assert (backup.unix_s, others, versions) == (100.0, [], {backup.id: 7})
+        assert await restic.restore(backup.id, directory / "target") == []
         assert (directory / "target" / TOP / "inner" / "file").read_text() == "data"
-        await restic.run("forget", "--prune", "--quiet", backup.id)
+        await restic.check()
+        pack = min(directory.glob("repositories/*/data/*/*"), key=lambda path: path.stat().st_size)
+        pack.write_bytes(b"damage" + pack.read_bytes()[6:])
+        with pytest.raises(RepositoryDamaged):
+            await restic.check()
+        await restic.prune([backup.id])
+        assert await repository.sizes("data/") == {}
         assert await repository.sizes("snapshots/") == {}
 
     check(contract)

@@ -15,8 +15,8 @@ import msgspec
 import trio
 
 from node.backup.volumes.repositories import CONFIG
-from node.backup.volumes.restic import TOP, Restic
-from node.base.errors import Conflict, NodeError, NotFound
+from node.backup.volumes.restic import TOP, Restic, StorageRefused
+from node.base.errors import Conflict, NodeError, NotFound, PeerRefused
 from node.base.host.durable_file import read_text_or_empty, write_durably
 from node.containers.allocations.sessions.exec_process import ExecSession
 from node.containers.runtime import session_holder
@@ -120,40 +120,50 @@ class SessionHolders:
 
 
 class SimulatedRestic(Restic):
-    """Stores each snapshot as one file in the real repository of a node. S3 is unreachable."""
+    """Stores the files of each snapshot as one archive in the real repository of a node. S3 is unreachable."""
 
-    async def run(self, *arguments: str, mounted: Path | None = None, accepted: int = 0) -> bytes:
+    async def _execute(self, arguments: Sequence[str], mounted: Path | None) -> tuple[int, bytes, str]:
         await trio.sleep(RUN_S)
         if isinstance(self.location, str):
-            raise Conflict("restic failed: the S3 server is unreachable")
+            return 1, b"", "Fatal: the S3 server is unreachable"
         try:
-            return msgspec.json.encode(await self._execute(arguments, mounted))
+            return 0, msgspec.json.encode(await self._perform(arguments, mounted)), ""
+        except PeerRefused as error:
+            raise StorageRefused(f"its repository is unavailable: {error}") from error
         except NodeError as error:
-            raise Conflict(f"restic failed: {error}") from error
+            return 1, b"", f"Fatal: {error}"
 
-    async def _execute(self, arguments: Sequence[str], mounted: Path | None) -> object:
+    async def _open(self, *, creates: bool) -> None:
         password = hashlib.sha256(self._env["RESTIC_PASSWORD"].encode()).digest()
-        if arguments[0] == "init":
+        if creates:
             if await self.location.size(CONFIG) is not None:
                 raise Conflict("the repository already exists")
+            await self._save("keys", secrets.token_hex(8))
             await self._write(CONFIG, password)
         elif await self._read(CONFIG) != password:
             raise Conflict("wrong password")
+
+    async def _perform(self, arguments: Sequence[str], mounted: Path | None) -> object:
+        await self._open(creates=arguments[0] == "init")
         match [word for word in arguments if not word.startswith("--")]:
             case ["snapshots"]:
                 return [{"id": name, "tags": (await self._load(name))["tags"]} for name in await self._find("")]
             case ["backup", *_]:
-                return {"snapshot_id": await self._save({"tags": [], "files": _archive(mounted)})}
+                data = await self._save("data", _archive(mounted))
+                snapshot = {"tags": [], "data": data, "nonce": secrets.token_hex(8)}
+                return {"snapshot_id": await self._save("snapshots", snapshot)}
             case ["tag", tags, prefix]:
                 for name in await self._find(prefix):
-                    await self._save({**await self._load(name), "tags": tags.split(",")})
+                    await self._save("snapshots", {**await self._load(name), "tags": tags.split(",")})
                     await self.location.delete(f"snapshots/{name}")
-            case ["forget", *prefixes]:
-                for name in await self._find(*prefixes):
-                    await self.location.delete(f"snapshots/{name}")
+            case ["forget" | "prune", *prefixes]:
+                await self._prune(prefixes)
+            case ["check"]:
+                for name in await self._find(""):
+                    await self._read_files(name)
             case ["restore", target, prefix]:
                 for name in await self._find(prefix):
-                    _extract((await self._load(name))["files"], Path(target) / TOP)
+                    _extract(await self._read_files(name), Path(target) / TOP)
             case [command, *_] if command not in ("init", "cat", "unlock"):
                 raise NotImplementedError(f"The simulated restic lacks the command {command}.")
         return None
@@ -164,16 +174,31 @@ class SimulatedRestic(Restic):
     async def _load(self, name: str) -> dict[str, Any]:
         return await self._read(f"snapshots/{name}")
 
-    async def _save(self, snapshot: dict[str, Any]) -> str:
-        name = secrets.token_hex(32)
-        await self._write(f"snapshots/{name}", snapshot)
+    async def _read_files(self, snapshot: str) -> bytes:
+        return await self._read(f"data/{(await self._load(snapshot))['data']}")
+
+    async def _prune(self, forgotten: Sequence[str]) -> None:
+        for name in await self._find(*forgotten):
+            await self.location.delete(f"snapshots/{name}")
+        used = {(await self._load(name))["data"] for name in await self._find("")}
+        stored = set(await self.location.sizes("data/"))
+        if used - stored:
+            raise Conflict("packs from index missing in repo")
+        for name in sorted(stored - used):
+            await self.location.delete(f"data/{name}")
+
+    async def _save(self, directory: str, value: object) -> str:
+        name = hashlib.sha256(msgspec.msgpack.encode(value)).hexdigest()
+        if await self.location.size(f"{directory}/{name}") is None:
+            await self._write(f"{directory}/{name}", value)
         return name
 
     async def _read(self, name: str) -> Any:
-        size_bytes = await self.location.size(name)
-        if not size_bytes:
-            raise Conflict(f"{name} does not exist")
-        return msgspec.msgpack.decode(b"".join([chunk async for chunk in self.location.read(name, 0, size_bytes)]))
+        size_bytes = await self.location.size(name) or 0
+        content = b"".join([chunk async for chunk in self.location.read(name, 0, size_bytes)])
+        if not content or (name != CONFIG and not name.endswith(hashlib.sha256(content).hexdigest())):
+            raise Conflict("repository contains errors")
+        return msgspec.msgpack.decode(content)
 
     async def _write(self, name: str, value: object) -> None:
         async def chunks() -> AsyncIterator[bytes]:

@@ -146,7 +146,7 @@ STORAGE = {
     "node.base.host.mounts.mount_calls:mount": nothing,
     "node.base.host.mounts.mount_calls:detach": nothing,
     "node.backup.volumes.restic:run_program": programs.run_program,
-    "node.backup.volumes.runner:_can_clone": returning(False),
+    "node.backup.volumes.capture:_can_clone": returning(False),
     "node.volumes.directories:fingerprint": lambda path: current_host().disk.fingerprint(path),
     "node.volumes.staging:delete": programs.delete,
     "node.volumes.transfer:pack": programs.pack,

@@ -1,0 +1,161 @@
+"""Store the files of a volume as they were at one moment.
+
+The tasks that use a volume are frozen while its final state is read. On a file system that clones files, that takes
+one clone. Elsewhere restic first stores the files of the running tasks, and then reads only those that have changed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from node.backup.volumes.pause import Pauses
+from node.backup.volumes.restic import (
+    OUTPUT_BYTES_MAX,
+    Restic,
+    run_program,
+    summarize,
+)
+from node.base import logs
+from node.base.errors import Busy, Conflict
+from node.containers.runtime.errors import ContainerError
+from node.containers.runtime.runtime import Runtime
+from node.volumes import staging
+from node.volumes.registry import UserVolume
+from node.volumes.user_volumes import UserVolumes
+
+PAUSE_S_MAX, BEFORE_S_MAX = 60.0, 600.0
+FREEZE_ATTEMPTS = 3
+FREEZE_RETRY_S = 2.0
+FICLONE = 0x40049409
+
+log = logs.get("backups")
+
+
+class PauseTooLong(Conflict):
+    """A backup has frozen tasks for the longest permitted time, so it must not be retried soon."""
+
+
+class Capture:
+    """Reads the volumes of one node. `require_local` raises Conflict if a volume has left the node."""
+
+    def __init__(
+        self, volumes: UserVolumes, runtime: Runtime, pauses: Pauses, require_local: Callable[[str], object]
+    ) -> None:
+        self._volumes = volumes
+        self._runtime = runtime
+        self._pauses = pauses
+        self._require_local = require_local
+        self._pause_lock = trio.Lock()
+        """One pause at a time, because a task can use several volumes."""
+
+    async def run_before(self, entry: UserVolume, command: str) -> None:
+        """Run the owner's command in the oldest task that uses the volume. Without a task, the files are at rest."""
+        if not (users := self._containers(entry)):
+            return
+        try:
+            attach = self._runtime.access.attach_command(users[0])
+        except ContainerError as error:
+            raise Conflict(f"the --before command cannot run in task {users[0]}: {error}") from None
+        code, errors = 1, f"it did not finish within {BEFORE_S_MAX:g} s"
+        with trio.move_on_after(BEFORE_S_MAX):
+            code, _, errors = await run_program(
+                [*attach.command, "sh", "-c", command], dict(attach.env), captures=False
+            )
+        if code:
+            raise Conflict(
+                f"the --before command failed in task {users[0]}: {summarize(errors) or f'exit code {code}'}"
+            )
+
+    def _containers(self, entry: UserVolume) -> list[str]:
+        return [str(each) for each in sorted(user.id for user in self._volumes.users(entry.owner, entry.name))]
+
+    async def store(self, restic: Restic, entry: UserVolume, parent: str) -> tuple[str, float, float]:
+        """Store a consistent snapshot. Return its ID, the time of its data and the length of the pause."""
+        path = self._volumes.directory / entry.key
+        if await trio.to_thread.run_sync(_can_clone, path.parent):
+            clone = path.with_name(f"{staging.CLONE}{entry.name}")
+            try:
+                _, unix_s, pause_s = await self._paused(entry, partial(_clone, path, clone))
+                return await restic.store(clone, parent, is_clone=True), unix_s, pause_s
+            finally:
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(staging.delete, clone)
+        with self._volumes.locked(entry.owner, entry.name, "backed up", exclusive=False):
+            since_unix_s = time.time() - 1
+            await run_program(["sync", "--file-system", str(path)], {})
+            parent = await restic.store(path, parent, is_live=True)
+        return await self._paused(entry, partial(_store_changes, restic, path, parent, since_unix_s))
+
+    async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[str]]) -> tuple[str, float, float]:
+        """Call `read` while nothing can change the volume. Tasks that are starting or exiting cause a retry."""
+        for _ in range(FREEZE_ATTEMPTS - 1):
+            try:
+                return await self._pause_once(entry, read)
+            except Busy as error:
+                log.info("retrying the pause of a backup", volume=entry.key, why=str(error))
+                await trio.sleep(FREEZE_RETRY_S)
+        return await self._pause_once(entry, read)
+
+    async def _pause_once(self, entry: UserVolume, read: Callable[[], Awaitable[str]]) -> tuple[str, float, float]:
+        async with self._pause_lock:
+            with self._volumes.locked(entry.owner, entry.name, "backed up"), trio.move_on_after(PAUSE_S_MAX):
+                self._require_local(entry.key)
+                containers, start_s, unix_s = self._containers(entry), trio.current_time(), time.time()
+                async with self._pauses.frozen(containers):
+                    result = await read()
+                return result, unix_s, trio.current_time() - start_s if containers else 0.0
+        raise PauseTooLong(
+            f"reading the changed files would pause its tasks for more than {PAUSE_S_MAX:g} s. Store the node's "
+            "volumes on btrfs or XFS, which clone files"
+        )
+
+
+def _can_clone(directory: Path) -> bool:
+    """Return whether the file system of `directory` can copy a file without copying its data."""
+    with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=directory) as target:
+        try:
+            fcntl.ioctl(target, FICLONE, source.fileno())
+        except OSError as error:
+            log.debug("the file system of volumes does not clone files", why=str(error))
+            return False
+    return True
+
+
+async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: float) -> str:
+    """Store a frozen volume, and read every file that has changed since its file system was synced.
+
+    restic compares times, but a write to a mapped page sets them only if the page was clean. These files therefore get
+    a new ctime before this pass, and another for the next backup.
+    """
+    find = ["find", str(path), "-xdev", "-type", "f", "-newerct", f"@{since_unix_s:.0f}", "-print0"]
+    code, output, _ = await run_program(find, {})
+    if code or len(output) >= OUTPUT_BYTES_MAX:
+        return await restic.store(path, "")
+
+    def renew_ctimes() -> None:
+        for name in output.split(b"\0")[:-1]:
+            status = os.lstat(name)
+            os.utime(name, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+
+    await trio.to_thread.run_sync(renew_ctimes)
+    try:
+        return await restic.store(path, parent)
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(renew_ctimes)
+
+
+async def _clone(path: Path, clone: Path) -> str:
+    await trio.to_thread.run_sync(staging.delete, clone)
+    code, _, errors = await run_program(["cp", "-aT", "--reflink=auto", "--", str(path), str(clone)], {})
+    if code:
+        raise Conflict(f"its files cannot be cloned: {summarize(errors)}")
+    return ""

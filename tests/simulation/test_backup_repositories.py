@@ -1,0 +1,164 @@
+"""Backups resume without an operator after a repository is damaged, full or lost, and the history survives."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+import trio
+
+from tests.simulation.cluster import IMAGE, HostSpec, simulated
+
+
+class Volume:
+    """The volume `data` of the user ana."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.node = "n1"
+
+    @classmethod
+    async def create(cls, cluster, host_count):
+        spec = HostSpec(config={"files": {"own_volumes_bytes": 1 << 30}})
+        await cluster.start([spec] * host_count, ha=host_count > 2)
+        volume = cls(cluster)
+        files = {"volumes": [{"name": "own", "folder": "data", "target": "/data"}]}
+        await volume.request("POST", "/v1/jobs", {"argv": ["exit", "0"], "image": IMAGE, "files": files})
+        await trio.sleep(5)
+        volume.node = cluster.runs()[0].host
+        await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
+        return volume
+
+    async def request(self, method, path, body=None):
+        response = await self.cluster.request(self.node, method, path, user="ana", json=body)
+        assert response.is_success, response.text
+        return response.json()
+
+    async def policy(self):
+        return (await self.request("GET", "/v1/volume-backups"))[0]
+
+    async def transfer(self, **body):
+        """Run a transfer, and return its error."""
+        status = await self.request("POST", "/v1/volumes/data/transfers", body)
+        while status["state"] == "running":
+            status = await self.request("GET", f"/v1/nodes/{status['node']}/transfers/{status['id']}?wait=1")
+        return status["error"]
+
+    def file(self, name="data"):
+        return self.cluster.hosts[self.node].data_dir / "volumes/ana" / name / "file"
+
+    async def back_up(self, text):
+        self.file().write_text(text)
+        assert await self.transfer(kind="backup") == ""
+        await trio.sleep(5)
+        return await self.policy()
+
+    async def history(self):
+        """Restore every backup beside the volume, and return their contents."""
+        contents = []
+        for backup in await self.request("GET", "/v1/volumes/data/backups"):
+            error = await self.transfer(kind="restore", backup=backup["id"], to=backup["id"])
+            contents.append(None if error else self.file(backup["id"]).read_text())
+        return contents
+
+
+def repositories_of(cluster, node):
+    return [config.parent for config in cluster.hosts[node].data_dir.glob("backups/*/config")]
+
+
+def damage(cluster, node, directory="data"):
+    (repository,) = repositories_of(cluster, node)
+    for path in (repository / directory).rglob("?" * 64):
+        if directory == "data":
+            path.write_bytes(b"damage")
+        else:
+            path.unlink()
+
+
+@pytest.mark.parametrize(("position", "directory"), [(0, "data"), (1, "data"), (0, "snapshots")])
+@simulated
+async def test_daily_verification_repairs_one_copy_from_the_other(cluster, position, directory):
+    volume = await Volume.create(cluster, 3)
+    before = await volume.back_up("one")
+    damaged = before["nodes"][position]
+    damage(cluster, damaged, directory)
+    cluster.jump_wall_clock(86_400)
+    await trio.sleep(15)
+    after = await volume.policy()
+    assert (after["state"], after["note"]) == ("ok", f"damage on {damaged} was repaired")
+    assert after["verified_unix_s"] > before["verified_unix_s"]
+    cluster.hosts[before["nodes"][1 - position]].destroy()
+    await trio.sleep(30)
+    assert await volume.history() == ["one"]
+
+
+@simulated
+async def test_damaged_only_copy_is_replaced_and_expires_later(cluster):
+    volume = await Volume.create(cluster, 2)
+    (node,) = (await volume.back_up("one"))["nodes"]
+    damage(cluster, node)
+    assert await volume.history() == [None]
+    assert (await volume.policy())["state"] == "failing"
+    await trio.sleep(20)
+    assert (await volume.policy())["state"] == "ok"
+    assert await volume.history() == [None, "one"]
+    cluster.jump_wall_clock(30 * 86_400)
+    await volume.back_up("two")
+    assert len(repositories_of(cluster, node)) == 1
+
+
+@simulated
+async def test_history_survives_successive_failures_of_both_hosts(cluster):
+    volume = await Volume.create(cluster, 3)
+    first, second = (await volume.back_up("one"))["nodes"]
+    cluster.hosts[first].power_cut()
+    await trio.sleep(30)
+    assert (await volume.policy())["note"] == f"{first} is unreachable"
+    assert (await volume.back_up("two"))["nodes"] == [second]
+    cluster.heal()
+    await trio.sleep(45)
+    assert (await volume.policy())["nodes"] == [second, first]
+    cluster.hosts[second].destroy()
+    await trio.sleep(30)
+    assert await volume.history() == ["one", "two"]
+
+
+@simulated
+async def test_backups_continue_in_a_new_repository_while_both_copies_are_down(cluster):
+    volume = await Volume.create(cluster, 5)
+    await trio.sleep(30)
+    for node in (await volume.back_up("one"))["nodes"]:
+        cluster.hosts[node].stop()
+    await trio.sleep(30)
+    assert (await volume.back_up("two"))["note"].startswith("earlier backups are on")
+    cluster.heal()
+    await trio.sleep(45)
+    assert await volume.history() == ["one", "two"]
+
+
+@simulated
+async def test_repository_leaves_a_full_disk(cluster):
+    volume = await Volume.create(cluster, 4)
+    full = (await volume.back_up("one"))["repository"]
+    cluster.hosts[full].disk.is_full = True
+    volume.file().write_text("two")
+    assert await volume.transfer(kind="backup")
+    policy = await volume.back_up("two")
+    assert (policy["state"], len(set(policy["nodes"]) - {full})) == ("ok", 2)
+    assert await volume.history() == ["one", "two"]
+
+
+@simulated
+async def test_missing_repository_is_reported_while_the_host_of_its_volume_is_lost(cluster):
+    volume = await Volume.create(cluster, 2)
+    (node,) = (await volume.back_up("one"))["nodes"]
+    cluster.hosts[volume.node].destroy()
+    volume.node = node
+    (repository,) = repositories_of(cluster, node)
+    aside = shutil.move(repository, repository.parents[1] / "aside")
+    await trio.sleep(30)
+    (listed,) = await volume.request("GET", "/v1/volumes")
+    assert (listed["backup"], listed["backup_unix_s"]) == ("failing", None)
+    shutil.move(aside, repository)
+    await trio.sleep(20)
+    assert (await volume.policy())["state"] == "ok"
