@@ -214,6 +214,12 @@ def test_profile_benchmark_runs(lxc_lab):
     run("queue/shares.py --jobs 4 --kinds lxc", lxc_lab)
 
 
+@pytest.mark.lxc
+@pytest.mark.skipif(shutil.which("restic") is None, reason="no restic")
+def test_backup_benchmark_runs(lxc):
+    assert "pause" in run("runtime/backups.py --mib 1 --files 10 --directories 2")
+
+
 def test_chart_shows_each_comparison_with_both_figures():
     comparisons = [
         chart.Comparison("Tasks <1 s", 2000, "HyperQueue", 500, "tasks/s", higher_is_better=True),
