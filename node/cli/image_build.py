@@ -24,9 +24,10 @@ from node.cli.dockerfile import base_images, context_paths
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
+from scheduler.model.spec.files import BUILD_CACHE_VOLUME
 from scheduler.text_encoding import BadText
 
-DEFAULT_BUILDER, CACHE_VOLUME = "buildah", "build-cache"
+DEFAULT_BUILDER = "buildah"
 # Buildah does not start a build without netavark, but Debian only recommends that package.
 BUILDER_OPTIONS = "--suite trixie --include buildah,netavark,curl,ca-certificates"
 CPU_MILLI, MEMORY_BYTES, MEMORY_LIMIT_BYTES = 250, 512 << 20, 4 << 30
@@ -121,12 +122,12 @@ def run_build(build: Build) -> None:
 
 def _cache_problem(build: Build) -> str:
     """Return why the build's job could not start on the node of its cache, or ""."""
-    volume = volumes_by_name(None).get(CACHE_VOLUME) if build.use_cache else None
+    volume = volumes_by_name(None).get(BUILD_CACHE_VOLUME) if build.use_cache else None
     if volume is None:
         return ""
     node = volume["node"]
     if volume.get("lost") or volume.get("missing"):
-        return f"it was lost on {node}. To start a new one, run `fofoca volume rm --lost {CACHE_VOLUME}`"
+        return f"it was lost on {node}. To start a new one, run `fofoca volume rm --lost {BUILD_CACHE_VOLUME}`"
     if volume.get("unreachable"):
         return f"its node, {node}, is unreachable"
     if not connect.agents().get_node(node).json()["accepting"]:
@@ -145,7 +146,7 @@ def _job(build: Build, builder: str, dockerfile: str, contents: list[dict[str, s
     # Buildah finds an image by its registry's digest only if it has pulled the image itself.
     words += [f"--build-context={each}=container-image://{_local_name(each)}" for each in bases if "@" in each]
     words += [f"--target={build.target}"] * bool(build.target) + ["--layers"] * build.use_cache
-    cache = [{"name": "own", "folder": CACHE_VOLUME, "target": "/var/lib/containers"}] * build.use_cache
+    cache = [{"name": "own", "folder": BUILD_CACHE_VOLUME, "target": "/var/lib/containers"}] * build.use_cache
     return {
         "name": f"build-{re.sub(r'[^A-Za-z0-9_.-]', '-', build.name)[:50]}",
         "image": builder,

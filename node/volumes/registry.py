@@ -17,6 +17,7 @@ from node.base.errors import Busy
 from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
 from node.store.tables import Table
+from scheduler.model.spec.files import BUILD_CACHE_VOLUME
 
 VOLUMES_MAX, VOLUMES_PER_OWNER_MAX = 50_000, 200
 """The maximum number of volumes in a cluster and per owner. Deleted volumes do not count."""
@@ -49,6 +50,11 @@ class UserVolume(msgspec.Struct, frozen=True, array_like=True):
     @property
     def key(self) -> str:
         return f"{self.owner}/{self.name}"
+
+    @property
+    def needs_backups(self) -> bool:
+        """False for the cache of image builds, and for files that were set aside because others replaced them."""
+        return not self.former_name and self.name != BUILD_CACHE_VOLUME
 
 
 decode = msgspec.msgpack.Decoder(list[UserVolume]).decode

@@ -162,3 +162,14 @@ async def test_missing_repository_is_reported_while_the_host_of_its_volume_is_lo
     shutil.move(aside, repository)
     await trio.sleep(20)
     assert (await volume.policy())["state"] == "ok"
+
+
+@simulated
+async def test_set_aside_volume_and_build_cache_are_not_listed_as_risks(cluster):
+    volume = await Volume.create(cluster, 2)
+    backup = (await volume.back_up("one"))["latest"]["id"]
+    for name in ("build-cache", "other", ""):
+        assert await volume.transfer(kind="restore", backup=backup, to=name) == ""
+    assert len(await volume.request("GET", "/v1/volumes")) == 4
+    copies = await volume.request("GET", "/v1/cluster/single-copies")
+    assert [copy["name"] for copy in copies if copy["kind"] == "volume"] == ["ana/other"]

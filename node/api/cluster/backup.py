@@ -75,7 +75,7 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
     """List the volumes, images and files that the loss of one host would destroy.
 
     Users see only their own volumes and files. Copies on unreachable nodes are not counted. Images that can be pulled
-    from a registry are omitted.
+    from a registry are omitted, and so are build caches and volumes that were set aside.
     """
     services, principal = context.services, context.principal
     volumes = services.volumes.registry.of("" if principal.operator else principal.name)
@@ -83,7 +83,8 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
     for volume in volumes:
         is_lost = node_documents.is_former_host(services, volume.node)
         copy = SingleCopyDocument("volume", volume.key, volume.node, is_lost, **backup_fields(context, volume.key))
-        if is_lost or copy.backup is not BackupState.OK:
+        is_disposable = copy.backup is BackupState.NONE and not volume.needs_backups
+        if is_lost or not (is_disposable or copy.backup is BackupState.OK):
             copies.append(copy)
     for image in await list_images(context):
         holders = [each.node for each in image.copies if each.percent == 100]

@@ -19,6 +19,7 @@ VOLUME_UNAVAILABLE = "volume unavailable"
 """The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
 PERSONAL_VOLUMES_ROOT = "own"
 """The name of the volume that contains the users' personal volumes, each as a directory."""
+BUILD_CACHE_VOLUME = "build-cache"
 ROOT_TARGET = "/"
 """The target of the user volume that holds the writable layer of the root file system."""
 MOUNTS_MAX = 16

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from node.cli.image_build import CACHE_VOLUME, Build, check_build
+from node.cli.image_build import Build, check_build
+from scheduler.model.spec.files import BUILD_CACHE_VOLUME
 
 
 @pytest.mark.parametrize("problem", ["", "unreachable", "lost", "missing", "cordoned"])
 def test_build_omits_an_unavailable_cache(agent, tmp_path, problem):
     agent.prepare("GET", "/v1/version", {"user": "ana"})
-    agent.prepare("GET", "/v1/volumes", [{"name": CACHE_VOLUME, "owner": "ana", "node": "n2", problem: True}])
+    agent.prepare("GET", "/v1/volumes", [{"name": BUILD_CACHE_VOLUME, "owner": "ana", "node": "n2", problem: True}])
     agent.prepare("GET", "/v1/nodes/n2", {"accepting": problem != "cordoned"})
     agent.prepare("GET", "/v1/settings/policy", [{"kind": "policy", "user_images_bytes_max": 1 << 30}])
     agent.prepare("POST", "/v1/jobs?test_only=1", {})
