@@ -140,9 +140,7 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     directory = data.user_volumes
     if count := len(list(data.backups.glob("*/config"))):
         advice = "To move them, start the agent and run `fofoca node drain NODE --move-volumes`."
-        click.echo(
-            f"fofoca: warning: {data.backups} has backups of {count} of the volumes. {advice}", err=True
-        )
+        click.echo(f"fofoca: warning: {data.backups} has backups of {count} of the volumes. {advice}", err=True)
     if not (stored := sorted(str(each.relative_to(directory)) for each in volume_paths(directory))):
         return
     names = printable(abbreviate_list(stored, 5))
