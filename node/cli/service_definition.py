@@ -6,35 +6,32 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import msgspec
-
 from node.base.notation.toml_files import read_text
 from node.base.plain_text import printable
 from node.command_support.exit_codes import CommandError
-from scheduler.model.job import JobParts
 from scheduler.text_encoding import BadText
 
 CIPHERTEXT_SHOWN_MAX = 8
 
 
-class _Definition(JobParts, frozen=True, kw_only=True):
-    """The fields that the command itself reads. The agent validates the others."""
-
-    name: str = ""
-
-
 def read_definition(path: str) -> dict[str, Any]:
     """Read a file that `fofoca service export` has written. Raises CommandError."""
+    import msgspec  # These slow imports are rarely needed.
+
+    from scheduler.model.job import JobParts
+
     try:
         text = read_text(path)
         definition: dict[str, Any] = json.loads(text, object_pairs_hook=_without_duplicates)
-        msgspec.json.decode(text, type=_Definition)
+        msgspec.json.decode(text, type=JobParts)  # The command reads these fields. The agent validates the others.
     except OSError as error:
         raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
     except BadText as error:
         raise CommandError(f"{path}: {error}") from None
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise CommandError(f"{path}: {error}. Use the JSON format of `fofoca service export`.") from None
+    if not isinstance(definition.get("name", ""), str):
+        raise CommandError(f"{path}: name must be a string.")
     return definition
 
 
