@@ -20,7 +20,10 @@ class _Finder:
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name not in self._names:
             return None
-        return PathFinder.find_spec(name, self._paths)
+        paths = self._paths
+        if name in AGENT_PACKAGES:  # The client's paths include Fofoca's own, and the task may not see the user's.
+            paths = [directory for directory in paths if not os.path.exists(f"{directory}/_fofoca_main.py")]
+        return PathFinder.find_spec(name, paths)
 
 
 def prefer(sent: str, own_paths: list[str], pip_packages: str) -> list[str]:

@@ -15,6 +15,7 @@ def test_sent_modules_take_precedence_over_the_agents_packages(tmp_path):
     library = tmp_path / worker.DIRECTORY / "lib"
     library.mkdir()
     shutil.copy(own_modules.__file__, library / f"{worker.OWN_MODULES}.py")
-    task = "from fofoca.functions import worker; worker._set_up([]); import scheduler, node.util as util; "
+    task = "from fofoca.functions import worker; import sys; worker._set_up(sys.path[:]); "
+    task += "import scheduler, node.util as util; "
     task += "print(scheduler.OWNER, util.OWNER)"
     assert subprocess.check_output([sys.executable, "-c", task], cwd=tmp_path, text=True) == "user user\n"
