@@ -344,6 +344,9 @@ class FakeLogs:
         self.ended: set[str] = set()
         self.whole: set[str] = set()
 
+    def steps(self, ids):
+        return []
+
     async def read(
         self, id: AllocationId, stream: str, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False, /
     ) -> tuple[Chunk, bool]:

@@ -603,7 +603,7 @@ async def test_step_list_names_missing_nodes(cluster):
     for entry_node in ("n1", "n2"):
         async with cluster[entry_node].client() as client:
             there = await client.get(f"/v1/jobs/{job}/steps")
-            assert (there.json(), "x-fofoca-missing" in there.headers) == ([], False), "a release without steps"
+            assert (there.json(), "x-fofoca-missing" in there.headers) == ([], False)
             cluster.wire.cut.add("n3:8642")
             unreachable = await client.get(f"/v1/jobs/{job}/steps")
             assert (unreachable.json(), unreachable.headers["x-fofoca-missing"]) == ([], "n3")

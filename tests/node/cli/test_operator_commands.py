@@ -189,12 +189,12 @@ def test_settings_load_changes_nothing_if_an_entry_is_invalid(invalid, agent, fo
 def test_settings_load_sets_each_entry(agent, fofoca, tmp_path):
     path = tmp_path / "settings.json"
     path.write_text('[{"kind": "partition", "name": "gpu", "constraints": ["gpu"]}, {"kind": "user", "name": "ana"}]')
-    agent.prepare("PUT", "/v1/settings/partition/gpu", {})
-    agent.prepare("PUT", "/v1/settings/user/ana", {})
+    agent.prepare("PATCH", "/v1/settings", [])
     assert fofoca("settings", "load", str(path)).code == 0
-    assert [each[1:] for each in agent.requests] == [
-        ("/v1/settings/user/ana", {}),
-        ("/v1/settings/partition/gpu", {"constraints": ["gpu"]}),
+    ((_, _, body),) = agent.requests
+    assert body["changes"] == [
+        {"kind": "user", "name": "ana", "fields": {}, "replace": True},
+        {"kind": "partition", "name": "gpu", "fields": {"constraints": ["gpu"]}, "replace": True},
     ]
     path.write_text('{"kind": "user"}')
     refused = fofoca("settings", "load", str(path))

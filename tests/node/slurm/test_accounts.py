@@ -96,7 +96,8 @@ def test_sacctmgr_sets_limits(told: list[tuple[str, str, Any]]) -> None:
     words = ["modify", "user", "where", "name=ana", "set", "fairshare=5", "grptres=cpu=16,mem=64G", "maxjobs=2"]
     assert sacctmgr.main(words) == 0
     limits = {"cpu_milli_max": 16_000, "memory_bytes_max": 64 << 30, "running_jobs_max": 2}
-    assert told == [("PATCH", "/v1/settings/user/ana", {"shares": 5, **limits})]
+    change = {"kind": "user", "name": "ana", "fields": {"shares": 5, **limits}, "expected": {}}
+    assert told == [("PATCH", "/v1/settings", {"changes": [change]})]
 
 
 def test_scontrol_updates_pending_job(told: list[tuple[str, str, Any]]) -> None:
