@@ -41,7 +41,8 @@ def check_new_work(rules: JobPolicy, policy: Policy, owner: str, spec: JobSpec) 
         raise InvalidSpec("queueing.account", spec.queueing.account, expected, code=NOT_A_MEMBER)
     if spec.kind is not JobKind.SERVICE or owner in policy.service_users:
         return
-    remedy = f"An operator can allow it with `fofoca settings set policy/default service_users={owner}`."
+    users = ",".join((*policy.service_users, owner))  # The command replaces the list.
+    remedy = f"An operator can allow it with `fofoca settings set policy/default service_users={users}`."
     if policy.services is Allowed.OPERATORS:
         raise OperatorRequired(f"Only operators can run services, containers and sites on this cluster. {remedy}")
     is_unlimited = spec.time_limit_s is None and policy.services is Allowed.UNLIMITED
