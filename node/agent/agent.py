@@ -448,6 +448,11 @@ class Agent:
             if self._managed_etcd is not None and self._managed_etcd.place.now.etcd:
                 await replicas.copy_for_deferred(specs)
 
+        async def on_imported(digest: str) -> None:
+            if base.store.has_quorum_writes:
+                await replicas.copy_imported(digest)
+
+        base.images.on_imported = on_imported
         parts.home.on_submitted = on_submitted
         parts.sites.local_sites.on_awake = replicas.copy_now
         start_supervised(nursery, replicas.run)

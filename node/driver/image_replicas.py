@@ -31,6 +31,7 @@ UNREPORTED_COPY_S = 120.0
 """How long a copy may take on a node that does not report its result."""
 POLL_S = 0.5
 RECHECK_S = 60.0
+IMPORT_WAIT_S = 20.0
 SUBMISSION_WAIT_S = 2.0
 """How long a submission waits for a copy. The copy of a larger image finishes in the background."""
 
@@ -81,10 +82,7 @@ class ImageReplicas:
         events = []
         for digest in images_of(spec):
             if digest not in self._urgent and not self._planner.holders(digest):
-                self._urgent.add(digest)
-                finished = trio.Event()
-                self._nursery.start_soon(self._ensure, digest, finished)
-                events.append(finished)
+                events.append(self._start_copy(digest))
         return events
 
     async def copy_for_deferred(self, specs: Iterable[JobSpec]) -> None:
@@ -96,6 +94,20 @@ class ImageReplicas:
         with trio.move_on_after(SUBMISSION_WAIT_S):
             for finished in events:
                 await finished.wait()
+
+    async def copy_imported(self, digest: str) -> None:
+        """Copy a new image, and wait for that unless it takes long."""
+        if digest in self._urgent:
+            return
+        finished = self._start_copy(digest)
+        with trio.move_on_after(IMPORT_WAIT_S):
+            await finished.wait()
+
+    def _start_copy(self, digest: str) -> trio.Event:
+        self._urgent.add(digest)
+        finished = trio.Event()
+        self._nursery.start_soon(self._ensure, digest, finished)
+        return finished
 
     async def _ensure(self, digest: str, finished: trio.Event) -> None:
         await self._replicator.ensure(digest)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import replace
 from functools import partial
@@ -78,6 +78,8 @@ class ImageExchange:
         self._peers = peers
         self._transfers = ImageTransfers(store, peers)
         self._alive = alive
+        self.on_imported: Callable[[str], Awaitable[None]] | None = None
+        """Called with the digest of an imported or built image, before the user receives a response."""
         self._sources: dict[str, str] = {}
         self.settings = settings or ImagesSection()
         if client is not None:
@@ -477,6 +479,8 @@ class ImageExchange:
             if digest:
                 await self.store.forget_name(name)
             raise
+        if digest and self.on_imported is not None:
+            await self.on_imported(digest)
 
     async def _name_pulled(self, image: Image, name: str, registry_digest: str) -> None:
         """Record what a registry's name resolved to. A task must not wait for a quorum for that."""
