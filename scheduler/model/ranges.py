@@ -84,6 +84,12 @@ class RangeSequence(Sequence[int]):
         self._ranges = ranges
         self._ends = list(accumulate(last - first + 1 for first, last in ranges))
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, RangeSequence) and self._ranges == other._ranges
+
+    def __hash__(self) -> int:
+        return hash(self._ranges)
+
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
 
