@@ -65,6 +65,9 @@ def _rules(placement: Placement, spec: JobSpec, job: int) -> Iterator[Constraint
             yield Constraint(RUNNING_TAGS, Operator.NEAR, (tag(selector), selector), soft)
         for selector in apart:
             yield at_most_constraint(0, selector, counts_self=selector in own_selectors, soft=soft)
+    if spec.service is not None:
+        # During an update, every node can still run an old instance, so that no node meets `prefer_apart`.
+        yield at_most_constraint(1, f"label:service={spec.service.born}", counts_self=True, soft=True)
     if placement.per_node > 1 and spec.service is not None:
         # Each instance is a separate job, so the limit counts the label of the service's version.
         selector = f"label:service={spec.service.born}/{spec.service.version}"
