@@ -9,6 +9,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
+from msgspec.structs import replace
+
 from scheduler.core.clock import WallClock
 from scheduler.core.timers import Timers
 from scheduler.executor.executor import Executor
@@ -16,6 +18,7 @@ from scheduler.home.explain import Explanation, explain
 from scheduler.home.home import Home
 from scheduler.model.cluster_version import CURRENT, ActiveVersion
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.job import State
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.diagnosis import NO_RESERVED_NODES, DiagnosisCache
 from scheduler.placement.score import POLICIES
@@ -85,9 +88,12 @@ class Components:
             position, waiting = leader.position(job_id), leader.waitlist.waiting
         reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now)) if job.waiting else NO_RESERVED_NODES
         try:
-            return explain(
+            explanation = explain(
                 job, self.diagnoses, position, waiting, now, self.home.describe_unavailable, policy.settings, reserved
             )
         except Exception as bug:  # noqa: BLE001 (views and controllers must continue without the explanation)
             self.on_unexplained(job_id, bug)
             return Explanation(job_id, job.state, UNEXPLAINED, job.waiting, nodes=0, fitting=0)
+        if self.home.batch_grace.presumed_running(job):
+            return replace(explanation, state=State.RUNNING)
+        return explanation

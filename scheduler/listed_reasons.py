@@ -33,7 +33,8 @@ class ListedReasons:
         if reason := self._unschedulable_reason(job):
             summary = replace(summary, unschedulable=reason)
         if names := self._blocking_reservations(job):
-            summary = replace(summary, waits_for="reservation", why=f"its nodes are {RESERVED_AS} {', '.join(names)}")
+            why = f"its nodes are {RESERVED_AS} {', '.join(names)}"
+            summary = replace(summary, waits_for="reservation", why=why, why_code="")
         return summary
 
     def _unschedulable_reason(self, job: Job) -> str:

@@ -57,6 +57,7 @@ from scheduler.views import (
     job_view,
     queue_view,
     startable_wait_s,
+    with_running,
 )
 
 
@@ -103,7 +104,8 @@ class Queries:
         """
         job = self.parts.home.job(job_id)
         reason = "" if job.finished or count == 0 else self.explain(job_id).summary
-        return job_view(job, self.parts.node, reason, chosen_tasks(job, tasks, states), first, count)
+        view = job_view(job, self.parts.node, reason, chosen_tasks(job, tasks, states), first, count)
+        return with_running(view, self.parts.home.batch_grace.presumed_running(job))
 
     def element(self, id_: int) -> tuple[int, int] | None:
         """Return the (job ID, task index) for the ID of an array element, or None for any other ID."""
@@ -129,6 +131,7 @@ class Queries:
         reasons = ListedReasons(policy, self.parts.diagnoses)
         for job in jobs:
             summary, spec = job_summary(job, self.parts.node, job_filter.tasks), job.spec
+            summary = with_running(summary, self.parts.home.batch_grace.presumed_running(job))
             if not policy.settings.empty:
                 qos_priority = policy.priority(spec) - spec.priority
                 weights = billing_weights(policy.settings, spec.queueing.partition)

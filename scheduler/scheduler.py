@@ -176,7 +176,7 @@ class Scheduler(Queries):
             events.MemoryMeasured: node.on_memory_measured,
             events.DiskMeasured: node.disk_guard.on_measured,
             events.SetAccepting: node.drain_state.on_accepting,
-            events.Drain: node.drain_state.on_drain,
+            events.Drain: self._on_drain,
             events.SuspendTask: node.freezer.on_suspend_task,
             events.StopOrphans: node.on_stop_orphans,
             events.ObjectsStored: self._on_objects_stored,
@@ -303,6 +303,10 @@ class Scheduler(Queries):
         self.parts.leader.on_forgotten(node)
         self.stored_usage.on_members()
 
+    def _on_drain(self, fx: Effects, event: events.Drain) -> None:
+        self.parts.executor.drain_state.on_drain(fx, event)
+        self.parts.home.batch_grace.end_if_set_down(fx, self.node, event.reason)
+
     def _begin_timeline(self, fx: Effects, event: events.BeginTimeline) -> None:
         self.parts.home.on_begin_timeline(fx, event)
         boot_epoch = self.parts.executor.reporter.boot_epoch
@@ -394,6 +398,7 @@ class Scheduler(Queries):
         if not fx.report_only:
             self.parts.home.on_home_changed(fx, report.node)
             self._review_controllers(fx, report.node)
+        self.parts.home.batch_grace.end_if_set_down(fx, report.node, report.closed_for[0])
         self.parts.executor.reporter.clock_check.on_report(fx.now, report)
 
     # --- Messages from other schedulers, and the leader epochs that most of them carry

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from itertools import chain, islice
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -12,6 +12,7 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.home.explain import describe_condition, describe_freezes, last_failure, self_imposed_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
+from scheduler.home.unfit_nodes import describe_failed_start
 from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
 from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
@@ -197,6 +198,9 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     frozen = sum(each.frozen for each in job.conditions.values())
     unhealthy = sum(each.health is HealthState.UNHEALTHY for each in job.conditions.values())
     waiting = _waits_for(job)
+    may_retry = not job.finished and waiting.kind in ("", "pause", "priority", "resources")
+    if may_retry and (cause := describe_failed_start(job)):
+        waiting = PendingReason(waiting.kind, cause, "failed-start")
     return JobSummary(
         *_facts(job, home),
         frozen,
@@ -221,6 +225,22 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         nodes=_nodes(job),
         operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
+
+
+_View = TypeVar("_View", JobSummary, JobView)
+
+
+def with_running(view: _View, indices: Collection[int]) -> _View:
+    """Return a view in which the given pending tasks are shown as running."""
+    if not indices:
+        return view
+    counts = dict(view.counts)
+    counts[State.PENDING] -= len(indices)
+    counts[State.RUNNING] += len(indices)
+    tasks = (
+        msgspec.structs.replace(task, state=State.RUNNING) if task.index in indices else task for task in view.tasks
+    )
+    return msgspec.structs.replace(view, state=State.RUNNING, counts=counts, tasks=tuple(tasks))
 
 
 def _nodes(job: Job) -> tuple[str, ...]:

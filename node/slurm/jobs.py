@@ -274,6 +274,9 @@ class JobRow:
         if self.held:
             holds = _parse_indices(self.job.get("operator_holds", ""))
             return "JobHeldAdmin" if holds and intersect_ranges(holds, self.elements) else _REASONS["hold"]
+        if code == "failed-start":
+            # The cause can quote a user's file name, which must not add lines or fields to a listing.
+            return "".join(char if char.isprintable() and char != "|" else " " for char in detail)
         if code == "never-met":
             return "DependencyNeverSatisfied"
         if kind == "limit":

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fofoca.documents import EventDocument
-from node.slurm.nodes import SET_DOWN
-from scheduler.model.reasons import REASON_SEPARATOR
+from scheduler.model.reasons import REASON_SEPARATOR, SET_DOWN
 
 DETECTION_S = 60.0
 """The two sides of a network partition report each other's failure within this time."""

@@ -12,11 +12,10 @@ from node.slurm.columns import Column, normalize_name
 from node.slurm.job_columns import format_timestamp, memory
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.syntax import format_extras, format_time
+from scheduler.model.reasons import SET_DOWN
 
 AmountsField = Literal["allocatable", "committed", "used"]
 
-SET_DOWN = "set down: "
-"""The start of the reason of a drain that `scontrol update State=DOWN` requested."""
 COMPACT = {
     "idle": "idle", "mixed": "mix", "allocated": "alloc", "draining": "drng", "drained": "drain", "down": "down",
     "unknown": "unk", "reserved": "resv",

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
-from scheduler.model.job import JobKind
+from scheduler.model.job import JobKind, State
+from scheduler.model.reasons import SET_DOWN
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component
@@ -25,6 +26,20 @@ class BatchGrace(Component):
 
     def cancel(self, node: str) -> None:
         self._timers.cancel(("batch_grace", node))
+
+    def end_if_set_down(self, fx: Effects, node: str, reason: str) -> None:
+        """End a host's period now if an operator has set it down. Its failover agent reports that drain."""
+        if reason.startswith(SET_DOWN) and self.due_s(node) is not None:
+            self._timers.set(("batch_grace", node), fx.now)
+            fx.report_only = False
+
+    def presumed_running(self, job: Job) -> set[int]:
+        """Return the tasks whose start an unreachable host cannot confirm after this home's restart or failover.
+
+        The ledger does not record starts, so their records are pending, although the tasks are probably running.
+        """
+        unconfirmed = (index for index in job.resumed if job.tasks[index].state is State.PENDING)
+        return {index for index in unconfirmed if self.protects(job, job.tasks[index].node)}
 
     def due_s(self, node: str) -> float | None:
         """Return the end of a host's period, or None if it has none or has returned."""

@@ -27,6 +27,10 @@ REPORT_BELOW = 0.001
 """The thresholds for `expected_by_chance`. Avoiding a healthy node costs less than alerting an operator."""
 RUNNING_SAMPLE = 64
 """The number of running tasks that count as evidence, because failures arrive long before the first success."""
+FAULT_RETRIES = 2
+"""The number of retries after which a node with a fault of its own counts as tried."""
+INCONCLUSIVE_STARTS_MAX = 12
+"""The number of starts after which a task that fails on only one healthy node stops waiting for faulty nodes."""
 REVIEW_S = 5.0
 REPORT_S = 60.0
 PROBE_S = 600.0
@@ -45,6 +49,8 @@ class BrokenNodes(HomeComponent):
 
     def record(self, fx: Effects, job: Job, name: str, result: Result) -> None:
         """Count the result of an attempt on the node `name`."""
+        if name in job.unfit:
+            job.unfit[name].failed_start = None
         if result.success:
             if job.streaks is not None and job.streaks.succeeded(name):
                 job.unfit.pop(name, None)
@@ -72,7 +78,11 @@ class BrokenNodes(HomeComponent):
         otherwise_healthy = [name for name in tried if name not in broken or broken[name].length == 1]
         if len(otherwise_healthy) >= ATTEMPT_HISTORY_MAX or len(broken) > EXCLUDED_MAX:
             return False
-        return self._is_feasible_without(fx, job, tried.union(broken))
+        hopeless = tried.union(broken)
+        # Failures on several nodes point to the task, so waiting for the repair of another node would not help.
+        if len(hopeless) > 1 or job.tasks[index].attempt >= INCONCLUSIVE_STARTS_MAX:
+            hopeless.update(name for name, node in job.unfit.items() if node.has_fault and node.times >= FAULT_RETRIES)
+        return self._is_feasible_without(fx, job, hopeless)
 
     def allowed_on(self, fx: Effects, job: Job, node: str, count: int) -> int:
         """Return how many of `count` tasks a node may receive. The leader's constraints for the job can be outdated."""

@@ -110,6 +110,11 @@ def format_dependency(dependency: Dependency) -> str:
     return f"{dependency.kind.value}:{target}" + (f"+{dependency.delay_s:g}s" if dependency.delay_s else "")
 
 
+def rerun_hint(job_id: int) -> str:
+    """Return the advice to append to the reason of a job that depends on a failed one."""
+    return f" (to continue, run `fofoca job rerun {job_id} --failed`)"
+
+
 def explain_dependency(dependency: Dependency, progress: JobProgress | None, absence: str = "") -> str:
     """Explain why a dependency is not satisfied. `absence` is the reason why the other job's home is unavailable."""
     if progress is None:

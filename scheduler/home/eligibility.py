@@ -23,6 +23,7 @@ from scheduler.home.dependencies import (
     evaluate,
     explain_dependency,
     format_dependency,
+    rerun_hint,
 )
 from scheduler.home.job_table import JobTable
 from scheduler.home.job_watch import JobWatches
@@ -280,6 +281,11 @@ class Eligibility(Component):
             text = f"{NEVER_SATISFIED} {' and '.join(texts)}"
             if queueing.unmet is Unmet.CANCEL:
                 self._to_cancel[job.id] = text
+            for dependency, state in states.items():
+                progress = self.job_watches.progress(dependency.target, job.record.owner)
+                if state is outcome and progress is not None and progress.known and not progress.succeeded:
+                    text += rerun_hint(dependency.job)
+                    break
             yield PendingReason("dependency", text, "never-met")
         else:
             yield PendingReason("dependency", f"waiting for {(' or ' if queueing.after_any else ' and ').join(texts)}")

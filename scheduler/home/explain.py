@@ -13,6 +13,7 @@ from math import inf
 import msgspec
 
 from scheduler.core.clock import format_time
+from scheduler.home.dependencies import rerun_hint
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -219,7 +220,7 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
         return (PendingReason("turn", f"the tasks are assigned to {nodes}, where they run one after another"),)
     if job.waits_per_task and _counterparts_have_finished(job):
         text = f"a dependency can never be satisfied: the same tasks of job {_corresponding(job)} did not succeed"
-        return (PendingReason("dependency", text, WarningCode.NEVER_MET),)
+        return (PendingReason("dependency", text + rerun_hint(_corresponding(job)), WarningCode.NEVER_MET),)
     if job.waits_per_task:
         return (
             PendingReason(
@@ -394,7 +395,10 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     if internal := self_imposed_reasons(job):
         causes += [each.text for each in internal]
     elif diagnosis.fitting >= (job.spec.gang.nodes if job.spec.gang is not None else 1):
-        causes.append(f"capacity is free on {_format_node_count(diagnosis.fitting)} now")
+        free = f"capacity is free on {_format_node_count(diagnosis.fitting)} now"
+        if job.queue_status.position > 0 and not job.queue_status.quota:
+            free += ", but it is reserved for jobs ahead in the queue"
+        causes.append(free)
     return causes
 
 

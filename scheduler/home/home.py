@@ -111,7 +111,7 @@ class Home(Component):
             on_final=lambda job, index: self.handovers.task_changed(job, index),
             may_keep_running=lambda node, id_: self.handovers.may_keep_running(node, id_),
         )
-        self._batch_grace = actions.batch_grace
+        self.batch_grace = actions.batch_grace
         self.queue_client = QueueClient(shared, jobs, self.quotas)
         self.gangs = Gangs(actions)
         self._unfit_nodes = UnfitNodes(shared.config, shared.timers)
@@ -444,13 +444,13 @@ class Home(Component):
     def on_node_unreachable(self, fx: Effects, node: str, grace_s: float) -> None:
         """Start the grace period of a node that failed or left. Its tasks are rescheduled when the period expires."""
         self._timers.set(("node_grace", node), fx.now + grace_s)
-        self._batch_grace.start(fx, node, grace_s)
+        self.batch_grace.start(fx, node, grace_s)
 
     def on_forgotten(self, fx: Effects, node: str) -> None:
         """Handle a node that gossip has dropped. Attempts that are still assigned to it are lost immediately."""
         self.known_homes.on_forgotten(fx, node)
         self._timers.cancel(("node_grace", node))
-        self._batch_grace.cancel(node)
+        self.batch_grace.cancel(node)
         self.on_node_grace_expired(fx, node)
         self.attempts.on_forgotten(node)
 
@@ -468,23 +468,23 @@ class Home(Component):
             self._lose_attempts(fx, node)
 
     def _on_batch_grace_expired(self, fx: Effects, node: str) -> None:
-        if self._batch_grace.is_unreachable(node):
+        if self.batch_grace.is_unreachable(node):
             self._lose_attempts(fx, node)
 
     def _lose_attempts(self, fx: Effects, node: str) -> None:
-        if self._batch_grace.due_s(node) is None:
+        if self.batch_grace.due_s(node) is None:
             self.attempts.on_lost(node)
             self.ranges.on_lost(fx, node)
         for id_ in self.attempts.on_node(node):
             job = self._jobs[id_.job]
-            if not self._batch_grace.protects(job, node):
+            if not self.batch_grace.protects(job, node):
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} failed")
 
     def on_response_timeout(self, fx: Effects, node: str) -> None:
         """Retry overdue admission requests on other nodes, unless the job must not be started twice."""
         for id_ in self.attempts.overdue_requests(fx, node):
             job = self._jobs[id_.job]
-            if self._batch_grace.protects(job, node):
+            if self.batch_grace.protects(job, node):
                 continue
             if job.is_current(id_, node) and job.spec.on_lost is not OnLost.FAIL:
                 self._restarts.node_unfit(fx, job, id_.index, "the node did not respond")
@@ -513,9 +513,9 @@ class Home(Component):
                 f"{wait} (--on-lost single)"
             )
         due_s = self._timers.due_s(("node_grace", node))
-        if self._batch_grace.protects(job, node):
+        if self.batch_grace.protects(job, node):
             status = status or "is unreachable"
-            due_s = self._batch_grace.due_s(node)
+            due_s = self.batch_grace.due_s(node)
         if status is None:
             return ""
         if due_s is None:

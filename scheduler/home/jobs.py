@@ -85,6 +85,13 @@ class UnfitNode:
     until_s: float
     times: int = 0
     excluded: bool = True
+    failed_start: Result | None = None
+    """The result of the attempt that could not start there. It is reset when a later attempt starts."""
+
+    @property
+    def has_fault(self) -> bool:
+        """Whether the node itself reported a fault, which may be temporary, as the cause of the failed start."""
+        return self.failed_start is not None and self.failed_start.unfit
 
 
 class GangBarrier(enum.Enum):

@@ -133,6 +133,8 @@ class NodeResponses(HomeComponent):
         if unix_s:
             job.set_started(id_.index, unix_s)
         if phase_of(job.tasks[id_.index]) is not Phase.RUNNING:
+            if node in job.unfit:
+                job.unfit[node].failed_start = None
             self._attempts.on_response(node, id_)
             self._task_actions.advance(fx, job, id_.index, Transition.START, reason=job.tasks[id_.index].reason)
             self._handovers.task_changed(job, id_.index)

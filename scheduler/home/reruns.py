@@ -68,5 +68,16 @@ def continuation(jobs: JobTable, job: Job) -> Job | None:
     return next((rerun for rerun in complete if not rerun.finished or rerun.state is State.SUCCEEDED), None)
 
 
+def completing_rerun(jobs: JobTable, job: Job) -> Job | None:
+    """Return the rerun with which the last failed task of a job outside a workflow succeeded, if there is one."""
+    if job.spec.workflow or not job.finished or job.state is State.SUCCEEDED:
+        return None
+    runs = successes(jobs, job)
+    if len(runs) < len(job.indices):
+        return None
+    latest = max(runs.values(), key=lambda run: run.id)
+    return None if latest is job else latest
+
+
 def _was_blocked(job: Job) -> bool:
     return job.spec.kind is JobKind.BATCH and job.finished and job.record.is_cancelled_by_dependency

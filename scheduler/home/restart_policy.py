@@ -122,7 +122,8 @@ class RestartPolicy(HomeComponent):
             if result.not_started and self._may_move(fx, job, index):
                 outcome = AttemptOutcome.UNFIT
             elif result.not_started and job.streaks is not None:
-                job.unfit.clear()  # No node is better than another, so the job's other tasks need not wait.
+                # No healthy node is better than another, so the job's other tasks need not wait.
+                job.unfit = {name: node for name, node in job.unfit.items() if node.has_fault}
         if outcome not in (AttemptOutcome.LEFT, AttemptOutcome.UNFIT) and (
             not result.success or job.spec.kind is JobKind.SERVICE
         ):
@@ -150,6 +151,8 @@ class RestartPolicy(HomeComponent):
     def node_unfit(self, fx: Effects, job: Job, index: int, reason: str, result: Result | None = None) -> None:
         """Retry a task elsewhere after a fault of its node. The attempt does not count toward `attempts_max`."""
         self._unfit_nodes.exclude(fx, job, job.tasks[index].node, reason)
+        if result is not None and result.not_started:
+            job.unfit[job.tasks[index].node].failed_start = result
         again = job.spec.gang is None or may_restart(job, (index,))
         for each in list(job.live) if job.spec.gang is not None else (index,):
             job.put(each, msgspec.structs.replace(job.tasks[each], leaving=reason, again=again))

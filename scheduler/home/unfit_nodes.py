@@ -80,6 +80,16 @@ def _avoided(job: Job) -> dict[str, Streak]:
     return {name: streak for name, streak in job.streaks.long.items() if streak.is_avoided}
 
 
+def describe_failed_start(job: Job) -> str:
+    """Describe the latest failed start of a job that is waiting for a retry or is being retried, or return ""."""
+    if job.started_unix_s or job.ranges:
+        return ""  # Some tasks are running, so the others wait for capacity.
+    for name, node in reversed(job.unfit.items()):
+        if node.failed_start is not None and (node.excluded or not job.placeable):
+            return f"launch failed on {name}: {node.why}"
+    return ""
+
+
 def describe_unfit(job: Job, now: float) -> list[str]:
     """Describe which nodes failed to run a job, why, and when they will be retried.
 

@@ -18,6 +18,9 @@ MOVE_FAILED_CODE = "move-failed"
 # The two marks are a stored format, which every release writes and redacts.
 _OTHER_JOB = re.compile(r"\b(for|past) job (\d+)")
 
+SET_DOWN = "set down: "
+"""The start of the reason of a drain that `scontrol update State=DOWN` requested."""
+
 
 def for_job(job_id: int) -> str:
     """Name the job in whose favor a task waits or stops, in a form that `hide_jobs` can hide."""

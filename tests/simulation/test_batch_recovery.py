@@ -1,9 +1,13 @@
 """Batch jobs survive short outages and protected partitions, and continue after a rerun of their dependencies."""
 
+from urllib.parse import quote
+
 import pytest
 import trio
 
+from node.slurm.jobs import lines
 from node.slurm.node_outages import outages
+from scheduler.model.reasons import SET_DOWN
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 
 
@@ -39,6 +43,9 @@ def test_batch_tasks_wait_for_an_unreachable_host(homes):
         await trio.sleep(5)
         cluster.network.partition(["n1", "n2"], ["n3"])
         await trio.sleep(70)
+        assert set(await states(cluster, *jobs)) == {"running"}
+        listed = await call(cluster, "n1", "GET", "jobs?tasks=live")
+        assert {(row.state, row.node_list) for job in listed for row in lines(job)} == {("RUNNING", "n3")}
         cluster.network.heal()
         await trio.sleep(90)
         assert set(await states(cluster, *jobs)) == {"running"}
@@ -82,6 +89,8 @@ async def test_rerun_of_failed_elements_lets_dependent_jobs_continue(cluster):
     await call(cluster, "n1", "DELETE", f"jobs/{array}.1-2")
     await trio.sleep(25)
     assert await states(cluster, waiting, second, third) == ["pending", "cancelled", "cancelled"]
+    for job in (waiting, paired):
+        assert f"rerun {array} --failed" in (await call(cluster, "n1", "GET", f"jobs/{job}/explain"))["summary"]
 
     await call(cluster, "n2", "POST", f"jobs/{array}/rerun", {"tasks": "1"})
     await trio.sleep(20)
@@ -97,3 +106,29 @@ async def test_rerun_of_failed_elements_lets_dependent_jobs_continue(cluster):
     assert [run.index for run in cluster.runs() if run.job in rerun["jobs"].values()] == [2]
     again = await call(cluster, "n1", "POST", f"jobs/{second}/rerun", {"failed": True})
     assert list(again["jobs"].values()) == rerun["dependents"][:1]
+    repaired = await call(cluster, "n1", "POST", f"jobs/{array}/rerun", {"failed": True})
+    assert repaired["jobs"] == rerun["jobs"]
+    assert "nothing was submitted" in repaired["warnings"][0]
+
+
+@simulated
+async def test_setting_a_failed_host_down_ends_the_grace_period(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    await configure(cluster, "policy/default", batch_lost_grace_s=300)
+    jobs = [await submit(cluster, home, "sleep 900", constraints=["node=n3"]) for home in ("n1", "n2", "n3")]
+    await trio.sleep(5)
+    cluster.hosts["n3"].power_cut()
+    await trio.sleep(60)
+    for reason, state in (("repair", "running"), (f"{SET_DOWN}dead", "pending")):
+        await call(cluster, "n1", "POST", f"nodes/n3/drain?reason={quote(reason)}", {}, user=None)
+        await trio.sleep(5)
+        assert await states(cluster, *jobs) == [state] * 3
+
+
+@simulated
+async def test_explanation_names_the_reservation_of_free_capacity(cluster):
+    await cluster.start([HostSpec(cpus=4)])
+    for cpu_milli in (1000, 4000, 1000):
+        job = await submit(cluster, "n1", "sleep 900", cpu_milli=cpu_milli)
+        await trio.sleep(5)
+    assert "reserved for jobs ahead" in (await call(cluster, "n1", "GET", f"jobs/{job}/explain"))["summary"]

@@ -7,7 +7,9 @@ from dataclasses import replace
 import pytest
 import trio
 
+from node.base.host.accounts import AccountMismatch
 from node.containers.runtime.errors import StartError
+from node.slurm.jobs import lines
 from tests.node.containers.runtime.fake_runtime import FakeRuntime
 from tests.simulation.cluster import IMAGE, HostSpec, simulate
 from tests.simulation.edges.runtime import SimulatedRuntime
@@ -121,4 +123,51 @@ def test_gang_starts_no_member_until_all_nodes_are_ready(monkeypatch):
         assert sorted(run.host for run in cluster.runs()) == ["n1", "n3"]
 
     monkeypatch.setattr(SimulatedRuntime, "prepare", fail_slowly_on_n2)
+    simulate(1, scenario)
+
+
+@pytest.fixture
+def without_account(monkeypatch):
+    prepare = SimulatedRuntime.prepare
+    nodes = {"n2"}
+
+    async def check_account(runtime, spec):
+        if runtime.host.machine.name in nodes:
+            await trio.sleep(1)
+            raise AccountMismatch("no account")
+        await prepare(runtime, spec)
+
+    monkeypatch.setattr(SimulatedRuntime, "prepare", check_account)
+    return nodes
+
+
+@pytest.mark.usefixtures("without_account")
+def test_job_that_cannot_start_on_healthy_nodes_does_not_wait_for_a_faulty_one():
+    async def scenario(cluster):
+        await start(cluster, 3)
+        for host in cluster.hosts.values():
+            host.start_error = "mount failed"
+        for options in ({}, {"array": "0-3"}, {"array": "1-30"}, {"gang": {"nodes": 2}}):
+            job = await run_job(cluster, "exit", "0", within_s=120, **options)
+            assert job["state"] == "failed"
+            assert any("mount failed" in task["reason"] for task in job["tasks"])
+
+    simulate(1, scenario)
+
+
+def test_job_that_needs_a_faulty_node_shows_the_cause_until_it_is_repaired(without_account):
+    async def scenario(cluster):
+        await start(cluster, 3)
+        for options in ({"constraints": [ON_N2]}, {"gang": {"nodes": 3}}):
+            body = {"argv": ["exit", "0"], "image": IMAGE, **options}
+            await cluster.request("n1", "POST", "/v1/jobs", user="ana", json=body)
+        await trio.sleep(3)
+        for _ in range(20):
+            await trio.sleep(0.5)
+            jobs = (await cluster.request("n1", "GET", "/v1/jobs?tasks=live")).json()
+            assert [row.reason for job in jobs for row in lines(job)] == ["launch failed on n2: no account"] * 2
+        without_account.clear()
+        await trio.sleep(30)
+        assert {job["state"] for job in (await cluster.request("n1", "GET", "/v1/jobs")).json()} == {"succeeded"}
+
     simulate(1, scenario)

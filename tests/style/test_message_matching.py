@@ -36,8 +36,9 @@ ALLOWED = {
     # A failed start and a replay's counts of refused jobs have only a text.
     "node/containers/runtime/start_failure.py": {"KILLED"},
     "node/cli/sim/size.py": {"EXCEEDS_CAPACITY"},
-    # scontrol itself writes this tag into the reason of a drain. Agents only store it.
+    # scontrol itself writes this tag into the reason of a drain.
     "node/slurm/node_outages.py": {"SET_DOWN"},
+    "scheduler/home/batch_grace.py": {"SET_DOWN"},
     # Slurm's reason codes.
     "node/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
     "node/slurm/limit_reasons.py": {"_IRREGULAR"},

@@ -20,7 +20,7 @@ from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.schema.job_schema import JOBS_PER_REQUEST_MAX, JobBody, job_spec
 from node.base.errors import Conflict, InvalidValue
 from node.base.notation.task_ranges import parse_ranges
-from scheduler.home.reruns import continuation
+from scheduler.home.reruns import completing_rerun, continuation
 from scheduler.home.workflows import Step, plan_rerun
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobKind, JobSpec
@@ -126,7 +126,13 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     home = machine.parts.home
     if not ids and body.failed and not tasks:
         earlier = continuation(home.jobs, home.job(context.job.id))
-        ids = [] if earlier is None else [earlier.id]
+        earlier = earlier or completing_rerun(home.jobs, home.job(context.job.id))
+        if earlier is not None:
+            ids = [earlier.id]
+            warnings = [
+                f"nothing was submitted, because job {context.job.id} was already rerun as job {earlier.id} "
+                "(omit --failed to run it again)"
+            ]
     if not ids:
         workflow = secrets.token_hex(8)
 

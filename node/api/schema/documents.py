@@ -356,7 +356,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job with its task counts by state. `frozen` and `unhealthy` tasks also count as running.
 
     `waits_for` is a one-word code for what prevents tasks from starting, and `why` is a short explanation.
-    `why_code` is present for three reasons: `operator-hold`, `never-met` (a dependency) and `licence`. `listed`
+    `why_code` is `operator-hold`, `never-met` (a dependency), `licence`, `failed-start` or absent. `listed`
     holds the requested tasks. `untouched` holds the first and last index of the tasks that have had no attempt.
     `unschedulable` is present if the waiting tasks could not start even on idle nodes, and gives the main reason.
     `task_time_limits_s` has the limits that were set for individual pending tasks, by index.

@@ -14,16 +14,16 @@ from node.base.notation.task_ranges import format_ranges, parse_job
 from node.base.terminal.streams import print_file
 from node.slurm import job_changes
 from node.slurm.commands import scontrol_reservations
-from node.slurm.commands.agent_client import AgentClient
+from node.slurm.commands.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
 from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import lines
-from node.slurm.nodes import SET_DOWN
 from node.slurm.option_parser import OptionError, table_of
 from node.slurm.syntax import parse_time
 from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, ranges_contain
+from scheduler.model.reasons import SET_DOWN
 
 OPTIONS = table_of(
     values="clusters/M uid/u",
@@ -255,6 +255,16 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     return 1
 
 
+def _set_down(name: str, reason: str) -> None:
+    try:
+        AgentClient().control_node(name, "drain", reason=SET_DOWN + (reason or "none"), deadline_s=0)
+    except ClusterUnreachable as error:
+        raise OptionError(
+            f"error: Cannot set {name} down: {str(error).rstrip('.')}. The jobs of an unreachable host are requeued "
+            f"after SlurmdTimeout. If it has failed permanently, run `fofoca node rm {name}` to end that wait."
+        ) from None
+
+
 def _update_node(names: str, given: dict[str, str]) -> int:
     given = _expand_names(given, NODE_FIELDS)
     state, reason = given.get("State", "").lower(), given.get("Reason", "")
@@ -270,7 +280,7 @@ def _update_node(names: str, given: dict[str, str]) -> int:
         raise OptionError(f"error: Invalid input: State={given.get('State', '')}; use DRAIN, DOWN or RESUME")
     for name in expand_hosts(names):
         if state == "down":
-            AgentClient().control_node(name, "drain", reason=SET_DOWN + (reason or "none"), deadline_s=0)
+            _set_down(name, reason)
         else:
             AgentClient().control_node(name, actions[state], reason=reason or None)
     return 0

@@ -6,7 +6,8 @@ import pytest
 
 from node.base.errors import ApiProblem
 from node.slurm.commands import sacct, scancel, scontrol, seff, squeue
-from node.slurm.commands.agent_client import AgentClient
+from node.slurm.commands.agent_client import AgentClient, ClusterUnreachable
+from node.slurm.option_parser import OptionError
 
 JOB_SPEC = {
     "cpu_milli": 4000,
@@ -149,3 +150,12 @@ def test_sacct_truncates_a_job_to_the_interval(capsys: pytest.CaptureFixture[str
         "2020-01-01T00:00:00|2020-01-02T00:00:00|86400|345600",
         "2020-01-02T00:00:00|2020-01-02T00:00:10|10|40",
     ]
+
+
+def test_setting_an_unreachable_node_down_reports_what_remains(monkeypatch):
+    def refuse(*_):
+        raise ClusterUnreachable("Node n3 is unreachable.")
+
+    monkeypatch.setattr(AgentClient, "request", refuse)
+    with pytest.raises(OptionError, match=r"after SlurmdTimeout.*fofoca node rm n3"):
+        scontrol.main(["update", "NodeName=n3", "State=DOWN"])

@@ -42,6 +42,8 @@ class Exchange:
         creates_jobs = re.fullmatch(r"POST /v1/(jobs|workflows|.*/rerun)", self.request.route)
         if not creates_jobs or self.status != 201:
             return []
+        if any(warning.startswith("nothing was submitted") for warning in self.document.get("warnings", ())):
+            return []
         if "jobs" in self.document:
             return [*self.document["jobs"].values(), *self.document.get("dependents", ())]
         return self.document.get("ids") or [self.document["id"]]
