@@ -22,7 +22,7 @@ def read_definition(path: str) -> dict[str, Any]:
 
     try:
         text = read_text(path)
-        definition: dict[str, Any] = json.loads(text, object_pairs_hook=_without_duplicates)
+        body: dict[str, Any] = json.loads(text, object_pairs_hook=_without_duplicates)
         msgspec.json.decode(text, type=JobParts)  # The command reads these fields. The agent validates the others.
     except OSError as error:
         raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
@@ -30,9 +30,9 @@ def read_definition(path: str) -> dict[str, Any]:
         raise CommandError(f"{path}: {error}") from None
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise CommandError(f"{path}: {error}. Use the JSON format of `fofoca service export`.") from None
-    if not isinstance(definition.get("name", ""), str):
+    if not isinstance(body.get("name", ""), str):
         raise CommandError(f"{path}: name must be a string.")
-    return definition
+    return body
 
 
 def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
