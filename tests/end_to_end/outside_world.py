@@ -42,7 +42,11 @@ DNS_ADDRESS = "203.0.113.2"
 HUB_ADDRESS = "203.0.113.3"
 INDEX_ADDRESS = "203.0.113.4"
 STUB_ADDRESS = "127.0.0.53"
-NAMES = {"registry-1.docker.io": HUB_ADDRESS, "index.example": INDEX_ADDRESS}
+# Importing pip here would replace this process's logger class.
+_PRINT_INDEX = "from pip._internal.models.index import PyPI; print(PyPI.netloc)"
+INDEX_NAME = subprocess.check_output([sys.executable, "-c", _PRINT_INDEX], text=True).strip()
+"""The installers' default index, so that the tests need no setting that a new user lacks."""
+NAMES = {"registry-1.docker.io": HUB_ADDRESS, INDEX_NAME: INDEX_ADDRESS}
 PAGE = "<title>Welcome to nginx!</title>\n"
 INHERITED_VARIABLES = ("PATH", "TERM", "LANG", "HOME")
 """All others are dropped, because they can select proxies, package indexes and certificate authorities."""

@@ -16,7 +16,15 @@ import pytest
 
 from node.images.busybox import build_busybox_rootfs
 from tests.end_to_end.command_line import FOFOCA, eventually
-from tests.end_to_end.outside_world import INDEX_ADDRESS, MACHINE_ADDRESS, PAGE, PROGRAMS, inside, outside_world
+from tests.end_to_end.outside_world import (
+    INDEX_ADDRESS,
+    INDEX_NAME,
+    MACHINE_ADDRESS,
+    PAGE,
+    PROGRAMS,
+    inside,
+    outside_world,
+)
 from tests.end_to_end.transcript import ROOT, run_transcript
 
 pytestmark = [
@@ -92,7 +100,7 @@ class TestOnlineLab:
 
     def test_containers_reach_the_outside_but_not_the_machines_loopback(self, world):
         world.serve_files(world.machine, "0.0.0.0", 8000)
-        targets = f"index.example {MACHINE_ADDRESS}:8000 10.78.1.2:8000 10.78.1.3:8000 10.78.0.254:8000"
+        targets = f"{INDEX_NAME} {MACHINE_ADDRESS}:8000 10.78.1.2:8000 10.78.1.3:8000 10.78.0.254:8000"
         script = f"for at in {targets}; do timeout 10 wget -qO /dev/null http://$at/ && echo $at; done; true"
         assert world.output(FOFOCA, "run", "--", "sh", "-c", script).split() == targets.split()[:2]
 
@@ -118,7 +126,7 @@ class TestOnlineLab:
             finally:
                 done.set()
             requests.result()
-        assert "demo-package" in world.output(FOFOCA, "lab", "exec", "n1", "--", *CURL, "https://index.example/simple/")
+        assert "demo-package" in world.output(FOFOCA, "lab", "exec", "n1", "--", *CURL, f"https://{INDEX_NAME}/simple/")
 
 
 class TestSealedLab:
@@ -137,8 +145,8 @@ class TestSealedLab:
         "command",
         [
             (FOFOCA, "service", "deploy", "web", "--image", "nginx"),
-            (FOFOCA, "run", "--", "wget", "http://index.example/"),
-            (FOFOCA, "run", "--", "nslookup", "index.example"),
+            (FOFOCA, "run", "--", "wget", "http://outside.example/"),
+            (FOFOCA, "run", "--", "nslookup", "outside.example"),
             (FOFOCA, "run", "--", "wget", f"http://{INDEX_ADDRESS}/"),
             (sys.executable, "-c", WARM_EXECUTOR),
         ],
