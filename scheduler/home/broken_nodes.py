@@ -30,7 +30,7 @@ RUNNING_SAMPLE = 64
 FAULT_RETRIES = 2
 """The number of retries after which a node with a fault of its own counts as tried."""
 INCONCLUSIVE_STARTS_MAX = 12
-"""The number of starts after which a task that fails on only one healthy node stops waiting for faulty nodes."""
+"""The number of starts after which a failing task may stop waiting for faulty or busy nodes."""
 REVIEW_S = 5.0
 REPORT_S = 60.0
 PROBE_S = 600.0
@@ -78,11 +78,28 @@ class BrokenNodes(HomeComponent):
         otherwise_healthy = [name for name in tried if name not in broken or broken[name].length == 1]
         if len(otherwise_healthy) >= ATTEMPT_HISTORY_MAX or len(broken) > EXCLUDED_MAX:
             return False
+        if self._fails_on_most_nodes(fx, job, broken):
+            return False
         hopeless = tried.union(broken)
         # Failures on several nodes point to the task, so waiting for the repair of another node would not help.
         if len(hopeless) > 1 or job.tasks[index].attempt >= INCONCLUSIVE_STARTS_MAX:
             hopeless.update(name for name, node in job.unfit.items() if node.has_fault and node.times >= FAULT_RETRIES)
         return self._is_feasible_without(fx, job, hopeless)
+
+    def _fails_on_most_nodes(self, fx: Effects, job: Job, broken: dict[str, Streak]) -> bool:
+        """Return whether a job has started nowhere, and has failed too widely to wait for the remaining, busy nodes.
+
+        A few nodes prove nothing, because in a full cluster only the broken ones have capacity.
+        """
+        assert job.streaks is not None
+        if sum(streak.length for streak in broken.values()) < INCONCLUSIVE_STARTS_MAX:
+            return False
+        if job.succeeded_count or _running_on_healthy_nodes(job, job.streaks):
+            return False
+        constraints = self._job_policy.constraints(job.spec, fx.now)
+        untried = (node.name for node in self._view.nodes() if node.name not in broken)
+        eligible = (name for name in untried if self._view.is_feasible_on(name, job.spec.request, constraints))
+        return len(list(islice(eligible, len(broken)))) < len(broken)
 
     def allowed_on(self, fx: Effects, job: Job, node: str, count: int) -> int:
         """Return how many of `count` tasks a node may receive. The leader's constraints for the job can be outdated."""

@@ -171,3 +171,19 @@ def test_job_that_needs_a_faulty_node_shows_the_cause_until_it_is_repaired(witho
         assert {job["state"] for job in (await cluster.request("n1", "GET", "/v1/jobs")).json()} == {"succeeded"}
 
     simulate(1, scenario)
+
+
+@pytest.mark.parametrize(("nodes", "state"), [(3, "failed"), (4, "succeeded")])
+def test_job_waits_for_busy_nodes_unless_it_cannot_start_on_most_nodes(nodes, state):
+    async def scenario(cluster):
+        await start(cluster, nodes)
+        for name, host in cluster.hosts.items():
+            if name in ("n1", "n2"):
+                host.start_error = "mount failed"
+                continue
+            body = {"argv": ["sleep", "120"], "image": IMAGE, "cpu_milli": 3500, "constraints": [f"node={name}"]}
+            await cluster.request("n1", "POST", "/v1/jobs", user="ben", json=body)
+        await trio.sleep(3)
+        assert (await run_job(cluster, "exit", "0"))["state"] == state
+
+    simulate(1, scenario)
