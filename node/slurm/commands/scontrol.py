@@ -261,7 +261,8 @@ def _set_down(name: str, reason: str) -> None:
     except ClusterUnreachable as error:
         raise OptionError(
             f"error: Cannot set {name} down: {str(error).rstrip('.')}. The jobs of an unreachable host are requeued "
-            f"after SlurmdTimeout. If it has failed permanently, run `fofoca node rm {name}` to end that wait."
+            f"after SlurmdTimeout. If it has failed permanently, run `fofoca node rm {name}` to end that wait. "
+            "In a highly available cluster, repeat this command in a minute instead."
         ) from None
 
 
