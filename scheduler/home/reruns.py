@@ -69,10 +69,14 @@ def continuation(jobs: JobTable, job: Job) -> Job | None:
 
 
 def completing_rerun(jobs: JobTable, job: Job) -> Job | None:
-    """Return the rerun with which the last failed task of a job outside a workflow succeeded, if there is one."""
+    """Return the rerun with which the last failed task of a job outside a workflow has succeeded or still can."""
     if job.spec.workflow or not job.finished or job.state is State.SUCCEEDED:
         return None
     runs = successes(jobs, job)
+    for rerun in jobs.reruns_of(job):
+        if not rerun.finished and not rerun.record.cancelled:
+            unfinished = (index for index in rerun.indices if not rerun.task(index).state.final)
+            runs |= {index: rerun for index in unfinished if index in job.indices and not rerun.is_cancelled(index)}
     if len(runs) < len(job.indices):
         return None
     latest = max(runs.values(), key=lambda run: run.id)

@@ -132,3 +132,14 @@ async def test_explanation_names_the_reservation_of_free_capacity(cluster):
         job = await submit(cluster, "n1", "sleep 900", cpu_milli=cpu_milli)
         await trio.sleep(5)
     assert "reserved for jobs ahead" in (await call(cluster, "n1", "GET", f"jobs/{job}/explain"))["summary"]
+
+
+@simulated
+async def test_repeated_rerun_returns_the_unfinished_one(cluster):
+    await cluster.start([HostSpec()])
+    job = await submit(cluster, "n1", "sleep 5 1", array="0-1")
+    reruns = []
+    for pause_s in (20, 1, 20):
+        await trio.sleep(pause_s)
+        reruns.append((await call(cluster, "n1", "POST", f"jobs/{job}/rerun", {"failed": True}))["jobs"])
+    assert reruns[0] == reruns[1] != reruns[2]
