@@ -234,8 +234,9 @@ class Maintenance:
             await copies.repair(first, others[0])
             if not await restic.exists():
                 await copies.copy_config(others[0], first)
-            await self._check(restic, accepts_loss=True)
+            # A restore can interrupt the second check, and the next verification would find no damage.
             self._report_damage(f"damage on {first.node} was repaired")
+            await self._check(restic, accepts_loss=True)
         await self.distribute(is_pruned=True)
         nodes = self._layout.current.nodes
         if first.node not in nodes:

@@ -159,7 +159,6 @@ class VolumeBackups:
             raise Conflict(f"There is no backup to verify. Run `fofoca volume backup create {entry.name}`.")
 
         async def work(_transfer: Transfer) -> None:
-            self._interrupt_verification(entry.key)
             async with self._lock(entry.key), self._slots:
                 await self._verify(entry.key)
 
