@@ -121,7 +121,7 @@ def kinds(kind: types.Type) -> Iterator[str]:
         yield from map(repr, kind.values)
     else:
         name = type(kind).__name__.removesuffix("Type")
-        yield {"VarTuple": "List", "Tuple": "List", "FrozenSet": "List"}.get(name, name)
+        yield {"VarTuple": "List", "Tuple": "List", "FrozenSet": "List", "TypedDict": "Dict"}.get(name, name)
 
 
 def settings() -> Rows:
