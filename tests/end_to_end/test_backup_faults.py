@@ -40,7 +40,7 @@ CHECK = "pg_amcheck --install-missing --heapallindexed -d postgres; psql -Atc 's
 @pytest.fixture
 def lab(fofoca):
     yield fofoca
-    fofoca("lab", "down")
+    fofoca("lab", "down", timeout_s=300)  # Each copy of a Debian image has many files.
 
 
 def data_dir(lab, node):

@@ -70,7 +70,7 @@ ORDER = "https://shop.example/cgi-bin/order"
 def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
     fofoca.ok("lab", "up", "--nodes", 3)
     yield fofoca
-    fofoca("lab", "down")
+    fofoca("lab", "down", timeout_s=300)  # Each copy of a Debian image has many files.
 
 
 def node_of(lab: CommandLine, volume: str) -> str:
@@ -164,7 +164,7 @@ def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     lab.ok("cluster", "backup", tmp_path / "backup", "--passphrase-file", passphrase, timeout_s=120)
     data = Path(f"/var/lib/fofoca-lab-{lab.lab}")
     shutil.copytree(data / "n2/backups", tmp_path / "repositories")
-    lab.ok("lab", "down")
+    lab.ok("lab", "down", timeout_s=300)
 
     lab.ok("lab", "up", "--nodes", 1)
     lab.ok("lab", "kill", "n1", "--host")

@@ -88,7 +88,7 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
     tokens = {name: fofoca.ok("token", "create", name).out.strip() for name in ("ana", "bob", "eve")}
     fofoca.ok("token", "revoke", id_of(tokens["eve"]))
     fofoca.ok("user", "suspend", "bob")
-    assert "image busybox:latest" in fofoca.ok("cluster").out or not shutil.which("busybox")
+    eventually("the unused image has two copies", lambda: "image busybox:latest" not in fofoca.ok("cluster").out)
     fofoca.ok("cluster", "backup", file, "--passphrase-file", passphrase, timeout_s=120)
     later = submit(fofoca, "n2", "--", "true")
     fofoca.ok("lab", "down", timeout_s=120)

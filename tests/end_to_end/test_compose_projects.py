@@ -37,7 +37,7 @@ secrets: {open: {file: ./word}, private: {file: ./word}}
 def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
     fofoca.ok("lab", "up", "--nodes", 2)
     yield fofoca
-    fofoca("lab", "down")
+    fofoca("lab", "down", timeout_s=300)  # Each copy of a Debian image has many files.
 
 
 def test_project_goes_through_its_life_cycle(lab: CommandLine, tmp_path: Path) -> None:

@@ -100,11 +100,11 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
     eventually("both run", lambda: all(n2.task(job)["state"] == "running" for job in (elsewhere, meanwhile)))
     n1.signal(signal.SIGSTOP)
     try:
-        eventually("n1 is elsewhere", lambda: address_of_n1(n2) not in ("", n1.url.removeprefix("http://")))
+        eventually("n2 has taken over", lambda: n2.node("n1")["stand_in"] == "n2")
         eventually("n2 answers for n1's jobs", lambda: post(n2, f"/v1/jobs/{held}/release"))
         assert n2.wait(held)["node"] == "n2"
         assert n2.task(elsewhere)["state"] == "running"
-        eventually("the stand-in is known", lambda: n2.node("n1")["stand_in"] == "n2")
+        assert address_of_n1(n2) == n1.url.removeprefix("http://")
         assert n2.node("n1")["state"] == "failed"
         assert b'fofoca_members{state="failed"} 1.0' in n2.read("/metrics")
         assert events_of_n1(n2)[-1] == ("node.lost", "still failed: n2 has taken over its jobs")
@@ -119,7 +119,7 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
         "n1 hears of it",
         lambda: "restarting the agent to reclaim its jobs" in n1.config.with_suffix(".log").read_text(),
     )
-    eventually("n1 is back", lambda: n1.is_responding() and address_of_n1(n2) == n1.url.removeprefix("http://"))
+    eventually("n1 is back", lambda: n1.is_responding() and n2.node("n1")["state"] == "alive")
     assert n1.task(held)["state"] == "succeeded"
     assert n1.task(elsewhere)["state"] == "cancelled"
     agents.round_up()

@@ -129,6 +129,7 @@ def test_waiting_for_unreachable_image_costs_no_attempt(fofoca: CommandLine, tmp
     (tmp_path / "far.tar").write_bytes(docker_archive([tar(*base()), tar(entry("opt/far", b"far"))]))
     at_n1, at_n2 = (("--node-api", node["api"]) for node in fofoca.ok("lab", "status", "--json").json["nodes"])
     fofoca.ok("image", "import", *at_n1, "far", tmp_path / "far.tar")
+    eventually("its only copy is reported", lambda: "image far:latest" in fofoca.ok("cluster").out)
     fofoca.ok("lab", "cut", "n2")
     eventually("n2 is alone", lambda: fofoca.nodes(at_n2[1])["n1"]["state"] == "failed")
     job_id = fofoca.submit(*at_n2, *SMALL, "--attempts", 1, "--image", "far", "--", "cat", "/opt/far")
