@@ -17,7 +17,7 @@ from tests import suites
 CORES = os.cpu_count() or 1
 SIMULATION_WORKERS = max(1, CORES // 2)
 WORKERS = 2 * CORES + SIMULATION_WORKERS
-SIMULATIONS = ("tests/sim/", "tests/simulation/", "tests/scheduler/", "tests/cluster/")
+SIMULATIONS = ("tests/sim/", "tests/scheduler/", "tests/cluster/")
 SIMULATION_UNIT = "simulations-"
 
 
