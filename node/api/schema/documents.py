@@ -419,7 +419,8 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     field: str | msgspec.UnsetType = msgspec.UNSET
     value: Any = msgspec.UNSET
     expected: str | msgspec.UnsetType = msgspec.UNSET
-    limit: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
+    # A pair. Schemathesis rejects a tuple of fixed length in a response that several routes share.
+    limit: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     node: str | msgspec.UnsetType = msgspec.UNSET
     service: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
