@@ -130,7 +130,7 @@ async def test_images_are_streamed_in_both_directions(tmp_path):
     async with served(tmp_path) as node:
         agents = make_client(f"http://127.0.0.1:{node.port}")
         chunks = (b"x" * 65_536 for _ in range(64))
-        image = (await call(agents.put_stream, "/v1/images/busybox:1", chunks, 10.0)).json()
+        image = (await call(agents.put_stream, API.put_image("busybox:1"), chunks, 10.0)).json()
         assert image["size_bytes"] == 64 * 65_536
         exported = await call(lambda: list(agents.get_stream(API.get_image_export("busybox:1"), 10.0)))
         assert sum(map(len, exported)) == 64 * 65_536

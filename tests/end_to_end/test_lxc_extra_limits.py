@@ -26,6 +26,7 @@ from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import StartError, UpdateError
 from node.containers.runtime.limits import AdditionalLimits, hard_maximum, set_rlimits
+from node.containers.runtime.lxc.access import is_command
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.paths import OPEN_FILES_HARD
 from node.containers.runtime.lxc.runtime import LxcRuntime
@@ -355,6 +356,9 @@ def test_device_is_available_only_to_container_it_was_granted_to(
 async def test_all_limits_can_be_updated_while_running(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     before = spec(busybox_image, memory_bytes=32 << 20, cpu_milli=100, cpu_limit_milli=500, pids_max=20)
     await start_container(lxc_runtime, before)
+    with trio.fail_after(30):  # a process that is still being forked is in no cgroup, and keeps its old rlimits
+        while not any(map(is_command, lxc_runtime._cgroups.payload_processes("1.1.1"))):
+            await trio.sleep(0.01)
     last, hard = max(os.sched_getaffinity(0)), min(OPEN_FILES_HARD, hard_maximum("nofile"))
     abilities = lxc_runtime._cgroups.supported_settings()
     cores = (last,) if "cpuset" in abilities else ()

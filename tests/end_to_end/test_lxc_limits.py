@@ -210,6 +210,11 @@ async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
     assert exit_status.memory_peak_bytes < 100 << 20, "what it had before"
 
 
+def remove_join_library(runtime: LxcRuntime) -> None:
+    """Change the joiner in place, because all parts of the runtime share it."""
+    vars(runtime._joiner).update(vars(CgroupJoiner(None, runtime._cgroups)))
+
+
 async def test_cgroups_are_identical_whether_supervisor_or_lxc_creates_them(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
@@ -225,7 +230,7 @@ async def test_cgroups_are_identical_whether_supervisor_or_lxc_creates_them(
         )
         files = (group / each for payload in payloads for group in (payload, payload / "lxc") for each in SETTINGS)
         settings.append({str(each).replace(name, ""): each.read_text() for each in files if each.exists()})
-        lxc_runtime._joiner = CgroupJoiner(None, groups)
+        remove_join_library(lxc_runtime)
     assert settings[0] == settings[1]
     assert len(settings[0]) >= 6
 
@@ -244,7 +249,7 @@ async def test_nothing_runs_without_cgroup_join_library(lxc_runtime: LxcRuntime,
 async def test_cgroups_created_in_advance_have_limits_and_are_removed_on_recovery(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
-    lxc_runtime._joiner = CgroupJoiner(None, lxc_runtime._cgroups)
+    remove_join_library(lxc_runtime)
     wanted = spec(busybox_image, memory_bytes=32 << 20, pids_max=30)
     await lxc_runtime.reserve(wanted)
     groups = lxc_runtime._cgroups
@@ -261,7 +266,7 @@ async def test_cgroups_created_in_advance_have_limits_and_are_removed_on_recover
 
 
 async def test_prestarted_lxc_process_exits_once_container_runs(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    lxc_runtime._joiner = CgroupJoiner(None, lxc_runtime._cgroups)
+    remove_join_library(lxc_runtime)
     wanted = spec(busybox_image)
     await lxc_runtime.reserve(wanted)
     prestarted = set(lxc_runtime._prewarm_pids)

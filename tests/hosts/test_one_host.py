@@ -166,10 +166,11 @@ def test_directory_user_has_same_identity_in_batch_script(host: Host) -> None:
 
 
 @pytest.mark.short
-def test_batch_script_keeps_the_group_that_sg_selected(host: Host) -> None:
+def test_batch_script_keeps_the_selected_primary_group(host: Host) -> None:
+    """setpriv takes the place of sg, which asks for a password because this directory hides the members of groups."""
     gid = host.run("stat -c %g /export/data/project300").strip()
-    group = host.run(f"getent group {gid}").partition(":")[0]
-    host.run(f"""sg {group} -c 'sbatch --wait --mem=50M -o group.out --wrap "id -g"'""", user=USER)
+    as_member = f"setpriv --reuid={USER} --regid={gid} --init-groups --reset-env"
+    host.run(f"""{as_member} sh -c 'cd && sbatch --wait --mem=50M -o group.out --wrap "id -g"'""")
     assert host.run("cat /export/home/ana/group.out").strip() == gid
 
 
