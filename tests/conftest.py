@@ -20,6 +20,7 @@ from node.containers.runtime import supervisor
 from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests import suites
+from tests.early_failures import EarlyFailures
 from tests.flaky import FLAKY
 from tests.skips import SkipCheck
 from tests.workers import CORES, WORKERS, OverlappingScheduling
@@ -46,6 +47,7 @@ gc.set_threshold(50_000, 20, 20)
 def pytest_configure(config: pytest.Config) -> None:
     if os.environ.get("CI") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(SkipCheck())
+        config.pluginmanager.register(EarlyFailures(config))
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
