@@ -191,6 +191,6 @@ def retirement_step(
     if running_nodes:
         raise Refusal(
             f"it stores the only copy of the job records of {', '.join(running_nodes)}. Start its agent, and run "
-            "`fofoca cluster protect --off` first."
+            "`fofoca cluster enable-ha --off` first."
         )
     return Retirement.DONE

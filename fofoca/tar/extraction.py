@@ -95,7 +95,7 @@ def path_inside(directory: str, name: bytes, *, follow: bool = True) -> str:
 
 
 def copy_into(directory: str, member: ArchiveMember, set_attributes: Callable[[str, ArchiveMember], None]) -> str:
-    """Create a member below `directory` as `fofoca cp` does, and return its path.
+    """Create a member below `directory` as `fofoca job cp` does, and return its path.
 
     A file is written under a temporary name and renamed when it is complete. A failed copy thus leaves the old file
     intact, other hard links keep their content, and a symbolic link is replaced instead of followed.

@@ -1,7 +1,7 @@
 """Notify the cluster that this host has left permanently, after its agent and its containers have stopped.
 
 A stopped agent looks like one that is about to restart, so other nodes wait ten minutes for it. The peer that receives
-this notification removes the host, as `fofoca cluster remove` does.
+this notification removes the host, as `fofoca node rm` does.
 """
 
 from __future__ import annotations

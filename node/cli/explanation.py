@@ -1,4 +1,4 @@
-"""Format the reasons why a job is pending, for `fofoca explain` and `submit --test-only`."""
+"""Format the reasons why a job is pending, for `fofoca job explain` and `submit --test-only`."""
 
 from __future__ import annotations
 

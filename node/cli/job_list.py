@@ -1,4 +1,4 @@
-"""Print the table for `fofoca jobs`."""
+"""Print the table for `fofoca job ls`."""
 
 from __future__ import annotations
 

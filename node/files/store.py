@@ -154,7 +154,7 @@ class FileStore:
         if self._charged[owner] > self.quota_bytes:
             raise TooLarge(
                 f"The uploads and artifacts of {owner} would exceed the quota of {format_size(self.quota_bytes)} per "
-                "node (files.quota_bytes). Free space with `fofoca files rm`."
+                "node (files.quota_bytes). Free space with `fofoca file rm`."
             )
 
     def _register(self, owner: str, digest: str, size_bytes: int) -> None:

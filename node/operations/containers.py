@@ -335,7 +335,7 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
     ):
         raise problem(
             f"Cannot move the running container {name}: {node} does not accept tasks, so the container could not start "
-            "there. Run `fofoca nodes` to see why. To move it anyway, stop it first."
+            "there. Run `fofoca node ls` to see why. To move it anyway, stop it first."
         )
     stored = yield from volumes_of(owner)
     if busy := [each for each in mounted if len(stored[each]["used_by"]) > (container.state != "stopped")]:

@@ -78,7 +78,7 @@ def require_node(name: str) -> Program[NodeDocument]:
     """Return a node. Raises ApiProblem if the cluster has none of that name."""
     nodes: dict[str, NodeDocument] = {each["name"]: each for each in (yield from call(API.list_nodes()))}
     if name not in nodes:
-        hint = f"{did_you_mean(name, nodes)} Run `fofoca nodes` to list the nodes."
+        hint = f"{did_you_mean(name, nodes)} Run `fofoca node ls` to list the nodes."
         raise problem(f"There is no node {name!r}.{hint}", "not-found", 404)
     return nodes[name]
 
@@ -332,7 +332,7 @@ def warn_about_volumes(nodes: Sequence[str]) -> Program[None]:
         if names := [describe(each) for each in volumes if each["node"] == node]:
             yield progress(
                 f"{node}: These stay on the node, and tasks that use them cannot run elsewhere: "
-                f"{abbreviate_list(names, NAMED_MAX)}. To move them, run `fofoca drain {node} --move-volumes`."
+                f"{abbreviate_list(names, NAMED_MAX)}. To move them, run `fofoca node drain {node} --move-volumes`."
             )
 
 

@@ -153,7 +153,7 @@ class KeyRotation:
             await self._apply(ClusterKeys(self._keys.version + 1, desired.keys))
         table = await self.table()
         if self._keys.keys != desired.keys:
-            raise KeysNotInSync("A concurrent key change took precedence. Run `fofoca keys list`, then try again.")
+            raise KeysNotInSync("A concurrent key change took precedence. Run `fofoca key ls`, then try again.")
         return table
 
     # --- Synchronization between nodes

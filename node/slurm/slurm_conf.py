@@ -254,7 +254,7 @@ def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
     if names:
         site.not_taken.append(f"{len(names)} nodes such as {min(names)} (their state is down, drained or future)")
         site.not_taken_live.append(
-            Hazard(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca drain`)")
+            Hazard(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca node drain`)")
         )
     groups = (each._replace(names=tuple(name for name in each.names if name not in names)) for each in site.nodes)
     if not (available := [each for each in groups if each.names]):

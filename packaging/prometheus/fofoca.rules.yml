@@ -37,14 +37,14 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "The node at {{ $labels.instance }} is unhealthy. Run `fofoca nodes` to see the reason."
+          summary: "The node at {{ $labels.instance }} is unhealthy. Run `fofoca node ls` to see the reason."
           runbook: docs/operations/troubleshooting.md#fofocanodeunfit
       - alert: FofocaNodeSuspect
         expr: fofoca_node_suspect == 1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "Tasks fail on the node at {{ $labels.instance }} and succeed on others. Run `fofoca nodes` to see the evidence."
+          summary: "Tasks fail on the node at {{ $labels.instance }} and succeed on others. Run `fofoca node ls` to see the evidence."
           runbook: docs/operations/troubleshooting.md#fofocanodesuspect
       - alert: FofocaClusterSplit
         expr: sum(fofoca_queue_leader) > 1 or (sum(fofoca_queue_leader) == 0)

@@ -234,19 +234,19 @@ class Eligibility(Component):
             self._recheck_times.append(job.paused_until_s)
             yield PendingReason("pause", "the job is being updated")
         if held == RESTORED:
-            text = f"{MAY_RUN_ELSEWHERE} (run `fofoca release {job.id}` once that host is off)"
+            text = f"{MAY_RUN_ELSEWHERE} (run `fofoca job release {job.id}` once that host is off)"
             yield PendingReason("hold", text)
         elif held == OPERATOR:
-            text = f"held by an operator (only an operator can run `fofoca release {job.id}`)"
+            text = f"held by an operator (only an operator can run `fofoca job release {job.id}`)"
             yield PendingReason("hold", text, "operator-hold")
         elif held:
-            yield PendingReason("hold", f"held by its owner (run `fofoca release {job.id}` to release it)")
+            yield PendingReason("hold", f"held by its owner (run `fofoca job release {job.id}` to release it)")
         if job.record.owner in self._job_policy.suspended:
             yield PendingReason("hold", OWNER_SUSPENDED, "operator-hold")
         if queueing.begin_unix_s > self._clock.unix_s(fx.now):
             self._recheck_times.append(self._clock.to_monotonic(queueing.begin_unix_s))
             text = f"scheduled to start at {format_time(queueing.begin_unix_s)}"
-            yield PendingReason("begin", f"{text} (run `fofoca update {job.id} --begin now` to start it sooner)")
+            yield PendingReason("begin", f"{text} (run `fofoca job update {job.id} --begin now` to start it sooner)")
         if job.spec.on_lost is OnLost.SINGLE and (from_s := self.safe_start_s(job)) > fx.now:
             self._recheck_times.append(from_s)
             yield PendingReason(

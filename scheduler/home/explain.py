@@ -206,7 +206,9 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
         return ()
     if job.held_waiting == job.waiting:
         return (
-            PendingReason("hold", f"the tasks are held individually (run `fofoca release {job.id}` to release them)"),
+            PendingReason(
+                "hold", f"the tasks are held individually (run `fofoca job release {job.id}` to release them)"
+            ),
         )
     throttle = job.spec.array.throttle if job.spec.array else 0
     if throttle and job.slots >= throttle:

@@ -506,7 +506,7 @@ class Home(Component):
         if job.spec.on_lost is OnLost.SINGLE and (expiry_s := self._lease_expiry_s(job, node)) is not None:
             wait = f" in {max(0.0, expiry_s - now):.0f} s" if now < inf else ""
             if job.record.held:
-                release = f"run `fofoca release {job.id}` to let it restart"
+                release = f"run `fofoca job release {job.id}` to let it restart"
                 return f"{status or 'has lost the task'}; the job is held, so {release} after its lease expires{wait}"
             return (
                 f"{status or 'has lost the task'}; the next attempt starts when the previous attempt's lease expires"

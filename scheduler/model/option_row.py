@@ -64,7 +64,7 @@ class Option(NamedTuple):
     missing_reason: str = ""
     """The reason that is shown for a node without that feature."""
     live: bool = False
-    """Whether `fofoca update` can change the option."""
+    """Whether `fofoca job update` can change the option."""
     since: int = 1
     """The cluster version that introduced the option (see `cluster_version.py`). Older clusters refuse it."""
     fast: FastPath = FastPath.NONE

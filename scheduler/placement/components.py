@@ -16,7 +16,7 @@ from scheduler.model.allocated import component_requests
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.resources import Resources
 
-if TYPE_CHECKING:  # `fofoca nodes` loads this module, and would start noticeably slower.
+if TYPE_CHECKING:  # `fofoca node ls` loads this module, and would start noticeably slower.
     from scheduler.placement.node import Node
 
 Members = tuple[Resources, ...]

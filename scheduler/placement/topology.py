@@ -19,7 +19,7 @@ from scheduler.model.spec.gang import SWITCH, Gang
 from scheduler.placement.components import assign_nodes, members_in
 from scheduler.placement.fit import fits
 
-if TYPE_CHECKING:  # `fofoca nodes` loads this module, and would start noticeably slower.
+if TYPE_CHECKING:  # `fofoca node ls` loads this module, and would start noticeably slower.
     from scheduler.placement.node import Node
 
 

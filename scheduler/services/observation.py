@@ -186,7 +186,7 @@ class ServiceObserver(Component):
         restart_text = f"restarted {times}, most recently after: {self._describe_status(job)}" if task.tries else ""
         reason = self._describe_absence(job, now) or seen.why or restart_text
         if job.id in self._no_capacity_since_s:
-            reason = f"{reason}; {self._describe_unplaced(job)} (run `fofoca explain {job.id}`)"
+            reason = f"{reason}; {self._describe_unplaced(job)} (run `fofoca job explain {job.id}`)"
         return InstanceView(job.id, 0, task.node, task.state, seen.version, seen.ready, addresses, reason)
 
     def _describe_unplaced(self, job: Job) -> str:

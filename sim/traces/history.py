@@ -1,4 +1,4 @@
-"""Write and read the output of `fofoca history`: CSV with one row per finished task, or SWF.
+"""Write and read the output of `fofoca job history`: CSV with one row per finished task, or SWF.
 
 The CSV is read through a column mapping, like any other CSV. Rows with `batch` set to 1 are batch jobs. Each task of an
 array is a separate job. A gang is one job with the total processors, memory and GPUs of all its ranks.

@@ -34,7 +34,7 @@ LINES_MAX = 10_000_000
 LINES_PER_WRITE = 10_000
 COMPLETED, CANCELLED = 1, 5
 FOFOCA_HEADER = [";", "Computer:", "fofoca"]
-"""A header line that identifies the output of `fofoca history`.
+"""A header line that identifies the output of `fofoca job history`.
 
 Its first version wrote the size of the largest job as the cluster size.
 """

@@ -217,7 +217,7 @@ def test_upgrade_preserves_tasks_and_manual_configuration(node: BootedCopy, pack
     upgrade(node, packages)
     assert (state(node), node.ok("tail -n 1 /etc/fofoca/agent.toml")) == ("enabled active", "# by hand\n")
     node.ok("pgrep -f '[s]leep 1000' | diff - /tmp/task")
-    node.ok(f"fofoca cancel {job}")
+    node.ok(f"fofoca job cancel {job}")
 
 
 def test_upgrade_leaves_agent_stopped_or_disabled(node: BootedCopy, packages: Packages) -> None:

@@ -153,7 +153,7 @@ def test_disk_limit_covers_work_directory_and_root_together(node):
     job = int(node.as_user(f"fofoca submit --cpu 100m --memory 64M {options} -- sh -ec '{script}'").out)
     assert node.lab("wait", job).code == 0, node.lab("logs", job)
     assert node.lab.ok("logs", job).out.split() == [str(40 << 20), "full"]
-    assert node.as_user(f"fofoca download {job} out >&2; cat out/output").out == "result\n"
+    assert node.as_user(f"fofoca job download {job} out >&2; cat out/output").out == "result\n"
     eventually("it is unmounted", lambda: "/work/" not in node.as_root("grep /dev/loop /proc/mounts || :"))
 
 

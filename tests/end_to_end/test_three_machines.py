@@ -121,7 +121,7 @@ def test_jobs_survive_loss_of_home_without_operator_action(machines: list[Booted
     first, _, third = machines
     operator = Operator(machines)
     assert run_transcript("docs/operations/install.md", operator, lambda name, text: None) == 14
-    assert "no containers" not in first.ok("fofoca nodes")
+    assert "no containers" not in first.ok("fofoca node ls")
     submit = "fofoca submit --name sleep --image busybox --cpu 50m --memory 8M -- sleep 1"
     ids = {int(line) for line in third.ok(f"for n in $(seq {JOBS}); do {submit}; done").split()}
     assert len(ids) == JOBS
@@ -130,10 +130,10 @@ def test_jobs_survive_loss_of_home_without_operator_action(machines: list[Booted
         shutil.rmtree(tmp_path / "n3" / directory)
 
     def states() -> dict[int, str]:
-        jobs = json.loads(first.ok("fofoca jobs --name sleep --json 2>/dev/null"))
+        jobs = json.loads(first.ok("fofoca job ls --name sleep --json 2>/dev/null"))
         return {job["id"]: job["state"] for job in jobs}
 
-    eventually("another stands in", lambda: "has taken over" in first.ok("fofoca nodes"), BULK_TIMEOUT_S)
+    eventually("another stands in", lambda: "has taken over" in first.ok("fofoca node ls"), BULK_TIMEOUT_S)
     eventually("all have ended", lambda: set(states().values()) == {"succeeded"}, BULK_TIMEOUT_S)
     assert states().keys() == ids
     eventually("the service is whole", lambda: re.search("healthy +3/3", first.ok("fofoca service ls")), BULK_TIMEOUT_S)

@@ -139,7 +139,11 @@ def test_errors_can_be_pickled() -> None:
             "image: '--cpu' is not valid. Add `image=\"IMAGE\"`.",
         ),
         ("limits.rlimits[0]", "limits.rlimits[0]: 1 is not valid. Use 2.", "rlimit: 1 is not valid. Use 2."),
-        ("", "Omit --failed, or run `fofoca update 1 --time 5`.", "Omit `failed=`, or run `fofoca update 1 --time 5`."),
+        (
+            "",
+            "Omit --failed, or run `fofoca job update 1 --time 5`.",
+            "Omit `failed=`, or run `fofoca job update 1 --time 5`.",
+        ),
     ],
 )
 def test_rejection_names_keywords(field: str, detail: str, expected: str) -> None:

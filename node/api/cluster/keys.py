@@ -85,7 +85,7 @@ def _split_risks(context: RequestContext, table: KeyTable) -> list[Risk]:
         f"This node reaches no majority of the hosts (missing: {abbreviate_list(missing, 5)}). If those hosts change "
         "their keys too, the cluster splits and secrets become unreadable."
     )
-    remedy = "Use another node, wait for the hosts, or remove those that are gone with `fofoca cluster remove`."
+    remedy = "Use another node, wait for the hosts, or remove those that are gone with `fofoca node rm`."
     return [Risk(RiskCode.SPLIT_KEYS, danger, remedy)]
 
 
@@ -159,7 +159,7 @@ def _key(context: RequestContext, text: str) -> bytes:
     if client is not None and client.host and not _is_loopback(client.host):
         raise NotPermitted(
             "A key can be sent only over the local socket or loopback. "
-            'From another host, run `fofoca keys add --new` or send {"add": "new"}.'
+            'From another host, run `fofoca key add --new` or send {"add": "new"}.'
         )
     try:
         return parse_key(text)

@@ -107,7 +107,7 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
     names = abbreviate_list(stored, NAMED_MAX)
     danger = f"{name} holds the only copy of these volumes, which become unavailable: {names}."
     remedy = (
-        f"Move them with `fofoca drain {name} --move-volumes`. Or restore those that have backups with "
+        f"Move them with `fofoca node drain {name} --move-volumes`. Or restore those that have backups with "
         f"`fofoca volume restore --lost-host {name}`, and give up the others with "
         "`fofoca volume rm --lost --owner USER NAME`."
     )
@@ -184,7 +184,7 @@ async def drain(context: RequestContext) -> DrainedDocument:
     node = context.services.node
     warnings = [
         f"{owner}'s {name} cannot move because its volumes ({volumes}) are on {node}, so it will stay down until you "
-        f"run `fofoca uncordon {node}` or move the volumes with `fofoca drain {node} --move-volumes`"
+        f"run `fofoca node uncordon {node}` or move the volumes with `fofoca node drain {node} --move-volumes`"
         if volumes
         else f"no other node has capacity for {owner}'s {name} ({count} to move), so it will stop and wait for capacity"
         for (owner, name, volumes), count in services.items()

@@ -42,7 +42,7 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
     """
     id_ = context.path("token")
     if ID.fullmatch(id_) is None:
-        raise InvalidValue("token", "(not shown)", "Use the ID of 12 hex digits that `fofoca token list` shows.")
+        raise InvalidValue("token", "(not shown)", "Use the ID of 12 hex digits that `fofoca token ls` shows.")
     tokens = await _list_cluster_tokens(context)
     token = next((each for each in tokens if each.id == id_), None)
     if token is None and not context.principal.admin:

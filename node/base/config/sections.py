@@ -78,7 +78,7 @@ class ClusterSection(Section, name="cluster", about="The cluster that this node 
         "File with the cluster's key: 32 random bytes in base64, with mode 0600. Create one with `(umask 077; head -c "
         "32 /dev/urandom | base64 > FILE)`. The key encrypts and authenticates all traffic between nodes, and signs "
         "users' tokens. If the file has several keys, one per line, the first is used for encryption. "
-        "The `fofoca keys` commands rewrite the file.",
+        "The `fofoca key` commands rewrite the file.",
         trade_off="Anyone with a copy of the key has full control of the cluster.",
         unset="no key, so the node listens only on loopback addresses and every local caller is an administrator",
         **PATH,

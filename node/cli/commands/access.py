@@ -1,4 +1,4 @@
-"""`fofoca keys` and `fofoca token`: manage cluster keys and user tokens."""
+"""`fofoca key` and `fofoca token`: manage cluster keys and user tokens."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def keys() -> None:
 
     The primary key encrypts and signs. Every installed key can decrypt and verify.
 
-    To rotate the key of a running cluster, run `fofoca keys add --new`, pass the printed ID to `fofoca keys use`,
-    create new tokens, and pass the old ID to `fofoca keys remove`. You can send each command to any node, and it is
+    To rotate the key of a running cluster, run `fofoca key add --new`, pass the printed ID to `fofoca key use`,
+    create new tokens, and pass the old ID to `fofoca key rm`. You can send each command to any node, and it is
     applied on all live nodes. The commands are safe to repeat.
     """
 
@@ -155,7 +155,7 @@ def _day(unix_s: float) -> str:
 @click.argument("ids", type=TOKEN, metavar="ID...", nargs=-1, required=True)
 @connect.connection_options
 def token_revoke(ids: tuple[str, ...]) -> None:
-    """Revoke tokens on all nodes. Specify each token by its ID, as shown by `fofoca token list`, or by its value.
+    """Revoke tokens on all nodes. Specify each token by its ID, as shown by `fofoca token ls`, or by its value.
 
     Unreachable nodes receive the revocation when they return. The user's schedules, services, sites and jobs keep
     running, and the command lists them. To stop them, run `fofoca user suspend`.

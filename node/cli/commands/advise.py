@@ -1,4 +1,4 @@
-"""`fofoca advise`: recommend resource requests from measured usage."""
+"""`fofoca job advise`: recommend resource requests from measured usage."""
 
 from __future__ import annotations
 
@@ -57,7 +57,11 @@ def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
         reason = f": {young} of {len(rows)} jobs have run for less than an hour" if young else ""
         print(
             "No recommendations"
-            + (reason if rows else ": no running job has been measured yet. For a finished job, run `fofoca job ID`.")
+            + (
+                reason
+                if rows
+                else ": no running job has been measured yet. For a finished job, run `fofoca job show ID`."
+            )
         )
 
 

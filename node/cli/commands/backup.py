@@ -86,7 +86,7 @@ def restore(path: Path, config: Path | None) -> None:
     if _ledger_location(settings).etcd is not None:
         raise CommandError(
             f"Cannot restore the ledger of {settings.node_name}: it is replicated across several hosts, so the backup "
-            "would be ignored. Run `fofoca cluster protect --off` first to store each ledger on its own host."
+            "would be ignored. Run `fofoca cluster enable-ha --off` first to store each ledger on its own host."
         )
     _require_data_directory(settings, "restore")
     try:

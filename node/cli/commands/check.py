@@ -122,7 +122,7 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
         if not trio.run(departure.announce_departure, settings):
             click.echo(
                 "No other node confirmed the removal. They will wait ten minutes for this node's jobs and tasks, "
-                f"unless you run `fofoca cluster remove {settings.node_name}`."
+                f"unless you run `fofoca node rm {settings.node_name}`."
             )
         elif had_etcd:
             click.echo("If this node has unfinished jobs, a failover node manages them until they have finished.")
@@ -148,7 +148,7 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
         click.echo(f"fofoca: warning: The only copy of these volumes stays in {directory}: {names}.", err=True)
         return
     danger = f"This host holds the only copy of these volumes: {names}. No task can use their files in {directory}."
-    remedy = "Start the agent, and move them with `fofoca drain NODE --move-volumes`."
+    remedy = "Start the agent, and move them with `fofoca node drain NODE --move-volumes`."
     risk = Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy, "--leave-volumes")
     TERMINAL.check_risks(risk, refuse=refuses_risks(data.objects))
 

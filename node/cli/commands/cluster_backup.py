@@ -214,7 +214,7 @@ def _start_cluster(contents: ClusterBackup, config: AgentConfig, path: Path, as_
     if contents.ha_disabled and is_running:
         set_high_availability(connect.agents(), protected=False)
     elif contents.ha_disabled:
-        click.echo("To keep high availability off, run `fofoca cluster protect --off`.", err=as_json)
+        click.echo("To keep high availability off, run `fofoca cluster enable-ha --off`.", err=as_json)
     click.echo("Then run `fofoca cluster invite` to add the other hosts.", err=as_json)
 
 

@@ -12,7 +12,7 @@ from scheduler.model.formatting import abbreviate_list
 NAMES_MAX = 10
 _BLOCKER_ADVICE = {
     "not_upgraded": "Not upgraded yet: {}.",
-    "unreachable": "Unreachable: {}. Start these hosts, or run `fofoca cluster remove` if they are permanently gone.",
+    "unreachable": "Unreachable: {}. Start these hosts, or run `fofoca node rm` if they are permanently gone.",
 }
 
 

@@ -98,7 +98,7 @@ def _send_task_action(tasks: tuple[str, ...], action: JobAction) -> None:
 def cordon(names: tuple[str, ...]) -> None:
     """Mark nodes as unschedulable. Running tasks continue.
 
-    A node stays cordoned, even across restarts, until you run `fofoca uncordon`.
+    A node stays cordoned, even across restarts, until you run `fofoca node uncordon`.
     """
     _send_node_action(connect.agents(), names, "cordon")
 
@@ -126,7 +126,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
 
     Services move immediately. If another node has capacity, each instance starts there before it is stopped here. Batch
     tasks run until they finish or are requeued at the deadline. Tasks of jobs with --on-lost fail are marked as lost at
-    the deadline instead. Run `fofoca uncordon` to stop draining.
+    the deadline instead. Run `fofoca node uncordon` to stop draining.
 
     Volumes and system containers stay on their node, unless you add --move-volumes.
     """

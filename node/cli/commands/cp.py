@@ -1,4 +1,4 @@
-"""`fofoca cp`: copy files to and from running tasks as tar streams."""
+"""`fofoca job cp`: copy files to and from running tasks as tar streams."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def cp(source: str, target: str) -> None:
     directory are not copied from the task.
 
     \b
-    fofoca cp notes.txt 12001:/tmp/
-    fofoca cp 12001.3:/var/log logs
-    fofoca cp 12001:/data - | tar tv
+    fofoca job cp notes.txt 12001:/tmp/
+    fofoca job cp 12001.3:/var/log logs
+    fofoca job cp 12001:/data - | tar tv
     """
     agents = connect.agents()
     remote_source, remote_target = _parse_task_path(agents, source), _parse_task_path(agents, target)

@@ -100,7 +100,7 @@ def remove(digests: tuple[str, ...], force: bool, owner: str | None) -> None:
     for prefix in digests:
         matches = [each for each in known if prefix and each.startswith(f"sha256:{prefix.removeprefix('sha256:')}")]
         if len(matches) != 1:
-            raise CommandError(f"{prefix!r} matches {len(matches)} archives. Use a digest from `fofoca files ls`.")
+            raise CommandError(f"{prefix!r} matches {len(matches)} archives. Use a digest from `fofoca file ls`.")
         chosen += matches
     for digest in dict.fromkeys(chosen):
         agents.remove_file(digest, owner=owner, force="yes" if force else None)

@@ -1,4 +1,4 @@
-"""`fofoca history`: export finished tasks as CSV or as a trace for the simulator."""
+"""`fofoca job history`: export finished tasks as CSV or as a trace for the simulator."""
 
 from __future__ import annotations
 

@@ -152,7 +152,7 @@ def _print_explanation(response: ExplanationDocument) -> None:
     for task in tasks[:TASKS_EXPLAINED_MAX]:
         print(f"  task {task['index']}: {printable(task['reason'])}")
     if len(tasks) > TASKS_EXPLAINED_MAX:
-        print(f"  ... and more tasks (`fofoca job {response['id']}` shows them)")
+        print(f"  ... and more tasks (`fofoca job show {response['id']}` shows them)")
     start_in_s = response.get("start_in_s")
     if start_in_s is not None:
         print(f"  expected to start in about {output.duration(start_in_s)}, {ESTIMATE_BASIS}")

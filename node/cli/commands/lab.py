@@ -252,7 +252,7 @@ def start(name: str) -> None:
 
     is_responding = control.start(name)
     if not is_responding:
-        print(f"{name} is not responding yet. Run `fofoca lab log {name}` to see its log.", file=sys.stderr)
+        print(f"{name} is not responding yet. Run `fofoca lab logs {name}` to see its log.", file=sys.stderr)
 
 
 @lab.command(short_help="Cut the network links between nodes.")

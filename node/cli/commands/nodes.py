@@ -1,4 +1,4 @@
-"""`fofoca nodes` and `fofoca members`: show the cluster's nodes."""
+"""`fofoca node ls` and `fofoca node members`: show the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
 
 
 def print_overcommit(nodes: list[NodeDocument]) -> None:
-    """Print the table for `fofoca nodes --overcommit`, with one row per resource for each node and for all live nodes
+    """Print the table for `fofoca node ls --overcommit`, with one row per resource for each node and for all live nodes
     combined.
     """
     head = [
@@ -252,7 +252,7 @@ def _total(parts: list[AmountsDocument]) -> AmountsDocument:
 
 
 def print_labels(nodes: list[NodeDocument]) -> None:
-    """Print the table for `fofoca nodes --labels`. Nodes with the same label value share a row."""
+    """Print the table for `fofoca node ls --labels`. Nodes with the same label value share a row."""
     nodes_by_label: dict[tuple[str, str], list[str]] = {}
     for node in nodes:
         for label, value in (node.get("labels") or {}).items():

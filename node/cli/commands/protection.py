@@ -1,4 +1,4 @@
-"""`fofoca cluster protect` and `recover`, and the summary of a cluster's fault tolerance."""
+"""`fofoca cluster enable-ha` and `recover`, and the summary of a cluster's fault tolerance."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def enable_ha_if_undecided(agents: Agents) -> str:
         if attempt < ATTEMPTS - 1:  # the node may not have discovered all other nodes yet
             time.sleep(RETRY_INTERVAL_S)
     return (
-        f"The cluster is not highly available yet: {str(last_error).rstrip('.')}. Run `fofoca cluster protect` later."
+        f"The cluster is not highly available yet: {str(last_error).rstrip('.')}. Run `fofoca cluster enable-ha` later."
     )
 
 
@@ -279,5 +279,5 @@ def _non_ha_summary(status: ClusterDocument) -> list[str]:
         "If its disk is lost, its jobs are lost.",
         "Jobs submitted through other hosts continue. Their tasks on the failed host restart elsewhere.",
         "Three hosts with etcd (on Debian: apt-get install etcd-server) can replicate all jobs.",
-        "To enable this, run: fofoca cluster protect",
+        "To enable this, run: fofoca cluster enable-ha",
     ]

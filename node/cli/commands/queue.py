@@ -1,4 +1,4 @@
-"""`fofoca queue`, `top` and `usage`: show pending jobs, live cluster state and usage accounting."""
+"""`fofoca job queue`, `top` and `usage`: show pending jobs, live cluster state and usage accounting."""
 
 from __future__ import annotations
 

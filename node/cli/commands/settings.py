@@ -1,4 +1,4 @@
-"""`fofoca settings` and `fofoca reserve`: manage cluster-wide settings."""
+"""`fofoca settings` and `fofoca node reserve`: manage cluster-wide settings."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ def reserve(
 
 def _warn_about_running_tasks(agents: Agents, nodes: list[str]) -> None:
     """Warn about tasks that are already running on the reserved nodes, because the reservation does not stop them."""
-    advice = "Services will move, but batch tasks can run to completion. Use `fofoca drain` to set a deadline."
+    advice = "Services will move, but batch tasks can run to completion. Use `fofoca node drain` to set a deadline."
     for node in agents.list_nodes().json():
         if node["name"] in nodes and (count := node["containers"]):
             run = f"{count} task{'s are' if count != 1 else ' is'} running on {node['name']}"

@@ -1,4 +1,4 @@
-"""`fofoca update`: change the limits and health checks of an active job or its tasks."""
+"""`fofoca job update`: change the limits and health checks of an active job or its tasks."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def update(job: JobTasks, **options: Any) -> TasksChangedDocument:
     reason, and nothing is changed.
 
     \b
-    fofoca update 12001 --memory 512M --limit-cpu 2
-    fofoca update 12001 --time 2h
+    fofoca job update 12001 --memory 512M --limit-cpu 2
+    fofoca job update 12001 --time 2h
     """
     body = body_of(options)
     job_body.reject_empty_values(click.get_current_context(), options)

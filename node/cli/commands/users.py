@@ -72,7 +72,8 @@ def list_suspended() -> list[UserStatusDocument]:
 def suspend(name: str, as_json: bool) -> None:
     """Refuse a user's requests, pause their schedules, stop their services and sites, and hold their waiting jobs.
 
-    Nothing is deleted. Running batch tasks continue, unless you stop them with `fofoca requeue` or `fofoca cancel`.
+    Nothing is deleted. Running batch tasks continue, unless you stop them with `fofoca job requeue` or
+    `fofoca job cancel`.
     Tokens with the role admin stay valid, so revoke those.
     """
     if not describe_workloads(_change(name, "suspend", as_json=as_json)["workloads"]):

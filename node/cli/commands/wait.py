@@ -1,4 +1,4 @@
-"""`fofoca wait`: wait for jobs to finish."""
+"""`fofoca job wait`: wait for jobs to finish."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ KINDS = (("user", CLONE_NEWUSER), ("mnt", CLONE_NEWNS))
 def get(path: str) -> None:
     """Write the file or directory tree at `path` to stdout as a tar whose entries start with the path's base name.
 
-    Named pipes are included only if `path` ends with "/.", as in a volume export. Released versions of `fofoca cp`
+    Named pipes are included only if `path` ends with "/.", as in a volume export. Released versions of `fofoca job cp`
     fail on them.
     """
     source = path.rstrip("/") or "/"

@@ -271,7 +271,7 @@ class HighAvailability:
             if self.place.now.etcd and (unreachable := self.statuses.unreachable()):
                 raise Conflict(
                     "Cannot move the ledgers back to their hosts, because these nodes are unreachable: "
-                    f"{', '.join(unreachable)}. Wait for them, or remove them with `fofoca cluster remove` and let "
+                    f"{', '.join(unreachable)}. Wait for them, or remove them with `fofoca node rm` and let "
                     "their jobs finish."
                 )
             await self.place.adopt(self.place.now.successor("", dict(self.place.now.members), unix_s=time.time()))
@@ -328,7 +328,7 @@ class HighAvailability:
             )
         for name in requested:
             if name not in hosts:
-                raise InvalidValue("hosts", name, "No node has this name. Run `fofoca nodes` to list the nodes.")
+                raise InvalidValue("hosts", name, "No node has this name. Run `fofoca node ls` to list the nodes.")
             if reason := hosts[name].ineligible_reason:
                 raise Conflict(f"Node {name} {reason}.")
 

@@ -92,8 +92,8 @@ def main(arguments: Sequence[str]) -> int:
 
 def _reboot(_words: Sequence[str]) -> int:
     raise OptionError(
-        "error: Fofoca does not reboot nodes. Run `fofoca drain NODE`, reboot the host when its jobs have finished, "
-        "and then run `fofoca uncordon NODE`."
+        "error: Fofoca does not reboot nodes. Run `fofoca node drain NODE`, reboot the host when its jobs have "
+        "finished, and then run `fofoca node uncordon NODE`."
     )
 
 

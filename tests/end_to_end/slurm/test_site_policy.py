@@ -67,15 +67,15 @@ def test_changes_of_existing_work_follow_the_policy_and_report_warnings(ana: Use
     bursting = ana.shell("fofoca submit --image busybox --time 1m --cpu 100m --limit-cpu 1 -- true").out.strip()
     assert ana.shell("fofoca service deploy web -d --image busybox --replicas 0 -- sleep 60").code == 0
     try:
-        assert ana.shell(f"fofoca wait {bursting}").code == 0
+        assert ana.shell(f"fofoca job wait {bursting}").code == 0
         ana.fofoca.ok("settings", "set", "policy/default", "bursting=false")
-        assert "lowered to the request" in ana.shell(f"fofoca rerun {bursting}").err
+        assert "lowered to the request" in ana.shell(f"fofoca job rerun {bursting}").err
         assert "Deploy or submit it again" in ana.shell("fofoca service scale web 1 -d").err
         ana.fofoca.ok("settings", "set", f"user/{ana.name}", "job_time_max=10m")
         ana.fofoca.ok("settings", "set", "policy/default", "services=operators")
-        updated = ana.shell(f"fofoca update {job} --limit-memory 1G --time 5h")
+        updated = ana.shell(f"fofoca job update {job} --limit-memory 1G --time 5h")
         assert (updated.code, "lowered to the request" in updated.err, "10m per job" in updated.err) == (0, True, True)
-        assert "will stay pending" in ana.shell(f"fofoca update {job} --cpu 999").err
+        assert "will stay pending" in ana.shell(f"fofoca job update {job} --cpu 999").err
         assert "Only operators can run services" in ana.shell("fofoca service scale web 1 -d").err
     finally:
         ana.shell("fofoca service rm web")
@@ -86,7 +86,7 @@ def test_service_cannot_move_into_a_qos_with_a_maximum_time(ana: User) -> None:
     ana.fofoca.ok("settings", "set", "qos/short", "job_time_max=1m")
     ana.fofoca.ok("settings", "set", "account/one", "qos=normal,short")
     job = ana.shell("fofoca submit --image busybox --kind service --account one --hold -- sleep 60").out.strip()
-    assert "it has no end" in ana.shell(f"fofoca update {job} --qos short").err
+    assert "it has no end" in ana.shell(f"fofoca job update {job} --qos short").err
 
 
 @pytest.mark.usefixtures("site")

@@ -1,4 +1,4 @@
-"""Tests for `fofoca advise`: its text and JSON output, and `--apply`."""
+"""Tests for `fofoca job advise`: its text and JSON output, and `--apply`."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_empty_advice_is_explained(fofoca: Callable[..., Any], agent: Any) -> No
     done = fofoca("advise")
     assert (
         done.out
-        == "No recommendations: no running job has been measured yet. For a finished job, run `fofoca job ID`.\n"
+        == "No recommendations: no running job has been measured yet. For a finished job, run `fofoca job show ID`.\n"
     )
     assert "No response from n3" in done.err
     assert fofoca("advise").out == "No recommendations: 1 of 1 jobs have run for less than an hour\n"

@@ -1,4 +1,4 @@
-"""Tests for the output of `fofoca nodes`, `fofoca members` and `fofoca image`."""
+"""Tests for the output of `fofoca node ls`, `fofoca node members` and `fofoca image`."""
 
 from __future__ import annotations
 

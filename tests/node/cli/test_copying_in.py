@@ -1,4 +1,4 @@
-"""Tests for `fofoca cp` into a task. An unreadable local file must not look like a successful copy."""
+"""Tests for `fofoca job cp` into a task. An unreadable local file must not look like a successful copy."""
 
 from __future__ import annotations
 

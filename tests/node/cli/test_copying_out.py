@@ -1,4 +1,4 @@
-"""Tests for `fofoca cp` from a task that sends a malicious tar stream."""
+"""Tests for `fofoca job cp` from a task that sends a malicious tar stream."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for the requests and output of `fofoca cluster`, `fofoca cluster protect` and `fofoca cluster recover`."""
+"""Tests for the requests and output of `fofoca cluster`, `fofoca cluster enable-ha` and `fofoca cluster recover`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ HEALTHY = cluster_status(True, True, True)
         (cluster_status(True, False, False, away=("n2", "n3"), to_lose=0), "etcd keeps its quorum and jobs continue"),
         (cluster_status(True, True, True, to_lose=0, unprotected=["n7"]), "Jobs submitted through n7"),
         (cluster_status(protected=False, to_lose=0, own_etcd=["n1"]), "depends on that etcd"),
-        (cluster_status(protected=False, to_lose=0), "To enable this, run: fofoca cluster protect"),
+        (cluster_status(protected=False, to_lose=0), "To enable this, run: fofoca cluster enable-ha"),
         (
             {**cluster_status(protected=False, to_lose=0), "away": ["n2"]},
             "Cluster main: n2 is unreachable; it is not highly available",

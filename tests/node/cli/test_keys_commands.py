@@ -1,4 +1,4 @@
-"""Tests for the requests and output of `fofoca keys`."""
+"""Tests for the requests and output of `fofoca key`."""
 
 from __future__ import annotations
 

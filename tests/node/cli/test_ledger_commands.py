@@ -57,7 +57,7 @@ def test_restore_is_refused_in_ha_cluster(fofoca, tmp_path):
     directory.mkdir(parents=True)
     (directory / "place").write_text('[1,"etcd",[["n1","https://127.0.0.1:1"]]]')
     result = fofoca("node", "restore", "x", "--config", str(settings))
-    assert (result.code, "fofoca cluster protect --off" in result.err) == (2, True)
+    assert (result.code, "fofoca cluster enable-ha --off" in result.err) == (2, True)
 
 
 def test_backup_names_missing_directory(fofoca, tmp_path):

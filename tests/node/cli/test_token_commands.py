@@ -1,4 +1,4 @@
-"""Tests for `fofoca token list`, `create` and `revoke`."""
+"""Tests for `fofoca token ls`, `create` and `revoke`."""
 
 from __future__ import annotations
 

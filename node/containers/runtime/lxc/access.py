@@ -75,7 +75,9 @@ class LxcAccess(ProcessAccess):
         if spec is None or first is None:
             raise EnterError(name, "it is not running")
         if self._freezer.is_frozen(name):
-            raise EnterError(name, "it is frozen. Retry after its backup if one is running, or else run `fofoca thaw`")
+            raise EnterError(
+                name, "it is frozen. Retry after its backup if one is running, or else run `fofoca job unpause`"
+            )
         self._warm.retire(name)
         prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
         return directory, spec, first

@@ -109,7 +109,7 @@ export function job(context, id) {
   function artifacts() {
     const found = data.tasks.filter((task) => task.result?.artifacts);
     return found.length > 0 && h('section', { 'aria-label': 'Artifacts', 'data-key': 'artifacts' }, h('h2', {}, 'Artifacts'),
-      h('p', { class: 'note' }, 'Each button saves a tar archive. ', h('code', {}, `fofoca download ${data.id}`), ' extracts the artifacts of all tasks.'),
+      h('p', { class: 'note' }, 'Each button saves a tar archive. ', h('code', {}, `fofoca job download ${data.id}`), ' extracts the artifacts of all tasks.'),
       h('p', { class: 'buttons' }, found.map((task) => h('button', { 'data-act': 'artifacts', value: task.index }, `Download from task ${task.index}`))));
   }
 

@@ -12,7 +12,7 @@ export function login(context, refused) {
         h('label', { for: 'token' }, 'Token'),
         h('input', { id: 'token', type: 'password', autocomplete: 'off', required: true, autofocus: true, spellcheck: 'false' }),
         h('p', { class: 'note' }, 'An administrator can create a token with ',
-          h('code', {}, 'fofoca token create --user NAME --role user'),
+          h('code', {}, 'fofoca token create NAME --role user'),
           '. The browser stores the token until you close this tab.'),
         message && h('p', { class: 'bad', role: 'alert' }, message),
         h('p', { class: 'buttons' }, h('button', {}, 'Log in'))),
