@@ -4,58 +4,116 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from node.cli.compose.values import ComposeFieldError, interpolate
 from node.command_support.exit_codes import CommandError
+from node.images.archive.platforms import ARCHITECTURES, VARIANTS, Platform
 
+_INSTRUCTION = re.compile(r"(\S*)\s*((?:--\S+\s+)*)(.*)")
+_DOCUMENT = re.compile(r"""<<-?["']?([\w.-]+)""")
+_BACKTICK_ESCAPE = re.compile(r"(?:#.*\n){0,2}#\s*escape\s*=\s*`", re.IGNORECASE)
 _FROM_OPTION = re.compile(r"(?:--from=|--mount=\S*\bfrom=)([^\s,]+)")
 _ASSIGNMENT = re.compile(r"""(\w+)(?:=("[^"]*"|'[^']*'|\S*))?""")
 _WILDCARD = re.compile(r"\*\*/|\*\*|\*|\?|\[[^]]+\]|\\.|.")
 
 
-def base_images(text: str, arguments: Mapping[str, str]) -> list[str]:
-    """Return the images that FROM, COPY --from and RUN --mount refer to. Raises CommandError."""
-    variables: dict[str, str | None] = {}
-    stages, images = set[str](), dict[str, None]()
+class Instruction(NamedTuple):
+    """An instruction of a Dockerfile. Blank lines and comments have an empty keyword."""
 
-    def refer(word: str) -> None:
+    keyword: str
+    flags: list[str]
+    arguments: str
+    text: str
+    """The lines as written."""
+    documents: str
+    """The lines of the here-documents that follow."""
+
+
+def platform_arguments(machine: str) -> dict[str, str]:
+    """Return the arguments that a builder predefines, such as TARGETARCH. `machine` is the output of `uname -m`."""
+    platform = Platform(ARCHITECTURES.get(machine, machine), "linux", VARIANTS.get(machine, ("",))[0])
+    values = {"PLATFORM": str(platform), "OS": platform.os, "ARCH": platform.architecture, "VARIANT": platform.variant}
+    return {prefix + name: value for prefix in ("BUILD", "TARGET") for name, value in values.items()}
+
+
+def base_images(text: str, arguments: Mapping[str, str], machine: str = "") -> list[str]:
+    """Return the images that FROM, COPY --from and RUN --mount refer to. Raises CommandError."""
+    variables = {name: arguments.get(name, value) for name, value in platform_arguments(machine).items()}
+    stages = {"scratch"}
+    images: dict[str, None] = {}
+
+    def expand(word: str) -> str:
         try:
-            name = str(interpolate(word.strip("\"'"), variables, blank=True))
+            return str(interpolate(word.strip("\"'"), variables, blank=True))
         except ComposeFieldError as error:
             raise CommandError(f"Cannot read the Dockerfile: {error}") from None
-        if name and name.lower() not in (*stages, "scratch") and not name.isdecimal():
+
+    def refer(word: str) -> None:
+        name = expand(word)
+        if name and name.lower() not in stages and not name.isdecimal():
             images[name] = None
 
     has_stage = False
-    for instruction, rest in _instructions(text):
-        if instruction == "ARG" and not has_stage:
-            for name, default in _ASSIGNMENT.findall(rest):
-                variables[name] = arguments.get(name, interpolate(default.strip("\"'"), variables, blank=True))
-        elif instruction == "FROM" and (words := [each for each in rest.split() if not each.startswith("--")]):
+    for instruction in instructions(text):
+        if instruction.keyword == "ARG" and not has_stage:
+            for name, default in _ASSIGNMENT.findall(instruction.arguments):
+                variables[name] = arguments.get(name, expand(default) if default else variables.get(name, ""))
+        elif instruction.keyword == "FROM" and instruction.arguments:
+            words = instruction.arguments.split()
             refer(words[0])
-            has_stage, stages = True, stages | {each.lower() for each in words[2:3]}
-        elif instruction in ("COPY", "RUN"):
-            for word in _FROM_OPTION.findall(re.sub(r"(^|\s)[^-\s].*", "", rest)):
+            stages.update(stage.lower() for stage in words[2:3])
+            has_stage = True
+        elif instruction.keyword in ("COPY", "RUN"):
+            for word in _FROM_OPTION.findall(" ".join(instruction.flags)):
                 refer(word)
     if not has_stage:
         raise CommandError("The Dockerfile has no FROM instruction.")
     return list(images)
 
 
-def _instructions(text: str) -> Iterator[tuple[str, str]]:
-    without_comments = re.sub(r"(?m)^[ \t]*#.*\n?", "", text.replace("\r\n", "\n"))
-    without_documents = re.sub(r"""(?s)<<-?["']?(\w+)["']?[^\n]*\n(?:.*?\n)?\s*\1$""", "", without_comments, flags=re.M)
-    for line in re.sub(r"\\[ \t]*\n", "", without_documents).splitlines():
-        if words := line.split(None, 1):
-            yield words[0].upper(), "".join(words[1:])
+def instructions(text: str) -> Iterator[Instruction]:
+    """Split a Dockerfile into instructions, which together contain all of its text."""
+    escape = "`" if _BACKTICK_ESCAPE.match(text) else "\\"
+    lines = re.findall(r"[^\n]*\n|[^\n]+", text)
+    last_positions = {line.strip(): position for position, line in enumerate(lines)}
+    start = 0
+    while start < len(lines):
+        joined, end = _join_lines(lines, start, escape)
+        match = _INSTRUCTION.fullmatch(joined.strip())
+        assert match is not None, "every part of the pattern is optional"
+        following = end
+        for marker in _DOCUMENT.findall(match[3]):
+            if last_positions.get(marker, -1) < following:  # This "<<" is something else, such as a shift.
+                continue
+            while lines[following].strip() != marker:
+                following += 1
+            following += 1
+        written = "".join(lines[start:end])
+        yield Instruction(match[1].upper(), match[2].split(), match[3], written, "".join(lines[end:following]))
+        start = following
+
+
+def _join_lines(lines: Sequence[str], start: int, escape: str) -> tuple[str, int]:
+    """Return a line joined with its continuation lines, and the position of the next line."""
+    parts = []
+    for position in range(start, len(lines)):
+        line = lines[position].rstrip()
+        if line and not line.lstrip().startswith("#"):
+            parts.append(line.removesuffix(escape))
+            if not line.endswith(escape):
+                break
+        elif not parts:
+            break
+    return "".join(parts), position + 1
 
 
 def context_paths(directory: Path, ignore_text: str) -> list[str]:
     """Return the files and empty directories of a build context that .dockerignore does not exclude."""
     lines = [each for line in ignore_text.splitlines() if (each := line.strip()) and not each.startswith("#")]
-    rules = [(line.startswith("!"), _pattern(line.removeprefix("!").strip())) for line in lines]
+    rules = [(line.startswith("!"), path_pattern(line.removeprefix("!").strip(), ".dockerignore")) for line in lines]
     has_exceptions = any(is_exception for is_exception, _ in rules)
 
     def is_included(name: str) -> bool:
@@ -72,14 +130,17 @@ def context_paths(directory: Path, ignore_text: str) -> list[str]:
     return list(walk(""))
 
 
-def _pattern(text: str) -> re.Pattern[str]:
-    """Convert a line of .dockerignore. It starts at the context's root, and also matches everything below a match."""
+def path_pattern(text: str, origin: str) -> re.Pattern[str]:
+    """Convert a path with wildcards, which starts at the context's root. Raises CommandError that names `origin`.
+
+    The pattern also matches everything below a match. Its first group is the match itself.
+    """
     wildcards = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
     parts = _WILDCARD.findall(os.path.normpath(text).lstrip("/"))
     body = "".join(
         wildcards.get(each) or (each if each[:-1].startswith("[") else re.escape(each[-1])) for each in parts
     )
     try:
-        return re.compile(f"{body}(?:/.*)?", re.DOTALL)
+        return re.compile(f"({body})(?:/.*)?", re.DOTALL)
     except re.error as error:
-        raise CommandError(f".dockerignore: {text!r} is not a valid pattern: {error.msg}.") from None
+        raise CommandError(f"{origin}: {text!r} is not a valid pattern: {error.msg}.") from None

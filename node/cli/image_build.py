@@ -18,6 +18,7 @@ from fofoca.files import upload_archive
 from node.base.errors import ApiProblem
 from node.base.notation.toml_files import read_text
 from node.base.plain_text import printable
+from node.cli.buildkit_flags import for_buildah
 from node.cli.commands.run import follow_output
 from node.cli.commands.volume import volumes_by_name
 from node.cli.dockerfile import base_images, context_paths
@@ -73,7 +74,8 @@ class Build(NamedTuple):
         try:
             text = read_text(str(path)) if isinstance(path, Path) else path
             path = next((each for each in ignore_files if each.is_file()), "")
-            return text, context_paths(self.context, read_text(str(path)) if path else "")
+            paths = context_paths(self.context, read_text(str(path)) if path else "")
+            return for_buildah(text, paths), paths
         except OSError as error:
             raise CommandError(f"Cannot build {self.name}: {error.filename}: {error.strerror}.") from None
         except BadText as error:
@@ -135,8 +137,22 @@ def _cache_problem(build: Build) -> str:
     return ""
 
 
+def _machine(build: Build, dockerfile: str) -> str:
+    """Return the architecture to build on if the base images depend on it, or else ""."""
+    if base_images(dockerfile, build.arguments, "x86_64") == base_images(dockerfile, build.arguments, "armv7l"):
+        return ""
+    nodes = [node for node in connect.agents().list_nodes().json() if node["labels"].get("arch")]
+    if not nodes:
+        raise CommandError(f"Cannot build {build.name}: no node has reported its architecture yet. Try again later.")
+    cache = volumes_by_name(None).get(BUILD_CACHE_VOLUME) if build.use_cache else None
+    cache_node = cache["node"] if cache else ""
+    chosen = max(nodes, key=lambda node: (node["name"] == cache_node, node["accepting"]))
+    return chosen["labels"]["arch"]
+
+
 def _job(build: Build, builder: str, dockerfile: str, contents: list[dict[str, str]]) -> dict[str, Any]:
-    bases = base_images(dockerfile, build.arguments)
+    machine = _machine(build, dockerfile)
+    bases = base_images(dockerfile, build.arguments, machine)
     words = [
         quoted(build.name, ":"),
         *(word for each in bases for word in (_local_name(each), quoted(each, ":@"))),
@@ -151,6 +167,7 @@ def _job(build: Build, builder: str, dockerfile: str, contents: list[dict[str, s
         "name": f"build-{re.sub(r'[^A-Za-z0-9_.-]', '-', build.name)[:50]}",
         "image": builder,
         "argv": ["sh", "-c", SCRIPT, "sh", *words],
+        "constraints": [f"arch={machine}"] if machine else [],
         "cpu_milli": CPU_MILLI,
         "memory_bytes": MEMORY_BYTES,
         "limit": {"memory_bytes": MEMORY_LIMIT_BYTES},

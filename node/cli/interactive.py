@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -42,8 +42,8 @@ def check(options: dict[str, Any], command: Sequence[str]) -> None:
     """Raise CommandError if the job cannot be attached to a terminal or standard input."""
     if not command:
         raise CommandError("No command to run. Add the command after --, for example `-- sh`.")
-    if options["args"]:
-        raise CommandError("Cannot use --args with a terminal or standard input. Specify the full command instead.")
+    if options["args"] and not options["image"]:
+        raise CommandError("--args passes arguments to an image's entrypoint. Add --image IMAGE.")
     for name, option in (("array", "--array"), ("nodes", "--nodes")):
         if options[name]:
             raise CommandError(
@@ -51,16 +51,29 @@ def check(options: dict[str, Any], command: Sequence[str]) -> None:
             )
 
 
-def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, tty: bool) -> int:
-    """Run `command` in a job whose main process is `PLACEHOLDER_SCRIPT`, and return its exit code.
+def image_command(agents: Agents, image: str, arguments: Sequence[str]) -> list[str]:
+    """Return the entrypoint of an image or a stack, followed by `arguments` or else by its CMD. Raises CommandError."""
+    try:
+        configs = (agents.get_image(name).json()[0]["config"] for name in image.split(";"))
+        config = next((config for config in configs if any(config.values())), {})
+    except ApiProblem as problem:
+        raise CommandError(f"Cannot read the entrypoint of {image}: {problem} Specify the full command.") from None
+    command = [*config.get("entrypoint", ()), *(arguments or config.get("cmd", ()))]
+    if not command:
+        raise CommandError(f"The image {image} has no default command. Add a command, for example `sh`.")
+    return command
 
-    The job is cancelled on any exception.
+
+def run(agents: Agents, job: int, command: Callable[[], Sequence[str]], *, interactive: bool, tty: bool) -> int:
+    """Run a command in a job whose main process is `PLACEHOLDER_SCRIPT`, and return its exit code.
+
+    `command` is called once the job runs, when its image has been pulled. The job is cancelled on any exception.
     """
     try:
         wait_until_running(agents, job)
         size = shutil.get_terminal_size()
         request: ExecBody = {
-            "argv": ["sh", "-c", SESSION_SCRIPT, "sh", *command],
+            "argv": ["sh", "-c", SESSION_SCRIPT, "sh", *command()],
             "tty": tty,
             "idle_s": IDLE_TIMEOUT_S,
             "rows": size.lines,

@@ -585,6 +585,8 @@ SERVICE_OPTIONS = (
     Option("alias", "deploy.aliases", many("NAME"), "Add a DNS name for the service within its project.", since=3),
     Option("global", "deploy.is_global", FLAG, "Run one instance on every node that can run it.", since=4),
     Option("may-complete", "deploy.may_complete", FLAG, "Do not restart an instance that exits with code 0.", since=3),
+    Option("no-restart", "deploy.no_restart", FLAG, "Do not restart an instance that exits, even if it fails.",
+           since=6),
     Option("stop-first", "deploy.stop_first", FLAG, "In an update, stop each instance before its replacement starts.",
            since=5),
     Option("ingress", "deploy.ingress", many("HOST[/PATH]:PORT"), "Send HTTPS requests for a host name to PORT.",

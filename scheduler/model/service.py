@@ -254,7 +254,7 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
         spec.life.restart is Restart.ALWAYS,
         "life.restart",
         spec.life.restart.value,
-        "A service is always restarted. Use 'always', or omit the option.",
+        "For a service, use --may-complete or --no-restart instead.",
     )
     for field in ("labels", "apart", "prefer_apart"):
         maximum, count = RULES_MAX - IMPLICIT_RULES, len(getattr(spec.placement, field))

@@ -88,7 +88,9 @@ class ServiceProgress:
     failures: dict[int, int] = field(default_factory=dict)
     """The failures of finished jobs, by version."""
     completed: int = 0
-    """The number of instances that completed successfully and still count as replicas."""
+    """The number of instances that stay stopped and still count as replicas."""
+    final_failure: str = ""
+    """Why one of them failed, or "" if all succeeded."""
     failure_reason: str = ""
     pause_until_s: float = 0.0
     activity: str = ""
@@ -164,7 +166,7 @@ class ServiceController(Component):
         if progress is not None and job_id in progress.jobs:
             self._dirty[key] = True
             if job.finished:
-                self._on_job_finished(progress, job)
+                self._on_job_finished(self.definitions.get(key), progress, job)
 
     def on_up(self, node: str, boot_epoch: int) -> None:
         if self._boots.get(node, boot_epoch) != boot_epoch:
@@ -348,9 +350,7 @@ class ServiceController(Component):
         if progress.completed:
             fewer, progress.completed = replace(service, replicas=max(0, service.replicas - progress.completed)), 0
             self.definitions.write(fx, key, fewer, status_only=True)
-            emit_service_event(
-                fx, service, NoticeKind.SERVICE_STEP, "an instance completed successfully and will not be restarted"
-            )
+            _report_completion(fx, service, progress)
             return
         instances = self.observer.instances(service, self.local_jobs(key), fx.now)
         if progress.version != service.version:
@@ -541,7 +541,7 @@ class ServiceController(Component):
             if instance.id.job in remote:
                 fx.send(node, StopInstance(service.key, instance.id, reason))
 
-    def _on_job_finished(self, progress: ServiceProgress, job: Job) -> None:
+    def _on_job_finished(self, service: Service | None, progress: ServiceProgress, job: Job) -> None:
         """Record that an instance's job has finished.
 
         Unless it was cancelled or succeeded, it has failed permanently.
@@ -550,12 +550,25 @@ class ServiceController(Component):
         self.observer.forget(job.id)
         if job.record.cancelled or job.spec.service is None:
             return
+        version = job.spec.service.version
+        is_deployed = service is not None and version == service.version == service.proven
         if job.task(0).state is State.SUCCEEDED:
-            progress.completed += job.spec.deploy.may_complete
+            progress.completed += job.spec.deploy.can_finish
+        elif job.spec.deploy.no_restart and is_deployed:
+            progress.completed += 1
+            progress.final_failure = f"instance {job.id} failed and will not be restarted: {job.task(0).reason}"
         else:
-            version = job.spec.service.version
             progress.failures[version] = progress.failures.get(version, 0) + FAILURES_MAX
             progress.failure_reason = job.task(0).reason
+
+
+def _report_completion(fx: Effects, service: Service, progress: ServiceProgress) -> None:
+    if progress.final_failure:
+        emit_service_event(fx, service, NoticeKind.SERVICE_FAILED, progress.final_failure)
+        progress.final_failure = ""
+    else:
+        text = "an instance completed successfully and will not be restarted"
+        emit_service_event(fx, service, NoticeKind.SERVICE_STEP, text)
 
 
 def _replicas_now(service: Service, *, in_place: bool) -> int:

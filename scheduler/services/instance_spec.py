@@ -69,7 +69,9 @@ def instance_spec(
     port_check = life.health is None and bool(ports) and not (life.image_health and life.image_health.off)
     if port_check:
         life = replace(life, health=_port_check(spec, ports[0]))
-    if spec.deploy.may_complete:
+    if spec.deploy.no_restart:
+        life = replace(life, restart=Restart.NEVER)
+    elif spec.deploy.may_complete:
         life = replace(life, restart=Restart.ON_FAILURE)
     return replace(
         spec,

@@ -367,7 +367,7 @@ def replicas_after_deployment(old: Service | None, spec: JobSpec, requested: int
     """Return the number of replicas after a deployment."""
     if requested is None:
         # A deployment runs completed instances again.
-        requested = max(old.replicas, int(spec.deploy.may_complete)) if old else 1
+        requested = max(old.replicas, int(spec.deploy.can_finish)) if old else 1
     return replicas_for_request(spec, requested, old.replicas if old else 0)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.containers.runtime.factory import lxc_problems
+from node.images.archive.platforms import host_platform
 from tests.downloads import BUILDER
 from tests.end_to_end.command_line import CommandLine
 
@@ -108,7 +109,7 @@ def test_project_is_checked_as_a_whole_against_the_limit_on_unfinished_jobs(lab:
 
 SEPARATED = """
 name: apart
-x-fofoca: {isolate: true}
+x-fofoca: {isolate: true, strict: true}
 x-small: &small {image: busybox, mem_limit: 32m, stop_grace_period: 0s, restart: always}
 x-server: &server {<<: *small, command: httpd -f -p 80 -h /srv, volumes: ["./site:/srv:ro"]}
 x-n1: &n1 {placement: {constraints: ["node.hostname == n1"]}}
@@ -117,7 +118,7 @@ services:
   app: {<<: *server, networks: [front, back], deploy: {update_config: {order: stop-first}}}
   near: {<<: *small, command: sleep 999, networks: [front], deploy: *n1}
   far: {<<: *small, command: sleep 999, networks: [front], deploy: {placement: {constraints: ["node.hostname == n2"]}}}
-networks: {front: , back: }
+networks: {front: {internal: true}, back: {internal: true}}
 """
 
 
@@ -156,11 +157,24 @@ def test_project_owns_its_directories_and_networks_and_rolls_back(lab: CommandLi
         lab(*compose, "down")
 
 
+DOCKERFILE = f"""
+FROM busybox AS base-{host_platform().architecture}
+FROM base-$TARGETARCH
+ARG WORD
+RUN echo $WORD >/word
+COPY --link --parents */*.txt /app/
+ENTRYPOINT ["env", "STARTED_BY=entrypoint"]
+CMD ["sleep", "999"]
+"""
+
+
 @pytest.mark.skipif(not BUILDER.path.exists(), reason=BUILDER.skip_reason)
 def test_user_builds_an_image_that_others_cannot_use(lab: CommandLine, tmp_path: Path) -> None:
-    (tmp_path / "Dockerfile").write_text('FROM busybox\nARG WORD\nRUN echo $WORD >/word\nCMD ["sleep", "999"]\n')
+    (tmp_path / "Dockerfile").write_text(DOCKERFILE)
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src/a.txt").write_text("copied\n")
     (file := tmp_path / "compose.yaml").write_text(
-        "name: made\nservices: {web: {build: {args: [WORD=built]}, init: true}}"
+        "name: made\nx-fofoca: {strict: true}\nservices: {web: {build: {args: [WORD=built]}, init: true}}"
     )
     ana, bob = (
         CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", name).out.strip()}) for name in ("ana", "bob")
@@ -169,7 +183,8 @@ def test_user_builds_an_image_that_others_cannot_use(lab: CommandLine, tmp_path:
     lab.ok("image", "import", "buildah", BUILDER.path, timeout_s=300)
     lab.ok("settings", "set", "policy/default", "user_images_max=4M", "nesting=everyone")
     ana.ok("compose", "-f", file, "up", timeout_s=300)
-    assert ana.ok("exec", "made-web", "--", "cat", "/word").out == "built\n"
+    assert ana.ok("exec", "made-web", "--", "cat", "/word", "/app/src/a.txt").out == "built\ncopied\n"
+    assert ana.ok("compose", "-f", file, "run", "-i", "web", "sh", "-c", "echo $STARTED_BY").out == "entrypoint\n"
     assert "Using cache" in ana.ok("compose", "-f", file, "build").err
     assert "exceed the quota" in ana("image", "build", "second", tmp_path).err
     assert "made-web" not in bob.ok("image", "ls").out

@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import redirect_stdout, suppress
+from functools import partial
 from typing import Any
 
 import click
@@ -24,6 +25,10 @@ from node.cli.commands.volume import (
     caller,
     volumes_by_name,
 )
+from node.cli.compose.extension import STRICT_HINT
+from node.cli.compose.ingress_ports import move_ports_to_ingress
+from node.cli.compose.service import command_words
+from node.cli.compose.values import ComposeFieldError
 from node.cli.compose_project import PROJECT, Project, project_options
 from node.cli.deployment import Deployment, deploy_project
 from node.cli.operating import operate, wait_for_service
@@ -71,13 +76,26 @@ def compose() -> None:
 @click.option("--wait", is_flag=True, help="Wait until the services are healthy, even with --detach.")
 @click.option("--plan", "--dry-run", "plan", is_flag=True, help="Show what would happen, without changing anything.")
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N instances instead of the number in the file.")
+@click.option(
+    "--ingress",
+    multiple=True,
+    metavar="[PORT=]HOST",
+    help="Serve the published PORT (default 80) at https://HOST through the ingress, instead of publishing it.",
+)
 @build_option
 @click.option("--force-recreate", is_flag=True, help="Replace the named services, or all, even if unchanged.")
 @no_deps_option
 @orphans_option
 @copy_option
 @shared_option
-def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orphans: bool, **flags: bool) -> None:
+def up(
+    services: tuple[str, ...],
+    scale: tuple[str, ...],
+    ingress: tuple[str, ...],
+    plan: bool,
+    remove_orphans: bool,
+    **flags: bool,
+) -> None:
     """Create or update services and their dependencies, and wait until they are healthy.
 
     The whole project is checked first. If any service would be refused, nothing changes. Services whose definition has
@@ -87,7 +105,7 @@ def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orp
     try:
         project = Project.selected(needs_file=True)
         name = project.name
-        _deploy(project, services, scale, plan, remove_orphans, flags)
+        _deploy(project, services, scale, ingress, plan, remove_orphans, flags)
     except (CommandError, click.ClickException, ApiProblem) as error:
         is_interrupted = isinstance(error, CommandError) and error.code in (INTERRUPTED, TEMPORARY_FAILURE)
         if name and not plan and not is_interrupted:
@@ -105,6 +123,7 @@ def _deploy(
     project: Project,
     services: Sequence[str],
     scale: Sequence[str],
+    ingress: Sequence[str],
     plan: bool,
     remove_orphans: bool,
     flags: dict[str, bool],
@@ -116,6 +135,8 @@ def _deploy(
     flags["detach"] &= not flags["wait"]
     words = [f"--{each.replace('_', '-')}" for each in ("detach", "copy_folders", "shared_volumes") if flags[each]]
     deployments = [project.deployment(name, [*words, f"--replicas={replicas[name]}"]) for name in names]
+    for warning in move_ports_to_ingress({deployment.name: deployment.body for deployment in deployments}, ingress):
+        _note(f"warning: {warning}")
     substitutes = project.build(names, always=flags["build"], plan=plan)
     for each in (each for each in deployments if each.name in substitutes):
         each.body["image"] = substitutes[each.name]
@@ -371,8 +392,9 @@ def execute(service: str, index: int | None, no_tty: bool, tty: bool, **given: A
 @env_option
 @user_option
 @workdir_option
-@click.option("--interactive", "-i", is_flag=True, help="Forward standard input. This bypasses the image's entrypoint.")
-@click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY. This bypasses the image's entrypoint.")
+@click.option("--interactive", "-i", is_flag=True, help="Forward standard input.")
+@click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
+@click.option("--entrypoint", metavar="COMMAND", help="Replace the entrypoint. With an empty value, none runs.")
 @no_tty_option
 @click.option("--rm", is_flag=True, expose_value=False, help="As in Compose. Containers are always removed.")
 @no_deps_option
@@ -386,12 +408,10 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     project = Project.selected(needs_file=True)
     name, tty = project.file.require(service), tty and not no_tty
     command = command[1:] if command[:1] == ("--",) else command
-    if (interactive or tty) and not command:
-        raise CommandError("-i and -t require a command. Add it after the service's name, for example `sh`.")
     copies = ["--copy-folders"] if given["copy_folders"] else []
     words = [f"--{key}={given[key]}" for key in ("user", "workdir") if given[key] is not None]
     deployment = project.deployment(name, [*copies, *words])
-    body = _job_body(project, deployment, command)
+    body = _job_body(project, deployment, command, given["entrypoint"])
     body["env"] = {**body.get("env", {}), **variables((), given["env"])}
     agents = connect.agents()
     project.build([name], always=given["build"])
@@ -401,23 +421,51 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
         _start_dependencies(project, name, copies)
     deployment.copy_folders({}, validate=False)
     if interactive or tty:
-        argv = body.pop("arguments", None) or body["argv"]
+        resolve = partial(_session_command, project, dict(body), is_typed=bool(command))
+        body.pop("arguments", None)
         with deployment.errors():
             accepted = agents.submit_job(body | {"argv": ["sh", "-c", session.PLACEHOLDER_SCRIPT]}).json()
         output.print_warnings(accepted)
-        raise click.exceptions.Exit(session.run(agents, accepted["id"], argv, interactive=interactive, tty=tty))
+        raise click.exceptions.Exit(session.run(agents, accepted["id"], resolve, interactive=interactive, tty=tty))
     with deployment.errors():
         accepted = agents.submit_job(body, attached=1).json()
     follow_job(accepted, quiet=False)
 
 
-def _job_body(project: Project, deployment: Deployment, command: tuple[str, ...]) -> dict[str, Any]:
+def _session_command(project: Project, body: dict[str, Any], *, is_typed: bool) -> list[str]:
+    """Return the command for `run -i` or `-t`. `is_typed` is whether the command line has a command."""
+    if body.get("argv"):
+        return list(body["argv"])
+    arguments = list(body.get("arguments", ()))
+    if not is_typed or project.file.is_strict():
+        return session.image_command(connect.agents(), body["image"], arguments)
+    with suppress(CommandError):  # The image is needed only for the warning.
+        if session.image_command(connect.agents(), body["image"], arguments) != arguments:
+            _note(f"warning: With -i or -t, the command replaces the image's entrypoint. {STRICT_HINT}")
+    return arguments
+
+
+def _typed_entrypoint(text: str, command: Sequence[str]) -> list[str]:
+    try:
+        words = command_words(text)
+    except ComposeFieldError as error:
+        raise CommandError(f"--entrypoint: {error}") from None
+    if not words and not command:
+        raise CommandError("An empty --entrypoint requires a command. Add it after the service's name.")
+    return words
+
+
+def _job_body(
+    project: Project, deployment: Deployment, command: tuple[str, ...], override: str | None
+) -> dict[str, Any]:
     """Return the job for `run`. As in Compose, `command` replaces the service's command but not its entrypoint."""
     body = deployment.service.as_job() | {"name": qualified_name(project.name, f"{deployment.name}-run")}
     life = {key: value for key, value in body.get("life", {}).items() if key not in ("health", "image_health")}
     body["life"] = life
-    if command:
+    if command or override is not None:
         entrypoint = project.file.entrypoint(deployment.name)
+        if override is not None:
+            entrypoint = _typed_entrypoint(override, command)
         body = {key: value for key, value in body.items() if key not in ("argv", "arguments")}
         body["arguments" if entrypoint is None else "argv"] = [*(entrypoint or ()), *command]
     return body

@@ -121,10 +121,14 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
     session.check(options, command)
     name = options["name"] or os.path.basename(command[0])
     placeholder = ("sh", "-c", session.PLACEHOLDER_SCRIPT)
-    accepted = job_body.submit_job(placeholder, {**options, "name": job_name(name)})
+    accepted = job_body.submit_job(placeholder, {**options, "name": job_name(name), "args": False})
     print_warnings(accepted)
     agents = connect.agents()
-    raise click.exceptions.Exit(session.run(agents, accepted["id"], command, interactive=interactive, tty=tty))
+
+    def resolve() -> list[str]:
+        return session.image_command(agents, options["image"], command) if options["args"] else list(command)
+
+    raise click.exceptions.Exit(session.run(agents, accepted["id"], resolve, interactive=interactive, tty=tty))
 
 
 def job_exit_code(finished_job: JobDocument) -> int:

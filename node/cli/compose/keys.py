@@ -47,7 +47,7 @@ SERVICE_KEYS: Mapping[str, Keys] = {
 """The tables inside a service, by path. A path also covers the items of a list, and `*` stands for any name."""
 TOP_LEVEL_KEYS: Mapping[str, Keys] = {
     "configs": Keys("file content environment external name", "labels"),
-    "networks": Keys("driver external name", "attachable driver_opts enable_ipv4 enable_ipv6 internal ipam labels"),
+    "networks": Keys("driver external internal name", "attachable driver_opts enable_ipv4 enable_ipv6 ipam labels"),
     "secrets": Keys("file environment external name", "labels"),
     "volumes": Keys("driver external name", "labels"),
 }

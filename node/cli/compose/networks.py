@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from itertools import combinations
 
+from node.cli.compose.extension import project_flag
 from node.cli.compose.mounts import declaration, is_external, resource_name
-from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, interpolate, parse_bool, table_of
+from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, parse_bool
 from node.cli.options.project import VARIABLE
-
-EXTENSION = "x-fofoca"
 
 
 def networks(file: ComposeFile) -> Table:
@@ -18,11 +17,13 @@ def networks(file: ComposeFile) -> Table:
     shared = {key: resource_name(key, each) for key, each in declared.items() if is_external(each) or each.get("name")}
     distinct = {frozenset(each) for each in joined.values()}
     separates = any(one.isdisjoint(other) for one, other in combinations(distinct, 2))
-    isolate = _isolation(file)
-    if not (separates or shared or isolate is not None):
-        return {}
+    isolate = project_flag(file, "isolate")
     segments = [shared.get(key) or f"{file.variables[VARIABLE]}_{key}" for key in declared]
-    return {"segment": segments if separates or shared else None, "isolated": isolate}
+    return {
+        "segment": segments if separates or shared else None,
+        "isolated": None if isolate is None else str(isolate),
+        **_internal(declared, file),
+    }
 
 
 def _checked(key: str, file: ComposeFile) -> Table:
@@ -31,13 +32,14 @@ def _checked(key: str, file: ComposeFile) -> Table:
         raise ComposeFieldError(
             f"networks.{key}.driver: {declared['driver']!r} is not supported. Use bridge or overlay."
         )
-    if parse_bool(declared.get("internal") or "false"):
-        file.warnings.append(f"the network {key} is declared internal, but the service can still reach the internet.")
     return declared
 
 
-def _isolation(file: ComposeFile) -> str | None:
-    settings = table_of(interpolate(file.document.get(EXTENSION) or {}, file.variables))
-    if unknown := sorted(settings.keys() - {"isolate"}):
-        raise ComposeFieldError(f"{EXTENSION}.{unknown[0]} is not supported. The supported key is isolate.")
-    return None if settings.get("isolate") is None else str(parse_bool(settings["isolate"]))
+def _internal(declared: Table, file: ComposeFile) -> Table:
+    """Return the option for a service whose networks are all internal. Any other network leads outside."""
+    if not all(parse_bool(network.get("internal") or "false") for network in declared.values()):
+        return {}
+    if file.declared.get("network_mode"):
+        return {}
+    file.warnings.append("its networks are internal, but the service can still reach the internet.")
+    return {}

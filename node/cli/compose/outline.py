@@ -13,6 +13,7 @@ from typing import Any
 
 from node.cli.compose import service as translation
 from node.cli.compose.builds import read_build
+from node.cli.compose.extension import is_strict
 from node.cli.compose.mounts import disposable_volumes
 from node.cli.compose.values import ComposeFieldError, ComposeFile, interpolate
 from node.cli.image_build import Build
@@ -93,6 +94,11 @@ class Outline:
         value = self._field(name, "entrypoint")
         with self._errors():
             return None if value is None else translation.command_words(value)
+
+    def is_strict(self) -> bool:
+        file = ComposeFile(Path(self.paths[0]).parent, self._loaded.document, {}, self._loaded.variables)
+        with self._errors():
+            return is_strict(file)
 
     def built_image(self, name: str) -> str:
         """Return the name of the image that a service builds, or "" if it builds none."""

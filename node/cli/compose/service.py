@@ -23,6 +23,7 @@ from node.cli.compose.document import FILES_MAX, VARIABLES, read_documents
 from node.cli.compose.keys import check_field
 from node.cli.compose.mounts import configs, secrets, tmpfs, volumes
 from node.cli.compose.networks import networks
+from node.cli.compose.restart import restart_options
 from node.cli.compose.shared import one_of, shared_fields
 from node.cli.compose.values import (
     COMPLETED,
@@ -143,9 +144,6 @@ def read_compose(
     file.declared.update(fields if isinstance(fields := entry[original_names[chosen]], dict) else {})
     options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
     options["alias"] = _aliases(services, str(original_names[chosen]))
-    # The completed instances of a global service would be replaced, so they are restarted instead.
-    if _may_complete(service) and not options.get("global"):
-        options["may-complete"] = True
     conditions = {_dependency_condition(each, str(original_names[chosen])) for each in services.values()}
     awaited = next((each for each in (COMPLETED, HEALTHY, STARTED) if each in conditions), "")
     if name in ("", *services, *original_names):
@@ -290,6 +288,9 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             options |= {"stop-signal": None, "stop-grace": "0s"}
         field_name = "networks"
         options |= networks(file)
+        field_name = "restart"
+        runs_once = any(_dependency_condition(other, name) == COMPLETED for other in file.services.values())
+        options |= restart_options(file, is_global=bool(options.get("global")), runs_once=runs_once)
         field_name = "image"
         options[field_name] = options.get(field_name) or _built_image(service, file)
         field_name = "entrypoint"
@@ -570,13 +571,6 @@ def _extra_hosts(value: Any, _: ComposeFile) -> Table:
     return {"add-host": list_of(value)}
 
 
-def _may_complete(service: Table) -> bool:
-    """Return whether a service's restart policy leaves an instance stopped after it has succeeded."""
-    policy = (service.get("deploy") or {}).get("restart_policy")
-    declared = (policy.get("condition") or "any") if isinstance(policy, dict) else service.get("restart")
-    return declared not in ("always", "unless-stopped", "any")
-
-
 def _network_mode(value: Any, _: ComposeFile) -> Table:
     if value not in ("bridge", "default", "host", "none"):
         raise ComposeFieldError(f"{value!r} is not supported. Use bridge, host or none.")
@@ -601,7 +595,7 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "secrets": secrets,
     "configs": configs,
     "network_mode": _network_mode,
-    "restart": lambda _value, _: {},  # translated into a label
+    "restart": lambda _value, _: {},  # translated together with `deploy.restart_policy`
     "depends_on": lambda _value, _: {},  # used when the whole file is deployed
     "read_only": lambda value, _: {"read-only-root": parse_bool(value)},
     "extra_hosts": _extra_hosts,

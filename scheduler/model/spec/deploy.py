@@ -29,6 +29,13 @@ class Deploy(Part, frozen=True):
     """Whether an update stops each instance before its replacement starts."""
     ingress: tuple[str, ...] = ()
     """The requests that the ingress sends to the service, as HOST[/PATH]:PORT."""
+    no_restart: bool = False
+    """Whether an instance that exits stays stopped, whatever its exit code."""
+
+    @property
+    def can_finish(self) -> bool:
+        """Whether an instance that succeeds stays stopped."""
+        return self.may_complete or self.no_restart
 
     @property
     def ingress_rules(self) -> list[IngressRule]:
@@ -41,6 +48,9 @@ class Deploy(Part, frozen=True):
 
 
 def check(deploy: Deploy) -> None:
+    require(
+        not (deploy.no_restart and deploy.is_global), "deploy.no_restart", True, "A global service always restarts."
+    )
     count = len(deploy.aliases)
     require(count <= ALIASES_MAX, "deploy.aliases", count, f"A service can have at most {ALIASES_MAX} aliases.")
     for alias in deploy.aliases:

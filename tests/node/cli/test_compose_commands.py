@@ -66,6 +66,31 @@ def test_up_refuses_a_port_that_two_services_publish(compose: Compose, agent: An
     assert ("db and web both publish port 80/tcp" in result.err, changes(agent)) == (True, [])
 
 
+def test_ingress_option_replaces_only_the_named_ports_and_https(compose, agent):
+    text = TWO.replace("'80:80'", "'80:8000', '81:81', '443:443', '80:53/udp', '2222:22'")
+    result = compose(text, "up", "--ingress", "shop.example", "--ingress", "81=shop.example/admin")
+    db, web = (body for method, _, body in agent.requests if method == "PUT")
+    assert web["deploy"]["ingress"] == ["shop.example:8000", "shop.example/admin:81"]
+    assert [entry["port"] for entry in web["networking"]["publish"]] == [53, 22]
+    assert "ingress" not in db["deploy"]
+    assert "port 443 of web is not published" in result.err
+
+
+def test_ingress_option_does_not_expose_a_loopback_port(compose):
+    result = compose(TWO.replace("80:80", "127.0.0.1:80:80"), "up", "--plan", "--ingress", "shop.example")
+    assert "has the public TCP port 80" in result.err
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_internal_networks_and_restart_policy_apply_in_strict_mode_and_warn_otherwise(compose, agent, strict):
+    services = "db: {image: x, networks: [a], restart: 'no'}, web: {image: x, networks: [a, b], restart: on-failure}"
+    networks = "networks: {a: {internal: true}, b: }"
+    result = compose(f"x-fofoca: {{strict: {strict}}}\nservices: {{{services}}}\n{networks}", "up")
+    bodies = [body for method, _, body in agent.requests if method == "PUT"]
+    assert ["no_restart" in body["deploy"] for body in bodies] == [strict, False]
+    assert result.err.count("strict: true") == (0 if strict else 1)
+
+
 def test_port_can_move_from_an_orphan_to_another_service(compose: Compose, agent: Any) -> None:
     agent.prepare("PUT", "/v1/services/web?plan=1", ApiProblem(409, {"detail": "Published."}), service(name="p-web"))
     assert compose(TWO, "up", "--remove-orphans").code == 0
@@ -104,7 +129,9 @@ def test_down_deletes_neither_external_volumes_nor_copied_directories(compose: C
         (("-f", "absent.yaml", "ps"), "Cannot read absent.yaml"),
         (("-p", "", "down"), "must not be empty"),
         (("-p", "q", "stop"), "Project q has no services"),
-        (("run", "-i", "web"), "require a command"),
+        (("run", "--entrypoint", "", "web"), "requires a command"),
+        (("up", "--plan", "--ingress", "https://shop.example"), "Use [PORT=]HOST"),
+        (("up", "--plan", "--ingress", "81=shop.example"), "one of these ports: 80."),
     ],
 )
 def test_mistake_is_explained(compose: Compose, agent: Any, words: tuple[str, ...], message: str) -> None:

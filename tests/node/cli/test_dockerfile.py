@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.cli.buildkit_flags import for_buildah
 from node.cli.dockerfile import base_images, context_paths
 from node.command_support.exit_codes import CommandError
 
@@ -27,6 +28,40 @@ COPY --from=0 /a /a
 def test_base_images_exclude_stages_comments_and_scripts(newline):
     images = base_images(DOCKERFILE.replace("\n", newline), {"OS": "alpine"})
     assert images == ["python:3.11-alpine", "tools:1", "registry.example/uv:latest"]
+
+
+@pytest.mark.parametrize("declaration", ["", "ARG TARGETARCH\n"])
+def test_platform_arguments_select_stages_and_images(declaration):
+    text = declaration + "FROM a AS base-arm64\nFROM base-${TARGETARCH}\nFROM tool:$TARGETOS-$BUILDARCH"
+    assert base_images(text, {}, "aarch64") == ["a", "tool:linux-arm64"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        DOCKERFILE,
+        DOCKERFILE.replace("\n", "\r\n"),
+        "RUN cat <<A <<-'B'\nA\nCOPY --link a b\n\tB\nRUN cp --link a b",
+        "COPY --from=build --parents /app/*/package.json /x/\nCOPY --parents $SOURCE /x/\n",
+    ],
+)
+def test_rewrite_leaves_other_text_unchanged(text):
+    assert for_buildah(text, ["app/a/package.json"]) == text
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("copy --chown=1 \\\r\n# why\r\n\r\n --link a b", "COPY --chown=1 a b\n"),
+        ("# escape=`\nADD `\n--link=true a b", "# escape=`\nADD a b\n"),
+        ("RUN echo $((1<<2))\nCOPY --link <<A /a\n# text\nA\n", "RUN echo $((1<<2))\nCOPY <<A /a\n# text\nA\n"),
+        ("COPY --parents ./**/*.txt /x/", 'COPY ["p/a/1.txt", "/x/p/a/1.txt"]\nCOPY ["p/b/2.txt", "/x/p/b/2.txt"]\n'),
+        ("COPY --parents p/./* .", 'COPY ["p/a", "./a"]\nCOPY ["p/b", "./b"]\n'),
+        ('COPY --parents --from=0 ["/a b/c", "/x"]', 'COPY --from=0 ["/a b/c", "/x/a b/c"]\n'),
+    ],
+)
+def test_buildkit_flags_become_plain_copies(text, expected):
+    assert for_buildah(text, ["p/a/1.txt", "p/a/3.md", "p/b/2.txt"]) == expected
 
 
 def test_file_without_from_is_refused():

@@ -245,6 +245,17 @@ def test_one_shot_instance_is_not_restarted_after_success():
         assert (cluster.healthy(1), cluster.show().doing) == (True, "no instances to run")
 
 
+def test_failed_instance_stays_stopped_with_no_restart_until_the_next_deployment():
+    cluster = ServiceCluster()
+    spec = replace(version(1), life=Life(), deploy=Deploy(no_restart=True))
+    for code in (1, 0, 1):
+        cluster.request(cluster.deploy_event(spec))
+        cluster.until(lambda: running(cluster) == ["1"] and cluster.healthy(1))
+        exit_all(cluster, code)
+        cluster.advance(30.0)
+        assert (running(cluster), cluster.show().service.replicas) == ([], 0)
+
+
 def test_system_container_restarts_after_reboot_and_stops_after_poweroff():
     cluster = ServiceCluster(nodes=1)
     spec = replace(version(1), files=Files(volumes=(Volume("own", ROOT_TARGET, "box"),)))
