@@ -200,7 +200,7 @@ class TestSealedLab:
         eventually("the ingress responds", lambda: world.run(*command).stdout == "ola\n")
 
 
-@pytest.mark.parametrize(("page", "commands"), [("README.md", 8), ("docs/quickstart.md", 13)])
+@pytest.mark.parametrize(("page", "commands"), [("README.md", 10), ("docs/quickstart.md", 13)])
 def test_page_works_as_documented(lab_name, page, commands):
     def run(line):
         if line == "fofoca lab down":
