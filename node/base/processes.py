@@ -21,6 +21,12 @@ from trio.lowlevel import FdStream
 Redirection = int | IO[bytes] | None
 
 
+def proxy_variables() -> dict[str, str]:
+    """Return the agent's proxy settings, for a child that connects to a server outside the cluster."""
+    names = ("http_proxy", "https_proxy", "no_proxy")
+    return {name: value for name, value in os.environ.items() if name.lower() in names}
+
+
 class Process:
     """A child process. The caller closes the streams, which exist for each `subprocess.PIPE`."""
 

@@ -129,6 +129,7 @@ class ContainerNetwork:
         self._rules_lock = threading.Lock()
         self._remotes: set[rules.RemoteContainer] = set()
         self._separated = known_cluster.read_separation(directory)
+        self._ingress = known_cluster.read_ingress(directory)
         self._saved_cluster, self._routes, self._addresses = known_cluster.read(directory)
         self.service_addresses = ServiceAddresses(ip_network(settings.services))
         self._saved_until_s = time.monotonic() + SAVED_STATE_TTL_S
@@ -391,6 +392,14 @@ class ContainerNetwork:
         except OSError as error:
             log.warning("cannot save the separation of networks", why=str(error))
 
+    def update_ingress(self, access: rules.IngressAccess) -> None:
+        """Let containers connect to the ingress on exactly these nodes. Raises NetworkError or OSError."""
+        with self._rules_lock:
+            if access != self._ingress:
+                self._rule_loader.run(rules.ingress_changed(self.table, access))
+                self._ingress = access
+                known_cluster.write_ingress(self._directory, access)
+
     def _redirect_udp(self, ports: Mapping[int, Set[Backend]]) -> None:
         """Make clients that were already sending to these newly published UDP ports reach the ports' backends."""
         try:
@@ -473,6 +482,7 @@ class ContainerNetwork:
             self.load_count += 1
             services = self._routes, self._addresses
             text = rules.all_rules(self._context, containers, self._remotes, *services)
+            text += f"\n{rules.ingress_changed(self.table, self._ingress)}"
             self._rule_loader.run(f"{text}\n{rules.separation_changed(self.table, frozenset(), self._separated)}")
         self._redirect_udp(udp_backends(services[0]) | _udp_ports(containers))
 

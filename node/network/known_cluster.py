@@ -14,11 +14,13 @@ from typing import TypeVar
 import msgspec
 
 from node.network.pools import PortKey
+from node.network.rules import IngressAccess
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import Routes, ServiceRoute
 
 FILE, ROUTES_FILE, ADDRESSES_FILE, SEPARATION_FILE = "cluster", "services", "addresses", "separation"
 """These files share a directory with the containers' records, whose names end in .json."""
+INGRESS_FILE = "ingress"
 T = TypeVar("T")
 
 
@@ -64,6 +66,14 @@ def read_separation(directory: Path) -> frozenset[tuple[str, str]]:
 def write_separation(directory: Path, pairs: frozenset[tuple[str, str]]) -> None:
     """Save the pairs of addresses that Compose networks keep apart. Raises OSError on failure."""
     _replace(directory, SEPARATION_FILE, msgspec.json.encode(pairs))
+
+
+def read_ingress(directory: Path) -> IngressAccess:
+    return _load(directory / INGRESS_FILE, IngressAccess) or IngressAccess()
+
+
+def write_ingress(directory: Path, access: IngressAccess) -> None:
+    _replace(directory, INGRESS_FILE, msgspec.json.encode(access))
 
 
 def _replace(directory: Path, name: str, content: bytes) -> None:

@@ -35,6 +35,7 @@ RATE_BURST_MIN_BYTES = 128 << 10
 
 
 DNS_PORT = 53
+INGRESS_PORTS = "{ 80, 443 }"
 PUBLISHED = "0xf0f0ca00"
 """The mark of packets from a container to a published port of another container on the same bridge.
 
@@ -53,6 +54,13 @@ EARLY_REFUSAL = "chain refuse { type filter hook prerouting priority 0; reject; 
 ROUTED = """ip daddr @hosts4 accept
     ip6 daddr @hosts6 accept"""
 """Rules for routed mode, in which other nodes see containers' own addresses and can distinguish them from hosts."""
+
+
+class IngressAccess(msgspec.Struct, frozen=True):
+    """The addresses of the nodes that run the ingress, and whether this node is one of them."""
+
+    addresses: frozenset[str] = frozenset()
+    is_local: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +164,15 @@ def separation_changed(table: str, before: frozenset[tuple[str, str]], after: fr
     )
 
 
+def ingress_changed(table: str, access: IngressAccess) -> str:
+    lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports")]
+    for address in sorted(access.addresses):
+        lines.append(f"add element inet {table} ingress{6 if ':' in address else 4} {{ {address} }}")
+    if access.is_local:
+        lines.append(f"add element inet {table} ingress_ports {INGRESS_PORTS}")
+    return "\n".join(lines)
+
+
 def cluster_changed(context: RuleContext) -> str:
     members = {"pools4": context.pools4, "pools6": context.pools6, "hosts4": context.hosts4, "hosts6": context.hosts6}
     lines = [f"flush set inet {context.table} {name}" for name in members]
@@ -221,6 +238,7 @@ INET = """
   set pools6 { type ipv6_addr; flags interval; }
   set hosts4 { type ipv4_addr; }
   set hosts6 { type ipv6_addr; }
+  set ingress_ports { type inet_service; }
   map services { type inet_proto . inet_service : verdict; }
   map addresses { type SERVICE_TYPE : verdict; }
   set remote4 { type ipv4_addr . inet_service; }
@@ -307,6 +325,7 @@ INET = """
     iifname @bridges ip daddr @gateways4 meta l4proto { tcp, udp } th dport NAMES_PORT accept
     iifname @bridges ip6 daddr @gateways6 meta l4proto { tcp, udp } th dport NAMES_PORT accept
     INSIDE
+    tcp dport @ingress_ports accept
     icmp type echo-request limit rate 50/second accept
     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
     icmpv6 type echo-request limit rate 50/second accept
@@ -348,10 +367,12 @@ def _bridge(context: RuleContext) -> str:
 
 def _inet(context: RuleContext) -> str:
     ranges = context.ranges
-    fixed = (
+    fixed: tuple[tuple[str, str, str, list[str]], ...] = (
         ("bridges", "ifname", "", [f'"{name}"' for name in context.bridges]),
         ("own4", "ipv4_addr", "flags interval;", [str(each.network) for each in ranges]),
         ("own6", "ipv6_addr", "flags interval;", [str(each.network6) for each in ranges if each.network6]),
+        ("ingress4", "ipv4_addr", "", []),
+        ("ingress6", "ipv6_addr", "", []),
         ("gateways4", "ipv4_addr", "", [each.gateway for each in ranges]),
         ("gateways6", "ipv6_addr", "", [each.gateway6 for each in ranges if each.network6]),
     )
@@ -364,6 +385,8 @@ def _inet(context: RuleContext) -> str:
     to_host = f"""
   chain to_host {{
     {block_rule}
+    ip daddr @ingress4 tcp dport {INGRESS_PORTS} accept
+    ip6 daddr @ingress6 tcp dport {INGRESS_PORTS} accept
     icmp type echo-request accept
     icmpv6 type echo-request accept
     meta l4proto {{ tcp, udp }} th dport {ports} accept

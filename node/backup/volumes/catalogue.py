@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import time
 from collections import Counter
@@ -29,6 +28,7 @@ from node.backup.volumes.repositories import CONFIG, RemoteRepository, Repositor
 from node.backup.volumes.restic import Restic
 from node.base import logs
 from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError
+from node.base.processes import proxy_variables
 from node.peers.rpc import Peers, call_all
 from node.store.credentials import Credentials
 from node.store.tables import Kind, Table
@@ -40,7 +40,6 @@ LAYOUTS = Kind("backup-layouts", Layout)
 STORAGE = Kind("backup-storage", str)
 """The object `default` is the S3 address for new repositories."""
 PASSWORDS, S3_KEYS, S3_VARIABLES = "restic", "s3", "s3-variables"
-PROXY_VARIABLES = ("http_proxy", "https_proxy", "no_proxy")
 LIST_TIMEOUT_S, LOCATE_TIMEOUT_S = 20.0, 10.0
 CONFIRM_TIMEOUT_S = 10.0
 DAMAGE_ALERT_S = 86_400.0
@@ -387,7 +386,7 @@ class BackupCatalogue:
         env = self.environment(key)
         if node:
             return self._restic_type(self.remote(repository, node), env, self.work)
-        env |= {name: value for name, value in os.environ.items() if name.lower() in PROXY_VARIABLES}
+        env |= proxy_variables()
         address = f"s3:{self.require(key).s3_url}/{repository.name}"
         return self._restic_type(address, env, self.work, partial(self._confirm_writer, key))
 
