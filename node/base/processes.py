@@ -47,6 +47,9 @@ class Process:
         await self._exited.wait()
         return self._child.wait()
 
+    def terminate(self) -> None:
+        self._child.terminate()
+
     def kill(self) -> None:
         self._child.kill()
 

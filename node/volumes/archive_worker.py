@@ -1,6 +1,8 @@
 """Write a volume to stdout as a tar archive, or extract an archive from stdin into a volume.
 
-    python -I -S archive_worker.py pack|unpack DIRECTORY
+    python -I -S archive_worker.py pack|unpack|merge DIRECTORY
+
+`unpack` fills a new directory, which the caller deletes on failure. `merge` changes a volume completely or not at all.
 
 Archives are untrusted, and tasks can change a volume concurrently. The process therefore makes the volume its root
 directory, and retains only the capabilities that it needs to restore files. It uses only the standard library and
@@ -13,12 +15,15 @@ import ctypes
 import errno
 import os
 import resource
+import shutil
+import signal
 import stat
 import struct
 import sys
 import tarfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import IO
 
 if __name__ == "__main__":  # With -I and -S, the path contains only the standard library.
@@ -39,6 +44,9 @@ XATTR_PREFIXES = ("user.", "system.posix_acl_", "security.capability")
 CAPABILITIES = sum(1 << each for each in (0, 1, 3, 4, 31))
 """CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID and CAP_SETFCAP."""
 CAPABILITY_VERSION, PR_SET_PDEATHSIG, SIGKILL = 0x20080522, 1, 9
+DEFAULT_ACL = "system.posix_acl_default"
+PENDING = ".fofoca-pending-import"
+"""The directory in which a merge stores the new and the replaced files. The process cannot write outside the volume."""
 TYPES = {
     stat.S_IFREG: tarfile.REGTYPE,
     stat.S_IFDIR: tarfile.DIRTYPE,
@@ -180,6 +188,128 @@ def unpack(source: IO[bytes]) -> None:
             raise TransferError(f"{path}: {error.strerror}") from None
     for path, member in directories:  # last, because new entries change a directory's time and inherit its ACL
         _restore_metadata(path, member)
+    _flush()
+
+
+class Merge:
+    """Extracts an archive over the files in the current directory, which running tasks may have mounted.
+
+    No file is replaced until the whole archive is on disk. If a replacement fails or the process receives SIGTERM, the
+    earlier replacements are undone.
+    """
+
+    def __init__(self) -> None:
+        self._entries: list[tuple[str, EntryKind, str]] = []
+        """The path, kind and source of each member. The source is a pending file or the target of a hard link."""
+        self._directories: list[tuple[str, ArchiveMember]] = []
+        self._undo: list[Callable[[], None]] = []
+
+    def run(self, source: IO[bytes]) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        if os.path.lexists(PENDING):
+            shutil.rmtree(PENDING)
+        os.mkdir(PENDING, 0o700)
+        try:
+            for member in TarReader(source, segments_max=SEGMENTS_MAX).members():
+                self._receive(member)
+            _flush()
+            self._commit()
+        finally:
+            top = os.stat(".")
+            shutil.rmtree(PENDING)
+            os.utime(".", ns=(top.st_atime_ns, top.st_mtime_ns))
+        _flush()
+
+    def _receive(self, member: ArchiveMember) -> None:
+        path = _relative(member.name)
+        if path.split("/")[0] == PENDING:
+            warnings["the temporary files of an interrupted import are omitted"] += 1
+        elif member.kind is EntryKind.DIRECTORY:
+            self._directories.append((path, member))
+            self._entries.append((path, member.kind, ""))
+        elif member.kind is EntryKind.HARD_LINK:
+            self._entries.append((path, member.kind, _relative(member.target)))
+        elif not _omit_device(member):
+            pending = f"{PENDING}/{len(self._entries)}"
+            try:
+                _adopt_default_acl(path)
+                create(member, pending)
+                _restore_metadata(pending, member)
+            except OSError as error:
+                raise TransferError(f"{path}: {error.strerror}") from None
+            self._entries.append((path, member.kind, pending))
+
+    def _commit(self) -> None:
+        try:
+            for path, kind, source in self._entries:
+                try:
+                    self._install(path, kind, source)
+                except OSError as error:
+                    raise TransferError(f"{path}: {error.strerror}") from None
+            for path, member in self._directories:
+                _restore_metadata(path, member)
+        except BaseException:
+            self._roll_back()
+            raise
+
+    def _roll_back(self) -> None:
+        failure = None
+        for undo in reversed(self._undo):
+            try:
+                undo()
+            except OSError as error:  # A task has changed the path. The other files can still be restored.
+                failure = error
+        if failure is not None:
+            raise TransferError(f"it failed, and not all of its changes could be undone ({failure}). Repeat it")
+
+    def _install(self, path: str, kind: EntryKind, source: str) -> None:
+        if signal.SIGTERM in signal.sigpending():
+            raise TransferError("the import was cancelled")
+        self._make_parents(path)
+        former = f"{PENDING}/{len(self._undo)}.old"
+        if kind is EntryKind.DIRECTORY:
+            if _is_directory(path):
+                return
+            if os.path.lexists(path):
+                os.rename(path, former)
+                self._undo.append(partial(os.rename, former, path))
+            self._make_directory(path)
+            return
+        _refuse_directory(path)
+        if kind is EntryKind.HARD_LINK:
+            link = f"{PENDING}/{len(self._undo)}.link"
+            os.link(source, link, follow_symlinks=False)
+            source = link
+        exists = os.path.lexists(path)
+        if exists:
+            os.link(path, former, follow_symlinks=False)  # After a rename, tasks would briefly find no file.
+        os.replace(source, path)
+        self._undo.append(partial(os.replace, former, path) if exists else partial(os.unlink, path))
+
+    def _make_parents(self, path: str) -> None:
+        parent = os.path.dirname(path)
+        if parent and not os.path.isdir(parent):
+            self._make_parents(parent)
+            self._make_directory(parent)
+
+    def _make_directory(self, path: str) -> None:
+        os.mkdir(path)
+        self._undo.append(partial(os.rmdir, path))
+
+
+def _adopt_default_acl(path: str) -> None:
+    """Make the next pending file inherit the ACL that it would inherit at `path`."""
+    parent = os.path.dirname(path)
+    while parent and not os.path.isdir(parent):
+        parent = os.path.dirname(parent)
+    parent = os.path.join(parent, ".")
+    if XATTR + DEFAULT_ACL in _read_attributes(parent):
+        os.setxattr(PENDING, DEFAULT_ACL, os.getxattr(parent, DEFAULT_ACL))
+    elif XATTR + DEFAULT_ACL in _read_attributes(PENDING):
+        os.removexattr(PENDING, DEFAULT_ACL)
+
+
+def _flush() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.syncfs(os.open(".", os.O_RDONLY)):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -203,15 +333,26 @@ def _make_directory(path: str) -> None:
         os.mkdir(path)
 
 
-def _replace(member: ArchiveMember, path: str) -> None:
-    """Create an entry under a temporary name and then rename it, so that a failure leaves the old file intact."""
+def _refuse_directory(path: str) -> None:
     if _is_directory(path):
         raise TransferError(
             f"{path} is a file in the archive, but a directory in the volume. Remove the directory, or import into a "
             "new volume"
         )
+
+
+def _omit_device(member: ArchiveMember) -> bool:
+    """Return whether a member is a device, and add a warning if it is."""
     if member.kind is EntryKind.BLOCK_DEVICE or any(member.device):  # overlayfs marks a deleted file with device 0:0
         warnings["devices are omitted, because a volume cannot contain them"] += 1
+        return True
+    return False
+
+
+def _replace(member: ArchiveMember, path: str) -> None:
+    """Create an entry under a temporary name and then rename it, because an archive can contain a path twice."""
+    _refuse_directory(path)
+    if _omit_device(member):
         return
     with temporary_beside(path) as temporary:
         if member.kind is EntryKind.HARD_LINK:
@@ -253,7 +394,12 @@ def main(action: str, directory: str) -> int:
     os.umask(0o022)
     try:
         confine(directory)
-        pack(sys.stdout.buffer) if action == "pack" else unpack(sys.stdin.buffer)
+        if action == "pack":
+            pack(sys.stdout.buffer)
+        elif action == "merge":
+            Merge().run(sys.stdin.buffer)
+        else:
+            unpack(sys.stdin.buffer)
     except OSError as error:
         reason = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
     except TransferError as error:

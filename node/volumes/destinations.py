@@ -1,21 +1,27 @@
-"""Choose the node for a volume that is imported or moved, so that the services that mount it can still run."""
+"""Choose the node for a volume that is imported or moved, so that the workloads that mount it can still run."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from node.base.errors import Conflict
+from scheduler.dependencies import SERVICE_KINDS, workloads
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.spec.files import Files
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name
+from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
 from scheduler.scheduler import Scheduler
 from scheduler.views import NodeStatus
+
+VOTERS_MAX = 200
+"""The number of workloads that one node considers for a volume, which bounds the time with a large backlog."""
 
 
 def related(specs: Sequence[JobSpec], volumes: Collection[str], name: str) -> tuple[set[str], list[JobSpec]]:
@@ -76,9 +82,34 @@ def candidates(
     for spec in specs:
         has_capacity = machine.nodes_for_stored_work(replace(spec, files=Files()))
         nodes = sorted((each for each in nodes if each in has_capacity), key=lambda each: not has_capacity[each])
+    if not specs and "_" in name:
+        # After `compose down`, only the names PROJECT_VOLUME show which volumes may be mounted together.
+        prefix = name.partition("_")[0] + "_"
+        siblings = Counter(node for other, node in stored.items() if other.startswith(prefix))
+        nodes.sort(key=lambda node: -siblings[node])
     needed = sum((spec.request for spec in specs), NOTHING)
     free = {each.node: each.permitted - each.committed for each in accepting}
     return sorted(nodes, key=lambda each: not fits(needed + awaited.get(each, NOTHING), free[each]))
+
+
+def votes(machine: Scheduler, owner: str, name: str, stored: Mapping[str, str]) -> dict[str, int]:
+    """Return, by node, how many of this home's jobs, schedules and sites could run if a volume were there.
+
+    Unlike services, they only express a preference, because one impossible job must not block an import or a drain.
+    """
+    specs = []
+    for workload in workloads(machine.parts):
+        is_service = workload.kind in SERVICE_KINDS or workload.spec.service is not None
+        mounts_volume = workload.owner == owner and name in workload.spec.files.personal_volumes
+        if mounts_volume and workload.is_controlled_here and not is_service:
+            specs.append(workload.spec)
+    counts: Counter[str] = Counter()
+    for spec in specs[:VOTERS_MAX]:
+        constraints = tuple(constraint for constraint in spec.constraints if not pinned_volumes(constraint))
+        feasible = machine.nodes_for_stored_work(replace(spec, constraints=constraints, files=Files()))
+        other_nodes = {stored.get(volume) for volume in spec.files.personal_volumes} - {None, stored.get(name)}
+        counts.update(node for node in feasible if other_nodes <= {node})
+    return dict(counts)
 
 
 def is_reachable_host(node: NodeStatus) -> bool:

@@ -41,7 +41,10 @@ class UserVolume(msgspec.Struct, frozen=True, array_like=True):
     id: str = ""
     """A random identifier that a move preserves. A volume of an earlier release gets one from its upgraded node."""
     moved_from: str = ""
-    """The node from which the volume was last moved. Jobs that used it there continue on `node`."""
+    """The node from which the volume was last moved. Jobs that used it there continue on `node`.
+
+    A deleted volume has its last node here, and an import under the same name counts as a move from that node.
+    """
     fingerprint: str = ""
     """The identity of the volume's directory on its disk (see `directories.py`), or "" until `node` has recorded it."""
     revision: int = 0
@@ -99,6 +102,11 @@ class VolumeRegistry:
         """Return the node that stores a volume, or "" if the volume does not exist."""
         entry = self.table.get(f"{owner}/{name}")
         return entry.node if entry is not None else ""
+
+    def deleted_from(self, owner: str, name: str) -> str:
+        """Return the last node of a deleted volume, or "" if the volume exists or its node is unknown."""
+        entry = self.table.get(f"{owner}/{name}")
+        return entry.moved_from if entry is not None and not entry.node else ""
 
     def next_entry(self, owner: str, name: str, node: str, unix_s: float) -> UserVolume:
         """Return an entry that supersedes the current one. Raises Busy if there are too many volumes."""

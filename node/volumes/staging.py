@@ -27,6 +27,8 @@ CLONE = ".clone-"
 REMOVED = ".removed-"
 INSTANCE = ".instance-"
 """The prefix of a service instance's private volume (see `instance_volumes.py`)."""
+PENDING = ".fofoca-pending-import"
+"""The directory inside a volume that `archive_worker.py` uses during an import into that volume."""
 RECEIVED_S = 86_400.0
 """How long a node stores a copy whose move was never committed."""
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2

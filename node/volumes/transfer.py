@@ -20,7 +20,8 @@ NO_TRANSFER = "The transfer does not exist. It has expired, or the node's agent 
 CHUNK_BYTES = 1 << 20
 WAIT_S = 5.0
 """How long a request waits for data or for the result. It is below the timeout of forwarded requests."""
-CLEANUP_S = 5.0
+UNDO_S = 600.0
+"""How long a cancelled merge may take to restore the volume's files."""
 WORKER = Path(__file__).with_name("archive_worker.py")
 
 
@@ -122,15 +123,23 @@ async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]]) -> l
 
 
 async def unpack(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
-    """Extract an archive into a directory, and return the warnings. Raises Conflict on failure."""
+    """Extract an archive into a new directory, and return the warnings. Raises Conflict on failure."""
+    return await _extract("unpack", directory, chunks)
 
+
+async def merge(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
+    """Like `unpack`, but for an existing volume. A failure or cancellation leaves its files unchanged."""
+    return await _extract("merge", directory, chunks)
+
+
+async def _extract(action: str, directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
     async def feed(process: Process) -> None:
         assert process.stdin is not None
         with suppress(trio.BrokenResourceError):  # the worker has failed, and reports the reason
             async for chunk in chunks:
                 await process.stdin.send_all(chunk)
 
-    return await _run([sys.executable, "-I", "-S", str(WORKER), "unpack", str(directory)], feed)
+    return await _run([sys.executable, "-I", "-S", str(WORKER), action, str(directory)], feed)
 
 
 async def copy(source: Path, target: Path) -> None:
@@ -161,8 +170,9 @@ async def _run(command: list[str], communicate: Callable[[Process], Awaitable[No
         return lines
     finally:
         with trio.CancelScope(shield=True):
+            process.terminate()  # first, or a merge would take the end of its input for a complete archive
             await process.stdout.aclose()
-            await process.stdin.aclose()  # at the end of its input, a worker deletes its incomplete file
-            with trio.move_on_after(CLEANUP_S if "unpack" in command else 0):
+            await process.stdin.aclose()
+            with trio.move_on_after(UNDO_S if "merge" in command else 0):
                 await process.wait()
             await process.aclose()

@@ -34,6 +34,7 @@ from node.volumes.transfer import (
     TransferState,
     copy,
     flush,
+    merge,
     pack,
     unpack,
 )
@@ -73,12 +74,15 @@ class VolumeTransfers:
         """Run the transfers, and delete the files that interrupted ones have left."""
         async with trio.open_nursery() as self._nursery:
             while True:
-                for path in await trio.to_thread.run_sync(lambda: list(self._root.glob("[!.]*/.*"))):
+                for path in await trio.to_thread.run_sync(self._hidden_directories):
                     try:
                         await self._clean_up(path)
                     except OSError as error:
                         log.warning("cannot delete an incomplete volume", directory=str(path), why=str(error))
                 await trio.sleep(CLEANUP_INTERVAL_S)
+
+    def _hidden_directories(self) -> list[Path]:
+        return [*self._root.glob("[!.]*/.*"), *self._root.glob(f"[!.]*/[!.]*/{staging.PENDING}")]
 
     def get(self, id_: str) -> Transfer:
         """Return a transfer and postpone its expiry. Raises NotFound if there is none."""
@@ -103,11 +107,11 @@ class VolumeTransfers:
     def import_(self, owner: str, name: str) -> Transfer:
         """Start an import, which creates the volume on this node if it does not exist."""
 
-        async def extract(transfer: Transfer, directory: Path) -> None:
-            transfer.status.warnings += await unpack(directory, transfer.receiver)
+        async def overwrite(transfer: Transfer) -> None:
+            transfer.status.warnings += await merge(path, transfer.receiver)
 
         async def create(transfer: Transfer, directory: Path) -> None:
-            await extract(transfer, directory)
+            transfer.status.warnings += await unpack(directory, transfer.receiver)
             if self._volumes.has_directory(owner, name):
                 raise Conflict("a task that was already starting has created the volume. Stop it, and try again")
 
@@ -123,7 +127,7 @@ class VolumeTransfers:
             if not (path.is_dir() and self._volumes.registry.get(owner, name)):
                 self._volumes.check_quota(owner)
                 return self._start(owner, name, locks, partial(self._fill, create))
-            transfer = self._start(owner, name, locks, lambda transfer: extract(transfer, path))
+            transfer = self._start(owner, name, locks, overwrite)
             transfer.status.has_files = any(path.iterdir())
             return transfer
 
@@ -265,6 +269,7 @@ class VolumeTransfers:
         """Create or replace a volume with the files that `write` produces. A failure leaves everything unchanged."""
         volumes, owner, name = self._volumes, transfer.status.owner, transfer.status.volume
         is_new = volumes.registry.get(owner, name) is None
+        deleted_from = volumes.registry.deleted_from(owner, name)
         if is_new and volumes.has_directory(owner, name):
             raise Conflict(f"{self._peers.name} still has the files of a deleted volume {name}. Try again in a minute")
         staged = await self._stage(owner, (staging.CREATING if is_new else staging.PARTIAL) + name)
@@ -278,20 +283,27 @@ class VolumeTransfers:
                 _require_container_files(staged)
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(staging.install, staged, staged.with_name(name))
-                await volumes.mark_entries_created([volumes.registry.get(owner, name)], replaced=True)
+                entry = volumes.registry.get(owner, name)
+                if entry is not None and deleted_from:  # The owner chose these files, so waiting jobs may use them.
+                    entry = msgspec.structs.replace(entry, moved_from=deleted_from)
+                await volumes.mark_entries_created([entry], replaced=True)
         finally:
             with trio.CancelScope(shield=True):
-                await self._abandon(staged)
+                await self._abandon(staged, deleted_from)
 
-    async def _abandon(self, staged: Path) -> None:
+    async def _abandon(self, staged: Path, deleted_from: str = "") -> None:
         """Delete a staging directory, and the registry entry that was created for it."""
         owner, name = staged.parent.name, staged.name.removeprefix(staging.CREATING)
         is_registered = self._volumes.registry.node_of(owner, name) == self._peers.name
         if is_registered and await trio.Path(staged).exists() and not self._volumes.has_directory(owner, name):
-            await self._volumes.forget(owner, name)
+            await self._volumes.forget(owner, name, deleted_from)
         await _discard(staged)
 
     async def _clean_up(self, path: Path) -> None:
+        if path.name == staging.PENDING:
+            volume = path.parent
+            with suppress(Conflict), self._volumes.locked(volume.parent.name, volume.name, "cleaned up"):
+                await trio.to_thread.run_sync(staging.delete, path)
         for prefix in (staging.CREATING, staging.PARTIAL):
             if path.name.startswith(prefix):
                 owner, name = path.parent.name, path.name.removeprefix(prefix)

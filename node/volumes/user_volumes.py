@@ -40,10 +40,10 @@ from node.base.errors import (
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import NAME, VolumeError
 from node.peers.method import NOTHING, TEXT, Method, flag, msgpack
-from node.peers.rpc import Peers
+from node.peers.rpc import Peers, call_all
 from node.store.kinds import version_of
 from node.volumes import directories, staging, subdirectories
-from node.volumes.destinations import awaited_demand, candidates, is_reachable_host
+from node.volumes.destinations import awaited_demand, candidates, is_reachable_host, votes
 from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
 from node.volumes.registry import UserVolume, VolumeRegistry
 from scheduler.model.events import VolumesMoved
@@ -62,6 +62,8 @@ CHECK_QUOTA_METHOD = Method("volumes.room", TEXT, NOTHING)
 MISSING_METHOD = Method("volumes.missing", msgpack(list[UserVolume]), msgpack(list[UserVolume]))
 ABSENT_METHOD = Method("volumes.absent", TEXT, flag(b"1"))
 """Takes an owner and a path, separated by a NUL."""
+VOTES_METHOD = Method("volumes.votes", msgpack(tuple[str, str]), msgpack(dict[str, int]))
+"""Takes the owner and the name of a volume, and returns the result of `destinations.votes`."""
 TIMEOUT_S = 2.0
 MEASURE_S = 60.0
 
@@ -102,6 +104,7 @@ class UserVolumes:
         registry.table.watch(self._on_changed)
         peers.register(MISSING_METHOD, self._on_missing)
         peers.register(ABSENT_METHOD, self._on_absent)
+        peers.register(VOTES_METHOD, self._on_votes)
         peers.register(CLAIM_METHOD, self._on_claim)
         peers.register(CHECK_QUOTA_METHOD, self._on_check_quota)
 
@@ -312,6 +315,9 @@ class UserVolumes:
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
         awaited = awaited_demand(self._machine, self.registry.node_of, now := trio.current_time())
         nodes = [requested] if requested else candidates(self._machine, owner, name, stored, providers, now, awaited)
+        if len(nodes) > 1:
+            counts = await self._collect_votes(self._machine, owner, name)
+            nodes.sort(key=lambda node: -counts[node])
         for node in nodes:
             try:
                 await self._peers.call(node, CHECK_QUOTA_METHOD, owner, TIMEOUT_S)
@@ -322,6 +328,29 @@ class UserVolumes:
         raise Conflict(
             f"Cannot place the volume {name}: {reason.rstrip('.')}. Choose another node, or try again later."
         )
+
+    async def _collect_votes(self, machine: Scheduler, owner: str, name: str) -> Counter[str]:
+        """Return how many of the cluster's jobs, schedules and sites could use a volume on each node."""
+        counts: Counter[str] = Counter()
+
+        async def query(home: str) -> None:
+            try:
+                response = await self._peers.call(home, VOTES_METHOD, (owner, name), TIMEOUT_S)
+                counts.update(response)
+            except (PeerError, Busy) as error:
+                log.info("cannot query a node for the jobs that need a volume", node=home, why=str(error))
+
+        homes = [self._peers.name]
+        if machine.parts.version.allows(6):
+            homes = [node.name for node in machine.nodes() if machine.parts.view.alive(node.name)]
+        await call_all(homes, query)
+        return counts
+
+    async def _on_votes(self, sender: str, request: tuple[str, str]) -> dict[str, int]:
+        owner, name = request
+        if self._machine is None:
+            return {}
+        return votes(self._machine, owner, name, {volume.name: volume.node for volume in self.registry.of(owner)})
 
     def hosts(self) -> list[str]:
         """Return the reachable hosts that can store volumes."""
@@ -504,9 +533,10 @@ class UserVolumes:
             trash = staging.set_aside(self.directory / owner / name)
         await trio.to_thread.run_sync(staging.delete, trash)
 
-    async def forget(self, owner: str, name: str) -> None:
-        """Remove a volume from the registry on all nodes."""
-        await self.registry.table.put(UserVolume(owner, name, "", 0), frees_space=True)
+    async def forget(self, owner: str, name: str, last_node: str = "") -> None:
+        """Remove a volume from the registry on all nodes. `last_node` defaults to the volume's node."""
+        tombstone = UserVolume(owner, name, "", 0, moved_from=last_node or self.registry.node_of(owner, name))
+        await self.registry.table.put(tombstone, frees_space=True)
 
     async def _on_check_quota(self, sender: str, owner: str) -> None:
         self.check_quota(owner)
@@ -575,7 +605,8 @@ class UserVolumes:
 
 
 def _locations(entries: Sequence[UserVolume]) -> VolumesMoved:
-    return VolumesMoved({each.key: each.node for each in entries}, {each.key: each.moved_from for each in entries})
+    moved_from = {entry.key: entry.moved_from if entry.node else "" for entry in entries}
+    return VolumesMoved({entry.key: entry.node for entry in entries}, moved_from)
 
 
 def _offers(machine: Scheduler) -> dict[str, set[str]]:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from node.volumes import archive_worker, staging
 from node.volumes.transfer import WORKER
 
 pytestmark = pytest.mark.root
@@ -66,13 +67,14 @@ def volume(tmp_path: Path) -> Path:
     return top
 
 
-def test_round_trip_preserves_files_and_agrees_with_gnu_tar(volume: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("action", ["unpack", "merge"])
+def test_round_trip_preserves_files_and_agrees_with_gnu_tar(volume: Path, tmp_path: Path, action: str) -> None:
     archive = worker("pack", volume).stdout
     assert len(archive) < 100_000
     options = ["--xattrs", "--numeric-owner", "--sparse", "--format=posix"]
     from_gnu = subprocess.run(["tar", "-c", *options, "-C", volume, "."], capture_output=True, check=True).stdout
     for name, data in (("ours", archive), ("theirs", from_gnu)):
-        assert worker("unpack", tmp_path / name, data).stderr == b""
+        assert worker(action, tmp_path / name, data).stderr == b""
         assert describe(tmp_path / name) == describe(volume)
     (tmp_path / "gnu").mkdir()
     subprocess.run(["tar", "-xp", *options[:2], "-C", tmp_path / "gnu"], input=archive, check=True)
@@ -92,7 +94,7 @@ def test_round_trip_preserves_files_and_agrees_with_gnu_tar(volume: Path, tmp_pa
     ids=["conflict", "short text", "long text", "no end", "cut file", "parent"],
 )
 def test_bad_archive_is_explained_and_leaves_old_files(volume: Path, data: bytes, reason: str) -> None:
-    result = worker("unpack", volume, data)
+    result = worker("merge", volume, data)
     assert (result.returncode, reason in result.stderr.decode()) == (1, True), result.stderr
     assert ((volume / "program").read_text(), list(volume.glob(".fofoca*"))) == ("text", [])
 
@@ -105,3 +107,32 @@ def test_links_and_devices_cannot_reach_outside_the_volume(tmp_path: Path) -> No
     device = worker("unpack", tmp_path / "v", member("null", tarfile.CHRTYPE, devmajor=1, devminor=3) + END)
     assert (device.returncode, b"devices are omitted" in device.stderr) == (0, True)
     assert (os.listdir(outside), os.listdir(tmp_path / "v")) == (["secret"], ["way"])
+
+
+CHANGES = (
+    member("program") * 2
+    + member("new/deep/file")
+    + member("link", tarfile.DIRTYPE)
+    + member("link/file")
+    + member("sparse", tarfile.LNKTYPE, linkname="program")
+)
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [b"", member("cut", size=5000), member("d") + END, member("x", tarfile.LNKTYPE, linkname="absent") + END],
+    ids=["no end", "cut file", "conflict", "dangling link"],
+)
+def test_failed_merge_changes_no_file(volume: Path, ending: bytes) -> None:
+    before = describe(volume)
+    assert worker("merge", volume, CHANGES + ending).returncode == 1
+    assert describe(volume) | {".": None} == before | {".": None}
+
+
+def test_merge_replaces_only_the_files_of_the_archive(volume: Path) -> None:
+    assert staging.PENDING == archive_worker.PENDING
+    (volume / staging.PENDING / "0").mkdir(parents=True)
+    assert worker("merge", volume, CHANGES + END).returncode == 0
+    assert [(volume / name).read_text() for name in ("program", "new/deep/file", "link/file", "sparse")] == [""] * 4
+    assert (volume / "z-hard").stat().st_size > 8 << 20
+    assert not (volume / staging.PENDING).exists()

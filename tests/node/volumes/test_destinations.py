@@ -38,3 +38,8 @@ def test_volume_avoids_the_node_that_stopped_services_will_fill(taken, first):
     cluster = Cluster()
     awaited = {taken: cluster.world.hosts[taken].capacity * 2}
     assert candidates(cluster.agent("n1"), "ana", "data", {}, ["n1", "n2"], 0.0, awaited)[0] == first
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_volumes_of_a_removed_project_stay_together(node):
+    assert candidates(Cluster().agent("n1"), "ana", "shop_logs", {"shop_db": node}, ["n1", "n2"], 0.0, {})[0] == node

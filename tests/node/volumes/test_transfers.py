@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from node.base.errors import Conflict, VolumeUnavailable
+from node.volumes import staging
 from node.volumes.registry import UserVolume
 from node.volumes.transfer import Transfer, TransferState
 from node.volumes.transfers import VolumeTransfers
@@ -145,3 +146,30 @@ async def test_container_files_are_not_replaced_by_an_ordinary_volume(tmp_path: 
     assert await outcome(snapshot) is TransferState.FAILED
     assert "not those of a system container" in snapshot.status.error
     assert source.files() == ["container.box", "rows"]
+
+
+async def test_import_that_is_cancelled_after_its_last_file_changes_nothing(tmp_path, nursery):
+    """A client finds a wrong checksum only after it has sent the whole archive."""
+    _, source, _, _ = await cluster(tmp_path, nursery)
+    volume = source.directory / "ana/rows"
+    transfer = source.transfers.import_("ana", "rows")
+    await transfer.write(0, tarfile.TarInfo("table").tobuf() + bytes(2 << 20), is_last=False)
+    with trio.fail_after(60):
+        while not (volume / staging.PENDING / "0").exists():
+            await trio.sleep(0.01)
+    transfer.scope.cancel()
+    assert await outcome(transfer) is TransferState.FAILED
+    assert (os.listdir(volume), (volume / "table").stat().st_size) == (["table"], 4_000_000)
+
+
+async def test_restarted_agent_deletes_the_pending_files_of_an_import(tmp_path, nursery):
+    wire = Wire()
+    host = Host(wire, "n1", tmp_path)
+    await host.start_task("rows")
+    pending = host.directory / "ana/rows" / staging.PENDING
+    pending.mkdir()
+    nursery.start_soon(VolumeTransfers(host.volumes, wire.nodes["n1"]).run)
+    with trio.fail_after(60):
+        while pending.exists():
+            await trio.sleep(0.01)
+    assert host.volumes.is_present("ana", "rows")

@@ -151,6 +151,7 @@ STORAGE = {
     "node.volumes.staging:delete": programs.delete,
     "node.volumes.transfer:pack": programs.pack,
     "node.volumes.transfer:unpack": programs.unpack,
+    "node.volumes.transfer:merge": programs.unpack,
     "node.volumes.transfer:copy": programs.copy,
     "node.volumes.transfer:flush": programs.flush,
 }
