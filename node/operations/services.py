@@ -269,14 +269,22 @@ def _deployment_error(status: ServiceDocument, version: int) -> str:
 def display_state(status: ServiceDocument) -> str:
     """Return the state to display.
 
-    The API reports `degraded` even if no instance is ready, which is shown as `down`.
+    The API reports `degraded` even if no instance is ready, which is shown as `down`. It reports `healthy` for a
+    stopped service.
     """
+    if not status["replicas"] and status["state"] != "failed":
+        return "stopping" if _is_stopping(status) else "stopped"
     return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])
 
 
+def ready_count(status: ServiceDocument) -> str:
+    """Return READY/WANTED for a table. The remaining instances of a service that is stopping do not count."""
+    return f"{status['ready']}/{status['replicas']}" if status["replicas"] else "0/0"
+
+
 def summary(status: ServiceDocument) -> str:
-    if not status["replicas"] and status["state"] == "healthy":
-        return f"{status['name']}: version {status['version']}, {'stopping' if _is_stopping(status) else 'stopped'}"
+    if not status["replicas"]:
+        return f"{status['name']}: version {status['version']}, {display_state(status)}"
     activity = f": {status['doing']}" if status["doing"] else ""
     ready = f"{status['ready']} of {status['replicas']} instances ready"
     return f"{status['name']}: version {status['version']}, {display_state(status)}, {ready}{activity}"

@@ -10,7 +10,7 @@ export const rootVolume = ({ name }) => `container.${name}`;
 
 export const isContainer = (service) => service.volumes?.includes(rootVolume(service)) ?? false;
 
-export const isUnhealthy = (service) => ['failed', 'degraded'].includes(service.state);
+export const isUnhealthy = (service) => service.state === 'failed' || (service.state === 'degraded' && service.replicas > 0);
 
 export const serviceLink = ({ owner, name }) => link(`services/${encodeURIComponent(owner)}/${encodeURIComponent(name)}`);
 

@@ -24,7 +24,7 @@ export function services(context) {
     unhealthy: isUnhealthy,
     columns: ['service', 'state', 'ready', '#version', 'owner', 'image', 'published', 'reason'],
     cells: (service) => [
-      toService(service), badge(serviceState(service)), `${service.ready} of ${service.replicas}`, service.version || '', service.owner,
+      toService(service), badge(serviceState(service)), service.replicas ? `${service.ready} of ${service.replicas}` : '', service.version || '', service.owner,
       service.image, service.publish.join(' '), reason(serviceProblem(service)),
     ],
   });
