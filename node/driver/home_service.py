@@ -46,9 +46,11 @@ from scheduler.model.events import (
 from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Draws
+from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView, service_key
 from scheduler.model.settings import AnySetting
+from scheduler.model.spec.files import Files
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.services.instance_spec import instance_spec
@@ -58,6 +60,7 @@ from scheduler.settings.quotas import limits_submissions, submission_demands
 
 HEADROOM_METHOD: Method[Draws, QuotaHeadroom] = Method("quotas.headroom", msgpack(Draws), msgpack(QuotaHeadroom))
 LEADER_TIMEOUT_S = 5.0
+_NO_FILES = Files()
 
 
 class HomeService:
@@ -161,20 +164,27 @@ class HomeService:
         elif not self.machine.has_submission(owner, key):
             self._require_storage()
 
-    async def resolve_spec(self, owner: str, spec: JobSpec, existing: JobSpec | None = None) -> JobSpec:
+    async def resolve_spec(
+        self, owner: str, spec: JobSpec, existing: JobSpec | None = None, *, keep_sources: bool = False
+    ) -> JobSpec:
         """Return `spec` with its image resolved, its secrets encrypted and its volumes assigned. May raise
         UnknownImage.
 
         If `existing` is given, unchanged secrets retain their ciphertext, and an already resolved image is left as it
-        is.
+        is. `keep_sources` retains the names of stored secrets.
         """
         if existing is None or not spec.image_digest:
             spec = await self._resolve_image(owner, spec)
         if spec.queueing.qos and not has_qos(self.machine.parts.settings.settings):
             # The QOS is ignored now, and must not begin to apply to a stored service or schedule later.
             spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, qos=""))
-        spec = self._secrets.encrypt(owner, spec, *([existing.files] if existing is not None else []))
+        files = existing.files if existing is not None else _NO_FILES
+        spec = self._secrets.encrypt(owner, spec, files, keep_sources=keep_sources)
         return self._with_user_volumes(spec)
+
+    def with_current_secrets(self, owner: str, spec: JobSpec) -> tuple[JobSpec, list[str]]:
+        """Return a service's spec with the current contents of its stored secrets, and warnings."""
+        return self._secrets.refresh(owner, spec)
 
     async def resolve_site_spec(self, owner: str, spec: JobSpec) -> JobSpec:
         """Resolve a site's spec and check its volumes. A new volume is created when the site's container starts."""
@@ -376,8 +386,8 @@ class HomeService:
 
     async def with_image_volumes(
         self, owner: str, spec: JobSpec, former: JobSpec | None, replicas: int
-    ) -> tuple[JobSpec, list[str]]:
-        """Return a service's resolved spec with a volume for each `VOLUME` of its image, and warnings for the user.
+    ) -> tuple[JobSpec, list[str], list[Risk]]:
+        """Return a service's resolved spec with a volume for each `VOLUME` of its image, warnings and risks.
 
         `former` is the service's current spec. A volume that it has is never dropped because `replicas` has grown.
         """
@@ -386,29 +396,36 @@ class HomeService:
         try:
             paths = await self._images.volumes(spec.image_digest)
         except (ImageError, OSError) as error:
-            paths = stored
+            paths = [*stored, *(former.deploy.image_volumes if former is not None else ())]
             warnings.append(f"cannot check whether the image has a VOLUME that needs a new volume: {error}")
         private: list[str] = []
+        risks: list[Risk] = []
         for path in implied.unmounted(spec, paths):
             extended = implied.with_image_volume(spec, path)
+            lost = f"the files in the image's VOLUME {path} are lost when an instance restarts"
             if extended is None:
-                reason = "no volume can be mounted there"
-            elif path in stored:
+                warnings.append(f"{lost}: no volume can be mounted there")
+                continue
+            if path in stored:
                 spec = extended
                 continue
-            elif replicas > 1:
+            if replicas > 1 or spec.deploy.is_global:
                 private.append(path)
-                warnings.append(f"each instance has its own volume for the image's VOLUME {path}. {LIFETIME}")
-                continue
-            elif not (reason := await self._volume_refusal(owner, extended)):
+                danger = f"each instance has its own volume for the image's VOLUME {path}. {LIFETIME}"
+            elif reason := await self._volume_refusal(owner, extended):
+                danger = f"{lost}: {reason}"
+            else:
                 spec = extended
                 warnings.append(
                     f"the image's VOLUME {path} is stored in the volume {spec.files.volumes[-1].folder}, which ties "
                     "the service to one node. If its files are temporary, mount a tmpfs there"
                 )
                 continue
-            warnings.append(f"the files in the image's VOLUME {path} are lost when an instance restarts: {reason}")
-        return implied.with_instance_volumes(spec, private), warnings
+            if implied.is_loss_accepted(spec, former, path):
+                warnings.append(danger)
+            else:
+                risks.append(implied.loss_risk(spec, path, danger))
+        return implied.with_instance_volumes(spec, private), warnings, risks
 
     async def _volume_refusal(self, owner: str, spec: JobSpec) -> str:
         """Return why a spec's last volume cannot be created, or "" if it can be or exists."""

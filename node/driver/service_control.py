@@ -16,6 +16,7 @@ from trio.lowlevel import ParkingLot
 from node.base.errors import InvalidValue, NotPermitted
 from node.driver.home_service import HomeService
 from node.network.listening_ports import listening_ports
+from node.volumes.implied import image_change_risks
 from scheduler.model.errors import UnknownService
 from scheduler.model.events import DeployService
 from scheduler.model.job import JobSpec
@@ -56,6 +57,7 @@ class ServiceControl:
         replicas: int | None,
         at_once: int | None,
         *,
+        check_risks: Callable[..., None],
         plan: bool = False,
         operator: bool = False,
         by: str = "",
@@ -66,14 +68,21 @@ class ServiceControl:
         """Deploy a service, and return once that is durable. With `plan`, only report what would happen.
 
         `by` is the user named in events. A clone retains the image and secrets of the container `like`. Raises
-        InvalidSpec, InvalidValue, UnknownImage or OperationNotAllowed without changing anything.
+        InvalidSpec, InvalidValue, UnknownImage or OperationNotAllowed without changing anything. `check_risks` receives
+        the risks that depend on the image, and raises an error to refuse them.
         """
         publish = tuple(replace(each, host_port=each.host_port or each.port) for each in spec.networking.publish)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
-        spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, like or name)))
+        existing = self.spec_of(service_key(owner, like or name))
+        spec = await self._home.resolve_spec(owner, spec, existing, keep_sources=self.machine.parts.version.allows(6))
         key = service_key(owner, name)
-        count = replicas if replicas is not None else self.show(key).service.replicas if self.spec_of(key) else 1
-        spec, warnings = await self._home.with_image_volumes(owner, spec, self.spec_of(key), count)
+        former = self.spec_of(key)
+        count = replicas or 1
+        if not replicas and former is not None:
+            service = self.show(key).service
+            count = service.replicas or service.stopped_replicas
+        spec, warnings, risks = await self._home.with_image_volumes(owner, spec, former, count)
+        check_risks(*risks, *image_change_risks(former, spec))
         event = DeployService(
             owner,
             name,

@@ -41,7 +41,7 @@ from node.operations.volumes import (
     volumes_of,
 )
 from scheduler.model.formatting import did_you_mean
-from scheduler.model.system_container import describe_volume, root_volume_name, snapshot_volume_name
+from scheduler.model.system_container import container_of, describe_volume, root_volume_name, snapshot_volume_name
 
 INIT = "/sbin/init"
 STOP_GRACE_S = 60
@@ -163,12 +163,26 @@ class SetRunning(Step, frozen=True):
         memo["earlier_jobs"] = [
             each["job"] for each in (yield from call(API.get_service(self.name, owner=self.owner)))["instances"]
         ]
-        # Containers may share the volumes from `--volume`. No request can share a root volume.
+        # Shared volumes are checked when a user starts the container. A container that was running must start again.
         status = yield from call(
             API.scale_service(self.name, {"replicas": int(self.running)}, shared=1, owner=self.owner)
         )
         if self.running and not status["version"]:  # Its first start failed, so it has no version to run.
             yield API.restart_service(self.name, owner=self.owner)
+
+
+class RefreshSecrets(Step, frozen=True):
+    """Give a stopped container the current contents of its stored secrets."""
+
+    name: str
+
+    @property
+    def title(self) -> str:
+        return f"read the secrets of {self.name}"
+
+    def perform(self, memo: Memo) -> Program[None]:
+        status = yield from call(API.restart_service(self.name, owner=self.owner))
+        yield from warnings_of(status)
 
 
 class AwaitContainer(Step, frozen=True):
@@ -250,8 +264,11 @@ def _while_stopped(
 # --- Plans
 
 
-def plan_creation(name: str, owner: str | None, definition: Definition) -> Program[Plan]:
-    """Plan a new container. `definition` is the body of a service, and is completed with the container's defaults."""
+def plan_creation(name: str, owner: str | None, definition: Definition, *, clean: bool = False) -> Program[Plan]:
+    """Plan a new container. `definition` is the body of a service, and is completed with the container's defaults.
+
+    `clean` first deletes the files and snapshots that an earlier container of this name has left.
+    """
     root, command = root_volume_name(name), definition.get("argv") or definition.get("arguments")
     body = {"stop_grace_s": STOP_GRACE_S, **({} if command else {"argv": [INIT]}), **definition}
     files, life = body.get("files", {}), body.get("life", {})
@@ -262,9 +279,13 @@ def plan_creation(name: str, owner: str | None, definition: Definition) -> Progr
         body["life"] = {"init": True} | life  # As PID 1, most programs would ignore the stop signal.
     step = CreateContainer(name, body, owner=owner)
     yield from _check_new(step)
-    if root in (yield from volumes_of(owner)):
-        yield progress(f"{name} uses the files in the existing volume {root}.")
-    return Plan([step], [name])
+    deletions = []
+    if clean:
+        for volume in (yield from volumes_of(owner)):
+            if container_of(volume) == name:
+                yield from check_deletion(volume, owner, [name])
+                deletions.append(DeleteVolume(volume, owner=owner))
+    return Plan([*deletions, step], [name])
 
 
 def _check_new(step: CreateContainer) -> Program[None]:
@@ -282,9 +303,17 @@ def plan_running(name: str, owner: str | None, running: bool) -> Program[Plan]:
 
 
 def plan_restart(name: str, owner: str | None) -> Program[Plan]:
-    if not (container := (yield from find(name, owner))).started:
-        return (yield from plan_running(name, owner, True))
-    return (yield from _while_stopped(container, "restart", []))
+    container = yield from find(name, owner)
+    status = yield from call(API.get_service(name, owner=owner))
+    files = status.get("definition", {}).get("files", {})
+    steps = []
+    # Definitions have these names only from cluster version 6, so all nodes can then perform the step.
+    if any("stored" in file for file in (*files.get("secrets", ()), *files.get("configs", ()))):
+        steps.append(RefreshSecrets(name, owner=owner))
+    if container.started:
+        return (yield from _while_stopped(container, "restart", steps))
+    start = yield from plan_running(name, owner, True)
+    return Plan([*steps, *start.steps], [name])
 
 
 def plan_snapshot(name: str, owner: str | None, snapshot: str | None) -> Program[Plan]:

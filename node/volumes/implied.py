@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from node.base.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
+from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.spec import files
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET, Volume
 from scheduler.model.spec.user import HOST_IMAGE
+from scheduler.services.projects import untagged
 
 
 def with_root_volume(spec: JobSpec) -> JobSpec:
@@ -33,6 +35,34 @@ def with_root_volume(spec: JobSpec) -> JobSpec:
     if problem := next((text for text, applies in problems.items() if applies), ""):
         raise InvalidValue("files.volumes", root.folder or root.name, f"A volume that is mounted at / {problem}.")
     return spec
+
+
+def image_change_risks(former: JobSpec | None, spec: JobSpec) -> list[Risk]:
+    """Return the risk of a deployment that puts another image below the files of a root volume."""
+    if former is None or not spec.files.root_volume or spec.files.root_volume != former.files.root_volume:
+        return []
+    if spec.image_digest == former.image_digest:
+        return []
+    danger = (
+        f"The files of {spec.name} are changes to its current image. Combining them with the different files of "
+        f"{spec.image} can break its programs and its package database."
+    )
+    return [Risk(RiskCode.CHANGED_IMAGE, danger, "Omit --image, or create a new container.")]
+
+
+def is_loss_accepted(spec: JobSpec, former: JobSpec | None, path: str) -> bool:
+    """Return whether the user has declared a `VOLUME` temporary, or already runs the image without a volume there."""
+    if path in spec.deploy.volumes:
+        return True
+    return former is not None and untagged(former.image) == untagged(spec.image) and bool(unmounted(former, [path]))
+
+
+def loss_risk(spec: JobSpec, path: str, danger: str) -> Risk:
+    """Return the risk of a `VOLUME` whose files do not persist."""
+    remedy = (
+        f"Mount a volume at {path}. If the files are temporary, add --instance-volume {path}, or mount a tmpfs there."
+    )
+    return Risk(RiskCode.EPHEMERAL_VOLUME, f"In the service {spec.name}, {danger.rstrip('.')}.", remedy)
 
 
 def unmounted(spec: JobSpec, paths: Sequence[str]) -> list[str]:

@@ -26,6 +26,9 @@ class RiskCode(enum.StrEnum):
     OVERWRITTEN_VOLUME = "overwritten-volume"
     MISSING_SUBDIRECTORY = "missing-subdirectory"
     IN_USE = "in-use"
+    EPHEMERAL_VOLUME = "ephemeral-volume"
+    EXISTING_FILES = "existing-files"
+    CHANGED_IMAGE = "changed-image"
     SPLIT_KEYS = "split-keys"
 
 

@@ -143,7 +143,7 @@ def inherit_project(service: Service, spec: JobSpec) -> JobSpec:
 
 
 def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
-    """Return whether two specifications differ only in the project, completion and external volumes.
+    """Return whether two specifications differ only in the project, completion, external volumes and secret sources.
 
     A service that was deployed before these fields existed gains them without a restart.
     """
@@ -152,7 +152,7 @@ def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
 
 def _unmarked(spec: JobSpec) -> JobSpec:
     deploy, files = replace(spec.deploy, may_complete=False), replace(spec.files, external_volumes=())
-    return replace(spec, project="", deploy=deploy, files=files)
+    return replace(spec, project="", deploy=deploy, files=files.without_secret_sources())
 
 
 def project_of(service: Service) -> str:

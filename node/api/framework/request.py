@@ -70,7 +70,7 @@ class RequestContext:
         safety = dict(self.services.jobs.machine.settings()).get("safety/default") if risks else None
         consent = Consent.parse(self.request.headers.get(CONSENT_HEADER, ""))
         self.risks += risks_to_warn_about(
-            risks,
+            [risk for risk in risks if risk not in self.risks],
             consent._replace(can_confirm=consent.can_confirm and may_ask),
             refuse=isinstance(safety, Safety) and safety.refuse_risky,
         )

@@ -11,6 +11,10 @@ from node.api.operations.tracking import OperationDocument, evaluate, start
 from node.api.workloads.service_routes import ServiceBody, owner_and_name
 from node.operations import containers
 from node.operations.containers import Container
+from scheduler.model.risk import Risk, RiskCode
+from scheduler.model.service import service_key
+from scheduler.model.system_container import root_volume_name
+from scheduler.services.shared_volumes import shared_volume_risks
 
 
 class SnapshotBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -39,6 +43,7 @@ class CopyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 _NEXT_SNAPSHOT = SnapshotBody()
+_CLEAN = Parameter("clean", ("no", "yes"), "delete the files and snapshots of an earlier container of this name")
 
 
 @route("GET /v1/containers", OWNER)
@@ -55,18 +60,40 @@ async def show(context: RequestContext) -> Container:
     return await evaluate(context, containers.find(name, owner))
 
 
-@route("PUT /v1/containers/{name}", OF_USER, status=202)
+@route("PUT /v1/containers/{name}", OF_USER, _CLEAN, status=202)
 async def create(context: RequestContext, body: ServiceBody) -> OperationDocument:
     """Create a stopped system container. Without a command, it runs the image's /sbin/init."""
     (owner, name), given = owner_and_name(context), msgspec.json.decode(await context.body())
     definition = {key: value for key, value in given.items() if value is not None}
-    return await start(context, "creation", name, containers.plan_creation(name, owner, definition))
+    clean = context.flag("clean")
+    if not clean:
+        _check_existing_files(context, owner, name)
+    return await start(context, "creation", name, containers.plan_creation(name, owner, definition, clean=clean))
+
+
+def _check_existing_files(context: RequestContext, owner: str, name: str) -> None:
+    """Check the risk that a new container starts with imported files, or with those of a removed container."""
+    root = root_volume_name(name)
+    is_new = context.services.services.spec_of(service_key(owner, name)) is None
+    if is_new and context.services.volumes.registry.get(owner, root) is not None:
+        danger = f"{name} uses the files in the existing volume {root}, unless you create it with --clean."
+        context.check_risks(Risk(RiskCode.EXISTING_FILES, danger, option="--keep-files"))
+
+
+def _check_shared_volumes(context: RequestContext, owner: str, name: str) -> None:
+    """Check the risk that a container starts to write to the volume of another, as a clone does."""
+    services = [view.service for view in context.services.services.all_of(owner)]
+    for service in services:
+        if service.name == name and not service.replicas:
+            started = msgspec.structs.replace(service, replicas=1)
+            context.check_risks(*shared_volume_risks(service, started, services))
 
 
 @route("POST /v1/containers/{name}/start", OF_USER, status=202)
 async def start_container(context: RequestContext) -> OperationDocument:
     """Start a system container. The operation fails if the container exits at once."""
     owner, name = owner_and_name(context)
+    _check_shared_volumes(context, owner, name)
     return await start(context, "start", name, containers.plan_running(name, owner, True))
 
 
@@ -81,6 +108,7 @@ async def stop(context: RequestContext) -> OperationDocument:
 async def restart(context: RequestContext) -> OperationDocument:
     """Stop a system container if it is running, and start it."""
     owner, name = owner_and_name(context)
+    _check_shared_volumes(context, owner, name)
     return await start(context, "restart", name, containers.plan_restart(name, owner))
 
 

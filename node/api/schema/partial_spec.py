@@ -16,8 +16,9 @@ from node.api.schema.job_schema import decode_plain
 from node.api.schema.old_requests import with_literal_flag, with_translated_fields
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.spec.files import Files
+from scheduler.model.spec.files import ROOT_TARGET, Files
 from scheduler.model.spec.part import Part
+from scheduler.model.system_container import container_of
 from scheduler.placement.requirements import with_exclusive_cores
 
 AMOUNTS = ("cpu_milli", "memory_bytes", "extra")
@@ -60,6 +61,7 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
             changes["limit"] = replace(changes["limit"], **{name: getattr(request, name)})
     if "files" in named:
         changes["files"] = _with_inherited_access(old.files, changes["files"], named["files"])
+        changes["files"] = _with_container_root(old.files, changes["files"])
     changed = replace(old, **changes, request=with_exclusive_cores(request, changes.get("limits", old.limits)))
     return (
         with_literal_flag(changed, old.kind is JobKind.SERVICE) if old.literal_labels or new.literal_labels else changed
@@ -81,6 +83,14 @@ def _with_inherited_access(old: Files, new: Files, named: Mapping[str, Any]) -> 
     is_given = "external_volumes" in named
     external = tuple(each for each in new.external_volumes if is_given or each in new.personal_volumes)
     return replace(new, secrets=tuple(secrets), external_volumes=external)
+
+
+def _with_container_root(old: Files, new: Files) -> Files:
+    """Return the files with a system container's root volume, which its user never lists among its volumes."""
+    if not container_of(old.root_volume) or any(mount.target == ROOT_TARGET for mount in new.volumes):
+        return new
+    roots = [mount for mount in old.volumes if mount.target == ROOT_TARGET]
+    return replace(new, volumes=(*new.volumes, *roots))
 
 
 def _amounts(old: Resources, new: Resources, named: Mapping[str, Any]) -> Resources:

@@ -41,6 +41,7 @@ from scheduler.model.service import (
     service_key,
 )
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
+from scheduler.model.system_container import root_volume_name
 from scheduler.model.used_options import require_version
 from scheduler.services.projects import adoption_risks, project_of
 from scheduler.services.requests import replicas_after_deployment
@@ -189,6 +190,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             specs[0],
             body.replicas,
             body.at_once,
+            check_risks=context.check_risks,
             plan=plan,
             operator=caller.operator,
             like=like,
@@ -250,7 +252,15 @@ async def remove(context: RequestContext) -> Any:
     key = _key(context)
 
     async def handle_locally() -> ServiceDocument:
-        return document(context, await context.services.jobs.request(RemoveService(key, context.principal.name)))
+        removed = document(context, await context.services.jobs.request(RemoveService(key, context.principal.name)))
+        root = root_volume_name(removed.name)
+        if root not in removed.volumes or context.services.volumes.registry.get(removed.owner, root) is None:
+            return msgspec.structs.replace(removed, warnings=msgspec.UNSET)
+        warning = (
+            f"the files of the container {removed.name} remain in the volume {root}, and so do its snapshots. "
+            "Delete them with `fofoca volume rm`"
+        )
+        return msgspec.structs.replace(removed, warnings=[warning])
 
     return await at_controller(context, key, handle_locally)
 
@@ -274,10 +284,14 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
 
 @route("POST /v1/services/{name}/restart", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def restart(context: RequestContext) -> Any:
-    """Replace all instances of a service with a rolling update."""
+    """Replace all instances of a service with a rolling update. Its stored secrets are read again."""
 
-    async def commit(service: Service, _spec: JobSpec) -> ServiceView:
-        return await _redeploy(context, service.key)
+    async def commit(service: Service, admitted: JobSpec) -> ServiceView:
+        # A key rotation or an automatic rollback may have changed the spec since its admission.
+        current = context.services.services.spec_of(service.key) or admitted
+        spec, warnings = context.services.jobs.with_current_secrets(service.owner, current)
+        view = await _redeploy(context, service.key, spec=spec)
+        return msgspec.structs.replace(view, warnings=(*view.warnings, *warnings))
 
     return await _change(context, _same_version, commit)
 

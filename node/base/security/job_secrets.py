@@ -32,11 +32,12 @@ class JobSecrets:
         self._stored = stored
         self._box = SecretBox(ring, PURPOSE)
 
-    def encrypt(self, owner: str, spec: JobSpec, existing: Files = _NO_FILES) -> JobSpec:
+    def encrypt(self, owner: str, spec: JobSpec, existing: Files = _NO_FILES, *, keep_sources: bool = False) -> JobSpec:
         """Return the spec with its secrets and configs encrypted.
 
         If a secret is unchanged from the one in `existing`, its ciphertext is reused, so that the same spec gives the
-        same result. Raises InvalidValue, whose message never contains a secret.
+        same result. `keep_sources` retains the names of stored secrets for `refresh`. Raises InvalidValue, whose
+        message never contains a secret.
         """
         files = spec.files
         if not files.secrets and not files.configs:
@@ -48,7 +49,29 @@ class JobSecrets:
             secrets=tuple(self._encrypt_one(owner, "files.secrets", each, ciphertexts) for each in files.secrets),
             configs=tuple(self._encrypt_one(owner, "files.configs", each, ciphertexts) for each in files.configs),
         )
-        return msgspec.structs.replace(spec, files=files)
+        return msgspec.structs.replace(spec, files=files if keep_sources else files.without_secret_sources())
+
+    def refresh(self, owner: str, spec: JobSpec) -> tuple[JobSpec, list[str]]:
+        """Return an encrypted spec with the current contents of its stored secrets, and warnings.
+
+        The spec retains its copy of a secret that was deleted, so that the service can still restart.
+        """
+        warnings: list[str] = []
+
+        def current(secret: _Kind) -> _Kind:
+            if not secret.stored:
+                return secret
+            reference = msgspec.structs.replace(secret, sealed=b"")
+            try:
+                return self._encrypt_one(owner, "files", reference, {secret.path: secret.sealed})
+            except InvalidValue as error:
+                warnings.append(f"{spec.name} keeps its copy of the secret {secret.stored}. {error.expected}")
+                return secret
+
+        secrets = tuple(current(secret) for secret in spec.files.secrets)
+        configs = tuple(current(config) for config in spec.files.configs)
+        files = msgspec.structs.replace(spec.files, secrets=secrets, configs=configs)
+        return msgspec.structs.replace(spec, files=files), warnings
 
     def decrypt(self, owner: str, secret: Secret | Config) -> bytes:
         """Return the plaintext of an encrypted secret. Raises SecretUnreadable if no key decrypts it."""
@@ -71,11 +94,12 @@ class JobSecrets:
 
     def _encrypt_one(self, owner: str, part: str, secret: _Kind, ciphertexts: Mapping[str, bytes]) -> _Kind:
         field = f"{part} {secret.path[:64]}"
-        if secret.stored and (secret.content or secret.sealed):
+        if secret.stored and secret.content:
             raise InvalidValue(field, secret.stored[:63], "Specify either `content` or `stored`.")
-        if secret.stored:
-            secret = msgspec.structs.replace(secret, content=self._stored(owner, secret.stored), stored="")
         existing = ciphertexts.get(secret.path)
+        is_inherited = bool(secret.sealed) and existing is not None and self._is_same(owner, secret, existing)
+        if secret.stored and not is_inherited:
+            secret = msgspec.structs.replace(secret, content=self._stored(owner, secret.stored), sealed=b"")
         if existing is not None and self._is_same(owner, secret, existing):
             return msgspec.structs.replace(secret, content=b"", sealed=existing)
         if secret.sealed:

@@ -35,7 +35,7 @@ from node.cli.operating import operate, wait_for_service
 from node.cli.options.environment import variables
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, TEMPORARY_FAILURE, CommandError
-from node.operations.services import display_state
+from node.operations.services import display_state, ready_count
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
 
 services_argument = click.argument("services", nargs=-1, metavar="[SERVICE]...")
@@ -257,7 +257,9 @@ def restart(services: tuple[str, ...]) -> None:
     """Replace the instances of services, without changing their definitions."""
     project = Project.selected()
     for name in _deployed(project, services):
-        wait_for_service(connect.agents().restart_service(project.full_name(name)).json(), None)
+        status = connect.agents().restart_service(project.full_name(name)).json()
+        output.print_warnings(status)
+        wait_for_service(status, None)
 
 
 @compose.command("rollback", short_help="Return all services to the project's previous version.")
@@ -314,7 +316,7 @@ def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
         NAME=lambda service: service["name"],
         VERSION=lambda service: service["version"],
         STATE=lambda service: display_state(service) if service["replicas"] else "stopped",
-        READY=lambda service: f"{service['ready']}/{service['replicas']}",
+        READY=ready_count,
         NODES=lambda service: " ".join(sorted({instance["node"] for instance in service["instances"]} - {""})),
         IMAGE=lambda service: service["image"],
         PUBLISHED=lambda service: " ".join(service["publish"]),

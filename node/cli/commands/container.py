@@ -21,11 +21,16 @@ from node.cli.operating import evaluate, operate
 from node.cli.options import job
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import TERMINAL
 from node.operations import containers
 from node.operations.program import Plan, Program
+from scheduler.model.risk import RiskCode
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
+shared_option = click.option(
+    "--shared-volumes", is_flag=True, help="Do not ask or warn if another container or service writes to its volumes."
+)
 
 
 @click.group()
@@ -48,8 +53,10 @@ class CreateCommand(job.NamedJobCommand):
 @container.command("create", cls=CreateCommand, short_help="Create a stopped container.")
 @job.options
 @click.option("--ingress", multiple=True, metavar="HOST[/PATH]:PORT", help="Send HTTPS requests for HOST to PORT.")
+@click.option("--clean", is_flag=True, help="Delete the files and snapshots of an earlier container of this name.")
+@click.option("--keep-files", is_flag=True, help="Use the files in the volume container.NAME without a warning.")
 @connect.connection_options
-def create(command: tuple[str, ...], ingress: tuple[str, ...], **given: Any) -> None:
+def create(command: tuple[str, ...], ingress: tuple[str, ...], clean: bool, keep_files: bool, **given: Any) -> None:
     """Create a container, and choose its node. The options are those of `submit`.
 
     Without a command, the container runs the image's /sbin/init.
@@ -57,13 +64,18 @@ def create(command: tuple[str, ...], ingress: tuple[str, ...], **given: Any) -> 
     context = click.get_current_context()
     if not (name := context.meta[job.NAME]):
         raise click.UsageError("The name is missing. Specify it first, as in `fofoca container create box`.", context)
+    if clean and keep_files:
+        raise click.UsageError("Specify either --clean or --keep-files.", context)
+    if keep_files:
+        TERMINAL.accepted.add(RiskCode.EXISTING_FILES)
     body = job_body.body_of(command, given) | {"name": name}
     if ingress:
         body["deploy"] = {**body.get("deploy", {}), "ingress": list(ingress)}
     job_body.reject_empty_values(context, given)
     with job_body.errors_with_option_names():
         try:
-            operate(API.create_container(name, body), containers.plan_creation(name, None, body))
+            plan = containers.plan_creation(name, None, body, clean=clean)
+            operate(API.create_container(name, body, clean="yes" if clean else None), plan)
         except ApiProblem as problem:
             if problem.document.get("field") != "name":
                 raise
@@ -72,9 +84,12 @@ def create(command: tuple[str, ...], ingress: tuple[str, ...], **given: Any) -> 
 
 @container.command("start", short_help="Start containers.")
 @names_argument
+@shared_option
 @connect.connection_options
-def start(names: tuple[str, ...]) -> None:
+def start(names: tuple[str, ...], shared_volumes: bool) -> None:
     """Start containers, and wait until they are running."""
+    if shared_volumes:
+        TERMINAL.accepted.add(RiskCode.SHARED_VOLUME)
     for_each(names, lambda name: _control(name, "start", {}, containers.plan_running(name, None, True)))
 
 
@@ -88,9 +103,12 @@ def stop(names: tuple[str, ...]) -> None:
 
 @container.command("restart", short_help="Stop and start containers.")
 @names_argument
+@shared_option
 @connect.connection_options
-def restart(names: tuple[str, ...]) -> None:
+def restart(names: tuple[str, ...], shared_volumes: bool) -> None:
     """Restart containers, and wait until they are running. A stopped container is started."""
+    if shared_volumes:
+        TERMINAL.accepted.add(RiskCode.SHARED_VOLUME)
     for_each(names, lambda name: _control(name, "restart", {}, containers.plan_restart(name, None)))
 
 

@@ -29,7 +29,7 @@ from node.cli.service_definition import definition_lines, read_definition
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import TERMINAL
-from node.operations.services import display_state, summary
+from node.operations.services import display_state, ready_count, summary
 from scheduler.model import migrations
 from scheduler.model.options import SERVICE_OPTIONS
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
@@ -337,7 +337,7 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
     head = ["SERVICE", "OWNER", "VERSION", "STATE", "READY", "IMAGE", "PUBLISHED", "REASON"]
     rows = [
         [
-            each["name"], each["owner"], each["version"], display_state(each), f"{each['ready']}/{each['replicas']}",
+            each["name"], each["owner"], each["version"], display_state(each), ready_count(each),
             each["image"], " ".join(each["publish"]),
             _describe_problem(agents, each) if len(services) <= EXPLAINED_MAX else "",
         ]
@@ -468,10 +468,11 @@ def start(name: str, replicas: int | None, owner: str | None, **options: bool) -
 def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
     """Replace all instances of a service with a rolling update, as for a new version.
 
-    Use this after you change files in a volume, or when a program is stuck.
+    Use this after you replace a stored secret or change files in a volume, or when a program is stuck.
     """
     agents = connect.agents()
     status = agents.restart_service(name, owner=owner).json()
+    output.print_warnings(status)
     wait_for_service(status, owner, detach=detach, as_json=as_json)
 
 
@@ -507,4 +508,4 @@ def remove(names: tuple[str, ...], owner: str | None) -> None:
     If a name is unknown, the other services are still removed.
     """
     agents = connect.agents()
-    for_each(names, lambda name: agents.remove_service(name, owner=owner))
+    for_each(names, lambda name: output.print_warnings(agents.remove_service(name, owner=owner).json()))

@@ -11,6 +11,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from scheduler.model.spec import transfers
 from scheduler.model.spec.part import Part, require
 from scheduler.model.spec.transfers import Input
@@ -74,7 +76,7 @@ class Secret(Part, frozen=True):
     sealed: bytes = b""
     user_id: int | None = None
     stored: str = ""
-    """The name of a stored secret, instead of `content`. It is only used in requests."""
+    """The name of a stored secret, instead of `content`. A service retains it, so that a restart reads it again."""
     group_id: int | None = None
     """The group inside the container that can read the file, if any."""
     world_readable: bool = False
@@ -100,7 +102,7 @@ class Config(Part, frozen=True):
     sealed: bytes = b""
     executable: bool = False
     stored: str = ""
-    """The name of a stored secret, instead of `content`. It is only used in requests."""
+    """The name of a stored secret, instead of `content`. A service retains it, so that a restart reads it again."""
 
     @property
     def path(self) -> str:
@@ -169,6 +171,12 @@ class Files(Part, frozen=True):
         """Whether any mount is inside another mount."""
         targets = [target for _, target in _targets(self)]
         return any(inner.startswith(f"{outer}/") for inner in targets for outer in targets)
+
+    def without_secret_sources(self) -> Files:
+        """Return the files without the names of the stored secrets from which their contents were copied."""
+        secrets = tuple(replace(secret, stored="") for secret in self.secrets)
+        configs = tuple(replace(config, stored="") for config in self.configs)
+        return replace(self, secrets=secrets, configs=configs)
 
     @property
     def personal_volumes(self) -> list[str]:

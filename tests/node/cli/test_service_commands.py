@@ -243,3 +243,13 @@ def test_start_restores_the_number_of_instances(fofoca, agent):
     agent.prepare("POST", f"{PATH}/scale", service())
     assert fofoca("service", "start", "web").code == 0
     assert agent.requests[-1][2] == {"replicas": 3}
+
+
+def test_service_without_replicas_is_shown_as_stopping_or_stopped(fofoca, agent):
+    stopping = service(state="degraded", replicas=0)
+    stopped = service(replicas=0, ready=0, instances=[])
+    agent.prepare("GET", "/v1/services", [stopping, stopped])
+    agent.prepare("GET", PATH, stopping)
+    rows = fofoca("service", "ls").out.splitlines()[1:]
+    assert [row.split()[3:5] for row in rows] == [["stopping", "0/0"], ["stopped", "0/0"]]
+    assert fofoca("service", "show", "web").out.startswith("web: version 1, stopping\n")
