@@ -27,7 +27,7 @@ class Clock:
 
     def __init__(self) -> None:
         self.mock = trio.testing.MockClock()
-        self.mock.jump(UPTIME_S)
+        self.mock.current_time = self.monotonic
         self.mock.deadline_to_sleep_time = self._advance
         self.now_s = UPTIME_S
         self._wall_offsets = [(0.0, START_UNIX_S - UPTIME_S)]
@@ -62,8 +62,7 @@ class Clock:
             if next(self._idle_polls) > IDLE_POLLS_MAX:
                 raise RuntimeError("The simulation is deadlocked: every task waits, and no timer is set.")
             return 0.0
-        self.mock.jump(max(0.0, deadline_s - self.now_s) + LATENESS_S)
-        self.now_s = self.mock.current_time()
+        self.now_s += max(0.0, deadline_s - self.now_s) + LATENESS_S
         while timers and timers[0][0] <= self.now_s:
             _, _, callback, arguments = heappop(timers)
             callback(*arguments)

@@ -10,6 +10,7 @@ limit. These additional commands run until they are stopped:
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -19,11 +20,11 @@ import trio
 
 from node.containers.allocations.container_spec import allocation_of
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError, StartError
-from node.containers.runtime.protocol import Exit, RecoveredContainer, Usage
+from node.containers.runtime.protocol import Exit, RecoveredContainer, Stream, Usage
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.task import AllocationId
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES, FakeHost, FakeRuntime, _Container
-from tests.simulation.edges.process import current_host, current_process
+from tests.simulation.edges.process import acting_as, current_host, current_process
 from tests.simulation.edges.range_workers import SimulatedWorkers
 
 if TYPE_CHECKING:
@@ -200,6 +201,19 @@ class SimulatedRuntime(FakeRuntime):
             container.spec.name: Usage(self.host.memory_bytes(container), self.host.cpu_ns(container), 1)
             for container in self.host.running()
         }
+
+    def log_path(self, name: str, stream: Stream) -> Path:
+        """Write a container's output to a file, because the agent reads timestamps and last lines from files."""
+        machine = self.host.machine
+        directory = machine.cluster.root / "output" / machine.name / name
+        container = self.host.containers.get(name)
+        if container is not None and container.output:
+            written_unix_s = self.host.clock.unix_at(container.started_s)
+            with acting_as(None):
+                directory.mkdir(parents=True, exist_ok=True)
+                self.link_logs(name, directory)
+                os.utime(directory / "stdout", (written_unix_s, written_unix_s))
+        return directory / stream
 
     def allow_devices(self, _rules: Sequence[str]) -> None:
         """Do nothing, because simulated containers open no devices."""
