@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from sim.faults.checkers import Violation
 from tests.simulation import cluster, statements, stored
-from tests.simulation.checks.registry import SWITCHED_OFF
-from tests.simulation.run import Outcome, run_plans
+from tests.simulation.run import CHECK_NAMES, Outcome, run_plans
 from tests.simulation.shrink import RUNS_MAX, shrink
 from tests.simulation.workload.commands import format_plan
 from tests.simulation.workload.generate import generate
@@ -30,12 +29,16 @@ def _parse_options() -> argparse.Namespace:
     add("--keep-going", action="store_true", help="run all seeds, instead of shrinking the first failure")
     add("--shrink-runs", type=int, default=RUNS_MAX, metavar="N", help="the most simulations for shrinking")
     add("--store", metavar="NAME", help="store the shrunk plan as a regression test")
-    add("--replay", metavar="NAME", help="run a stored plan, with the seeds added to its own")
+    add("--replay", metavar="NAME", choices=stored.names(), help="run a stored plan, with the seeds added to its own")
     add("--trace", action="store_true", help="print the plan and all requests, containers and logs, and do not shrink")
-    add("--check", metavar="NAME", help="report only this check")
-    add("--all-checks", action="store_true", help="also report the checks that are switched off")
+    add("--check", metavar="NAME", choices=CHECK_NAMES, help="report only this check")
     add("--coverage", action="store_true", help="print the share of statements that the seeds executed")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.seeds < 1 or options.processes < 1:
+        parser.error("--seeds and --processes must be at least 1")
+    if options.store and (options.keep_going or options.trace):
+        parser.error("--store needs a shrunk plan, so it cannot be combined with --keep-going or --trace")
+    return options
 
 
 def _plan(seed: int, options: argparse.Namespace) -> Plan:
@@ -48,8 +51,7 @@ def _plan(seed: int, options: argparse.Namespace) -> Plan:
 def _reported(outcome: Outcome, options: argparse.Namespace) -> list[Violation]:
     if options.check:
         return [violation for violation in outcome.violations if violation.guarantee == options.check]
-    ignored = () if options.all_checks else SWITCHED_OFF
-    return [violation for violation in outcome.violations if violation.guarantee not in ignored]
+    return outcome.violations
 
 
 def _print_shrunk(plan: Plan, violation: Violation, options: argparse.Namespace) -> None:
@@ -59,13 +61,15 @@ def _print_shrunk(plan: Plan, violation: Violation, options: argparse.Namespace)
         (outcome,) = run_plans([candidate])
         same = [other for other in outcome.violations if other.guarantee == violation.guarantee]
         violations.extend(same)
+        print("F" if same else ".", end="", flush=True)
         return bool(same)
 
-    print(f"Shrinking {len(plan.steps)} steps...", flush=True)
+    print(f"Shrinking {len(plan.steps)} steps in at most {options.shrink_runs} simulations:", flush=True)
     shrunk = shrink(plan, fails, options.shrink_runs)
-    print(f"{format_plan(shrunk)}\n{violations[-1]}")
+    print(f"\n{format_plan(shrunk)}\n{violations[-1]}")
     if options.store:
         stored.store(options.store, shrunk)
+        print(f"Stored the plan in {stored.DIRECTORY}. Run it with --replay {options.store}.")
 
 
 def _run_seeds(options: argparse.Namespace) -> bool:

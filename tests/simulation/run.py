@@ -27,6 +27,7 @@ CPU_S_MAX = 120
 SLOW_RESPONSE_S = 1.0
 """After this time, the next step begins although a request has no response yet."""
 COMPLETES = "simulation_completes"
+CHECK_NAMES = (COMPLETES, *CHECKS, *(check.__name__ for check in (ending.cluster_recovers, *ending.CONDITIONS)))
 
 
 @dataclass

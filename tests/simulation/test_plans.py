@@ -65,6 +65,12 @@ def test_request_is_printed_as_command():
     assert line == "id1=$(fofoca submit --cpu 500m --nodes 2 --include-node n3 -- sleep 1)  # ana at n1"
 
 
+def test_fault_is_printed_with_the_nodes_that_it_affects():
+    faults = tuple(Fault(kind, ("n1", "n2"), 4.0) for kind in ("blackout", "full disk", "partition"))
+    lines = format_plan(Plan(0, {}, faults)).splitlines()
+    assert lines[1:] == ["# blackout for 4 s", "# full disk n1 for 4 s", "fofoca lab cut n1 n2  # for 4 s"]
+
+
 def test_shrinking_keeps_only_the_necessary_steps(plans):
     needed = (Fault("partition", ("n1",), 123.0), Request("GET /v1/queue", user="zoe"))
     steps = plans[0].steps

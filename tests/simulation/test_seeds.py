@@ -30,6 +30,11 @@ def test_stored_plan_violates_no_guarantee(name):
     assert len(simulate("--replay", name, "--seeds", 2)) == 2
 
 
+def test_misspelled_check_is_refused_instead_of_passing():
+    with pytest.raises(AssertionError, match="invalid choice: 'nothing_leak'"):
+        simulate("--check", "nothing_leak")
+
+
 def test_seed_has_same_trace_alone_and_after_another_seed():
     first, second = simulate("--seed", 0, "--seeds", 2)
     assert simulate("--seed", 1) == [second]

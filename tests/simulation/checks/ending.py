@@ -24,16 +24,7 @@ async def finish(session: Session) -> None:
         return
     await trio.sleep(SPREAD_S + 1)
     await _read_everything(session)
-    for condition in (
-        nodes_agree,
-        accepted_jobs_are_visible,
-        restrictions_can_be_lifted,
-        workloads_can_be_removed,
-        work_that_fits_starts,
-        jobs_can_be_cancelled,
-        operations_end,
-        nothing_leaks,
-    ):
+    for condition in CONDITIONS:
         if not await _eventually(session, condition):
             return
     await session.call("GET /v1/usage", by="job")
@@ -193,3 +184,16 @@ async def nothing_leaks(session: Session) -> str:
                 return f"{name} reports that {node['name']} has committed {node['committed']}"
     queue = await session.call("GET /v1/queue")
     return "" if queue.succeeded and not queue.document["waiting"] else str(queue)
+
+
+CONDITIONS = (
+    nodes_agree,
+    accepted_jobs_are_visible,
+    restrictions_can_be_lifted,
+    workloads_can_be_removed,
+    work_that_fits_starts,
+    jobs_can_be_cancelled,
+    operations_end,
+    nothing_leaks,
+)
+"""The conditions that must come true after the cluster has recovered, in this order."""

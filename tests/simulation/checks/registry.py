@@ -9,9 +9,6 @@ from typing import Any
 
 from tests.simulation.workload.session import Session
 
-SWITCHED_OFF: tuple[str, ...] = ()
-"""The checks that the product does not pass yet. `--all-checks` and `--check` report them too."""
-
 
 class Evidence:
     """The clients' history, and the containers that the simulated hosts really ran."""
