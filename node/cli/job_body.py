@@ -12,7 +12,7 @@ import click
 
 from fofoca.documents import ForecastDocument, SubmittedDocument
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.job_syntax import job_name, with_gpus
+from node.base.notation.job_syntax import with_gpus
 from node.cli.arguments import with_option_names
 from node.cli.options import environment, script
 from node.cli.options.forms import SELF, read
@@ -20,6 +20,7 @@ from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.umask import current_umask
+from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
 from scheduler.model.options import OPTIONS
 

@@ -16,7 +16,6 @@ from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.job_syntax import (
     SUBMIT_LINE,
-    job_name,
     parse_counts,
     parse_dependencies,
     parse_mail_types,
@@ -27,6 +26,7 @@ from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.option_warnings import NETWORKS
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.syntax import parse_memory, parse_time
+from scheduler.model.job_name import job_name
 
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
 """Prefixes of variables that describe the submitting job. They are not inherited."""

@@ -29,7 +29,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.job_watch import JobWatches
 from scheduler.home.jobs import Job
 from scheduler.home.known_homes import KnownHomes
-from scheduler.home.singletons import Singletons
+from scheduler.home.singletons import Singletons, singleton_name
 from scheduler.home.user_holds import OPERATOR, RESTORED, fields_after_hold, fields_after_release
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import HoldJob, ReleaseJob
@@ -97,12 +97,17 @@ class Eligibility(Component):
         dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
         if dependencies_changed:
             self.leave(fx, job)
+        is_renamed = singleton_name(spec) != singleton_name(job.spec)
+        if is_renamed:
+            self.singletons.leave(fx, job)
         attempts = sum(each.attempt for each in job.tasks.values())
         job.record = job.record.before_update(spec, attempts, self._wall.unix_s(fx.now))
         job.replace_spec(spec)
         put_job(fx, job.record)
         if dependencies_changed:
             self.enter(fx, job)
+        elif is_renamed:
+            self.singletons.enter(fx, job)
         return self.review(fx, job)
 
     def unavailable_reason(self, dependency: Dependency) -> str:

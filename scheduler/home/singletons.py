@@ -18,7 +18,8 @@ from sortedcontainers import SortedList
 
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
-from scheduler.model.job import PendingReason
+from scheduler.model.job import JobSpec, PendingReason
+from scheduler.model.job_name import job_name
 from scheduler.model.messages import SingletonQuery, SingletonResponse
 from scheduler.settings.shared import Component, Shared
 
@@ -169,14 +170,21 @@ class Singletons(Component):
         responses = self._responses.setdefault(job.id, {})
         for home in self._other_homes():
             if responses.get(home, job.id):
-                fx.send(home, SingletonQuery(job.id, job.record.owner, job.spec.name, job.record.submitted_unix_s))
+                fx.send(home, SingletonQuery(job.id, *name, job.record.submitted_unix_s))
 
     def _other_homes(self) -> list[str]:
         return [node.name for node in self._view.nodes() if node.alive and node.name != self._me]
 
 
+def singleton_name(spec: JobSpec) -> str:
+    """Return the name under which a job excludes others. `scontrol update Name=` changes only the script's title."""
+    if spec.script is not None and spec.script.title:
+        return job_name(spec.script.title)
+    return spec.name
+
+
 def _name(job: Job) -> SingletonKey:
-    return job.record.owner, job.spec.name
+    return job.record.owner, singleton_name(job.spec)
 
 
 def _submission_order(job: Job) -> SubmissionOrder:

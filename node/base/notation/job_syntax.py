@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import unicodedata
 from typing import Any
 
 from fofoca import job_syntax
@@ -11,20 +9,12 @@ from node.base.errors import InvalidValue
 from node.base.notation.client_parsers import adapted
 from node.base.notation.signal_names import signal_name
 
-NAME_LENGTH_MAX = 63
 SUBMIT_LINE = "FOFOCA_SUBMIT_LINE"
 """The environment variable that holds the job's submit command line, exactly as it was typed."""
 
 parse_counts = adapted(job_syntax.parse_counts)
 parse_mail_types = adapted(job_syntax.parse_mail_types)
 with_gpus = adapted(job_syntax.with_gpus)
-
-
-def job_name(text: str) -> str:
-    """Convert any text to the most similar valid job name."""
-    letters = unicodedata.normalize("NFKD", text)
-    plain = re.sub(r"[^A-Za-z0-9._-]+", "-", "".join(each for each in letters if not unicodedata.combining(each)))
-    return plain.lstrip("._-")[:NAME_LENGTH_MAX] or "job"
 
 
 def parse_dependencies(text: str, unit: str = "s") -> dict[str, Any]:

@@ -16,7 +16,6 @@ import click
 from fofoca.documents import JobDocument, SubmittedDocument, TaskDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.base.notation.job_syntax import job_name
 from node.base.plain_text import printable
 from node.cli import job_body
 from node.cli.explanation import conclusion_lines
@@ -28,6 +27,7 @@ from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED
 from node.command_support.task_pages import fetch_full_job, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
 from node.operations.job_outcome import describe_outcome
+from scheduler.model.job_name import job_name
 
 EXPLAIN_AFTER_S = 1.0
 PROGRESS_S = 3.0

@@ -11,9 +11,9 @@ import pytest
 
 from fofoca.transport.agents import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent
-from node.base.notation.job_syntax import job_name
 from node.command_support import task_pages
 from scheduler.model.job import JobSpec
+from scheduler.model.job_name import job_name
 from scheduler.model.resources import Resources
 from scheduler.model.validate import validate
 from scheduler.placement.diagnosis import ExhaustedDimension

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from scheduler.model.events import CancelJob, SubmitJob
+from scheduler.model.events import CancelJob, SubmitJob, UpdateJob
 from scheduler.model.job import State
 from scheduler.model.messages import SingletonQuery, SingletonResponse
 from scheduler.model.spec.queueing import After, Dependency, Queueing
+from scheduler.model.spec.script import Script
 from tests.scheduler.home.test_home_properties import Dispatcher
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
@@ -33,6 +34,17 @@ def test_singletons_run_one_at_a_time_in_order_across_homes() -> None:
         cluster.run(0.5)
         assert len(running(cluster, jobs)) <= 1
     assert [id_.job for id_ in cluster.world.checks.started] == jobs
+
+
+def test_renamed_job_excludes_the_singletons_of_its_new_name() -> None:
+    home = Dispatcher()
+    first, second, third = (home.submit(script=Script(), queueing=Queueing(singleton=True)) for _ in range(3))
+    for job, blocker in ((second, first), (third, second)):
+        renamed = msgspec.structs.replace(home.machine.job(job).spec, script=Script(title="new name"))
+        home.handle(UpdateJob(job, renamed))
+        home.wait(0.01)
+        assert "waiting for job" not in home.machine.explain(second).summary
+        assert f"waiting for job {blocker}," in home.machine.explain(third).summary
 
 
 def test_query_count_is_independent_of_number_of_pending_singletons() -> None:
