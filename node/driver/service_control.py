@@ -22,7 +22,19 @@ from scheduler.model.events import DeployService
 from scheduler.model.job import JobSpec
 from scheduler.model.service import ServiceView, service_key
 from scheduler.model.spec.files import ROOT_TARGET
+from scheduler.model.spec.networking import Protocol, Publish
 from scheduler.model.system_container import root_volume_name
+
+
+def ingress_hint(spec: JobSpec, published: Publish) -> str:
+    """Return a sentence, with a leading space, on how to serve a refused port through the ingress instead."""
+    if published.protocol is not Protocol.TCP or published.loopback:
+        return ""
+    if not spec.project:
+        return f" For a web server, use --ingress HOST:{published.port} instead."
+    port = published.host_port or published.port
+    value = "HOST" if port in (80, 443) else f"{port}=HOST"
+    return f" For a web server, `fofoca compose up --ingress {value}` turns the port into an ingress rule."
 
 
 class ServiceControl:
@@ -167,7 +179,9 @@ class ServiceControl:
             port, protocol = each.host_port or each.port, each.protocol.value
             if port in self._closed or (protocol, port) in busy:
                 expected = f"A node already uses this port. Publish another one, such as {port + 8000}:{each.port}."
-                raise InvalidValue("networking.publish", f"{port}/{protocol}", expected)
+                raise InvalidValue("networking.publish", f"{port}/{protocol}", expected + ingress_hint(spec, each))
             if self._ports is not None and port not in self._ports and not operator:
                 allowed_text = f"Other users may publish ports {self._ports[0]} to {self._ports[-1]}."
-                raise NotPermitted(f"Only operators may publish port {port} on every node. {allowed_text}")
+                raise NotPermitted(
+                    f"Only operators may publish port {port} on every node. {allowed_text}{ingress_hint(spec, each)}"
+                )

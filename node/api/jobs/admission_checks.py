@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from node.api.framework.services import Services
 from node.api.jobs.home_directories import check_home_directories
 from node.base.errors import InvalidValue, NotPermitted
+from node.driver.service_control import ingress_hint
 from scheduler.model.errors import OperatorRequired
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning
@@ -94,7 +95,7 @@ def _published_ports(request: Request, change: Change) -> None:
     # A published port applies to every node, so it would take requests from the ingress nodes.
     for published in change.new.networking.publish:
         if published.protocol is Protocol.TCP and (published.host_port or published.port) in (80, 443):
-            remedy = f"Use --ingress HOST:{published.port}, or publish another port."
+            remedy = f"Publish another port.{ingress_hint(change.new, published)}"
             raise InvalidValue("networking.publish", published.text, f"The ingress uses ports 80 and 443. {remedy}")
 
 
