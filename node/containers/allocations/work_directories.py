@@ -22,6 +22,7 @@ import msgspec
 import trio
 
 from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pack_matches, resolve_inside
+from fofoca.environment_builder import PACKAGES
 from node.base import logs
 from node.base.errors import NodeError, PeerRefused, PeerUnreachable
 from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
@@ -87,10 +88,25 @@ class WorkDirectories:
         if shared_count:
             await self._add_layers(allocation, requested.uploads[:shared_count], file_ids)
             _create(directory := directory / UPPER, file_ids)
-        for digest, below in (*((each, "") for each in requested.uploads[shared_count:]), *inputs):
+        copied = requested.uploads[shared_count:]
+        if copied and not (shared_count or self._mounted) and await self._link_packages(name, owner, copied[0]):
+            copied = copied[1:]
+        for digest, below in (*((each, "") for each in copied), *inputs):
             await self._extract(LayerKey(owner, digest, file_ids), directory, below)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
+
+    async def _link_packages(self, container: str, owner: str, digest: str) -> bool:
+        """Share an upload through a symbolic link if it is a package environment, and return whether it is one.
+
+        Plain processes without root cannot mount layers. Tasks may modify other uploads, so those must be copied.
+        """
+        async with await trio.open_file(await self.files.fetch(owner, digest), "rb") as archive:
+            if await archive.read(len(PACKAGES)) != PACKAGES.encode():  # An archive starts with its first path.
+                return False
+        key = LayerKey(owner, digest, None)
+        layer = await self._cache.acquire(container, key, partial(self._extract, key))
+        return await trio.to_thread.run_sync(_link_sole_entry, layer, self._root / container)
 
     async def _content_mount(self, container: str, owner: str, content: Content) -> VolumeMount:
         """Extract an upload unless the node has done so, and return its read-only mount. It belongs to root."""
@@ -208,6 +224,16 @@ def describe_missing(directory: Path, matches: Mapping[str, list[str]], seen_as:
         if not has_target:
             return f"the artifact {artifact} is a symbolic link whose target is not in the work directory"
     return ""
+
+
+def _link_sole_entry(layer: Path, directory: Path) -> bool:
+    """Link a layer's packages into a directory. Return False if the layer has any other content."""
+    packages = layer / PACKAGES
+    if [*layer.iterdir(), *packages.parent.iterdir()] != [packages.parent, packages]:
+        return False
+    (directory / PACKAGES).parent.mkdir()
+    (directory / PACKAGES).symlink_to(packages.absolute())
+    return True
 
 
 def _create(directory: Path, owner: tuple[int, int] | None) -> None:

@@ -42,6 +42,10 @@ class ProcessAccess:
         """
         raise UnsupportedError(self._runtime_name, ("enter",))
 
+    def exec_command(self, name: str, *, tty: bool = False) -> AttachCommand:
+        """Like `attach_command`, for a caller that needs neither file copies nor the container's isolation."""
+        return self.attach_command(name, tty=tty)
+
     def attach_command_as(self, name: str, user: AttachUser, *, tty: bool = False) -> AttachCommand:
         """Like `attach_command`, but for another user than the container's."""
         raise EnterError(name, NO_OTHER_USER)

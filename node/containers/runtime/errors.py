@@ -29,7 +29,7 @@ FEATURE_DESCRIPTIONS = {
     "devices": "devices",
     "rlimits": "rlimits",
     "freeze": "freezing tasks",
-    "enter": "running commands or copying files in a running task",
+    "enter": "entering a running task or copying its files",
     "session": "standard input or a terminal",
     "host_folders": "access to the host's directories or network",
     "script": "batch scripts",

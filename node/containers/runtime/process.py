@@ -11,21 +11,23 @@ from __future__ import annotations
 
 import os
 import pwd
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import trio
 
 from node.base.host.durable_file import read_text_or_empty
-from node.containers.runtime import launcher
+from node.containers.runtime import enter_process, launcher
 from node.containers.runtime.access import Freezer, ProcessAccess
 from node.containers.runtime.directives import (
     supervisor_options,
 )
 from node.containers.runtime.directory import ContainerDirectory
+from node.containers.runtime.errors import EnterError
 from node.containers.runtime.meter import Meter
 from node.containers.runtime.output import ContainerOutput
-from node.containers.runtime.protocol import Usage
+from node.containers.runtime.protocol import AttachCommand, Usage
 from node.containers.runtime.runtime import Runtime, run_inline
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
 from node.containers.runtime.updates import LimitUpdates
@@ -41,7 +43,7 @@ class ProcessRuntime(Runtime):
         self.workers = _PlainWorkers(self._root, self._program)
         self.output = ContainerOutput(self._index)
         self.meter = _ProcessMeter(self._index)
-        self.access = ProcessAccess(self._index, self.name)
+        self.access = _PlainAccess(self._index, self.name)
         self.freezer = Freezer(self._index, self.name)
         self.limits = LimitUpdates(self._index, self.name, self.features)
 
@@ -68,6 +70,16 @@ class ProcessRuntime(Runtime):
 
     def _clean(self, name: str) -> None:
         """Do nothing. The kernel kills a dead supervisor's command, and the command's descendants cannot be found."""
+
+
+class _PlainAccess(ProcessAccess):
+    def exec_command(self, name: str, *, tty: bool = False) -> AttachCommand:
+        supervisors = self.command_processes(name)
+        spec = self._index.existing(name).spec()
+        if not supervisors or spec is None:
+            raise EnterError(name, "it is not running")
+        script = (sys.executable, "-I", "-S", enter_process.__file__)
+        return AttachCommand((*script, str(supervisors.pop()), spec.workdir or "/"), files=())
 
 
 class _ProcessMeter(Meter):

@@ -135,8 +135,10 @@ class ExecSessions:
             if not self._runtime.freezer.is_frozen(container):
                 break
             await trio.sleep(THAW_POLL_S)
-        if not request.user:
+        if request.copy:
             return self._runtime.access.attach_command(container, tty=request.tty)
+        if not request.user:
+            return self._runtime.access.exec_command(container, tty=request.tty)
         entry = await trio.to_thread.run_sync(find_user, self._runtime.access.image_roots(container), request.user)
         user = AttachUser(entry.uid, entry.gid, entry.groups, entry.home)
         return self._runtime.access.attach_command_as(container, user, tty=request.tty)
