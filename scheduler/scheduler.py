@@ -460,6 +460,8 @@ class Scheduler(Queries):
             messages.PreemptDeclined: node.preemption.on_preempt_declined,
             messages.Preempt: node.preemption.on_preempt,
             messages.PreemptResponse: leader.on_preempt_response,
+            messages.PoolWorkers: leader.on_pool_workers,
+            messages.YieldWorkers: node.pool_workers.on_yield_workers,
             messages.TasksUpdated: home.updates.on_tasks_updated,
             messages.UpdateTasks: node.updates.on_update_tasks,
             messages.LeaseGrant: node.leases.on_lease_grant,

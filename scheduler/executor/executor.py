@@ -32,6 +32,7 @@ from scheduler.executor.leases import LeaseHolder
 from scheduler.executor.memory_guard import MemoryGuard
 from scheduler.executor.orphans import ORPHANED_REASON, Orphans
 from scheduler.executor.part import NodeShared
+from scheduler.executor.pool_workers import NodePoolWorkers
 from scheduler.executor.preemption import NodePreemption
 from scheduler.executor.reporting import NodeReporter, ReporterHooks
 from scheduler.executor.sleeping_sites import SleepingSites
@@ -133,6 +134,7 @@ class Executor(Component):
             node, self.updates.is_updating, lambda now, id_: self.preemption.on_task_thawed(now, id_)
         )
         self.preemption: NodePreemption = NodePreemption(node, self.freezer)
+        self.pool_workers = NodePoolWorkers(node)
         self.sleeping_sites = SleepingSites(node, self._evict)
         self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites)
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
@@ -282,6 +284,7 @@ class Executor(Component):
         local.endpoint, local.started_unix_s = event.endpoint, event.started_unix_s
         self.instances.on_changed(local)
         self.freezer.on_started(fx, local)
+        self.pool_workers.on_started(fx, event.id)
         fx.send(local.allocation.home, Started(event.id, event.endpoint, event.started_unix_s))
         self.memory_guard.on_started(fx, local)
         if local.eviction_reason:
@@ -496,6 +499,7 @@ class Executor(Component):
         self._results.flush(fx)
         self.drain_state.flush(fx)
         self.preemption.flush(fx)
+        self.pool_workers.flush(fx)
         self.reporter.flush(fx)
 
     # --- Internals

@@ -11,9 +11,9 @@ in freeze mode. A partition can exempt all its tasks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
@@ -25,6 +25,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
 from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
+from scheduler.placement.victims import minimal_subset
 
 TIERS_REPORTED_MAX = 8
 SCAN_INTERVAL_S = 0.1
@@ -33,25 +34,6 @@ DECLINE_BACKOFF_S = 60.0
 """Time to wait before requesting a task's preemption again after its home node declined."""
 REQUEST_TIMEOUT_S = 30.0
 """Timeout of a preemption request to a home node. After it, the capacity may no longer be needed."""
-
-
-T = TypeVar("T")
-
-
-def minimal_subset(candidates: Sequence[T], is_enough: Callable[[Sequence[T]], bool]) -> list[T] | None:
-    """Return a minimal sufficient subset of `candidates`, preferring earlier ones, or None if all are not enough."""
-    chosen: list[T] = []
-    for each in candidates:
-        if is_enough(chosen):
-            break
-        chosen.append(each)
-    if not is_enough(chosen):
-        return None
-    for each in reversed(chosen.copy()):
-        without = [other for other in chosen if other != each]
-        if is_enough(without):
-            chosen = without
-    return chosen
 
 
 class _Preemptible(NamedTuple):

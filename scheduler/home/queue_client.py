@@ -249,5 +249,6 @@ class QueueClient(Component):
                 account=charged_account(self._job_policy.settings, job.record.owner, spec.queueing.account),
                 tier=self._job_policy.tier(spec),
                 tags=tags_in_flight(job_id, spec),
+                worker_pool=spec.queueing.worker_pool,
             )
             fx.send(leader, item)

@@ -65,6 +65,12 @@ class StartContainer(Action, frozen=True, gc=False):
     """
 
 
+class RequestYield(Action, frozen=True, gc=False):
+    """Signal a pool worker that it should exit after its current call."""
+
+    id: AllocationId
+
+
 class RunCommand(Action, frozen=True, gc=False):
     """Let a container that waits for the rest of its gang run its command. This action is idempotent."""
 

@@ -262,6 +262,7 @@ class PendingJob(Item, frozen=True, tag="wait"):
     tier: int = 0
     tags: tuple[Text, ...] = ()
     """The affinity tags of one task, which the leader counts on a node until that node reports the task."""
+    worker_pool: Text = ""
 
 
 class PendingJobStatus(Item, frozen=True, tag="heard"):
@@ -490,6 +491,35 @@ class PreemptDeclined(Item, frozen=True, tag="keeps"):
 
     ids: Ids
     permanently: bool = False
+
+
+YIELD_INTERVAL_S = 1.0
+"""The interval at which `PoolWorkers` and `YieldWorkers` are repeated while they apply."""
+
+
+class PoolWorker(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A running task of a worker pool, with the inputs of its rank and the resources that its exit would free."""
+
+    id: AllocationId
+    owner: Text
+    account: Text
+    pool: Text
+    tier: int
+    priority: int
+    request: Resources
+    draws: Draws
+
+
+class PoolWorkers(Item, frozen=True, tag="pool workers"):
+    """Node to leader: all pool workers of the node. Such tasks exist only from cluster version 6 on."""
+
+    workers: Annotated[tuple[PoolWorker, ...], msgspec.Meta(max_length=BATCH_MAX)]
+
+
+class YieldWorkers(Item, frozen=True, tag="yield workers"):
+    """Leader to node: request that these pool workers exit after their current call."""
+
+    ids: Ids
 
 
 class UpdateTasks(Item, frozen=True, tag="amend"):

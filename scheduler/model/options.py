@@ -496,6 +496,8 @@ QUEUEING = (
            'In the API, use `{"matlab": 2}`.', slurm="licenses", fast=TEMPLATE),
     Option("exclusive", "queueing.exclusive", FLAG, "Give each task a whole node, on which no other task runs.",
            "A task starts only on an idle node.", fast=TEMPLATE),
+    Option("", "queueing.worker_pool", API_ONLY, "Name of the pool of long-lived workers that the job belongs to.",
+           "The command receives SIGWINCH every second while it should [yield](scheduling.md#worker-pools).", since=6),
     Option("hold", "queueing.hold", FLAG, "Submit the job in a held state. Run `fofoca job release` to let it start.",
            fast=TEMPLATE),
     Option("kill-on-invalid-dep", "queueing.unmet", Value("cancel"),

@@ -387,6 +387,10 @@ class BackfillPlan:
             held=held,
         )
 
+    def beside_holds(self, queued: QueuedJob, node: str, free: Resources, now: float) -> Resources:
+        """Return the part of the capacity `free` on a node that a job could use without delaying better-ranked jobs."""
+        return _free_beside_holds(queued, self.holds.get(node, []), free, now + queued.eq_class.estimate_s)
+
     def _usable_capacity(self, queued: QueuedJob, end_s: float) -> dict[str, Resources]:
         """Return the unreserved capacity of each node that can run its part of a job from now until `end_s`."""
         amount, constraints = queued.eq_class.amount, queued.eq_class.constraints

@@ -27,6 +27,7 @@ from scheduler.model.messages import (
     HoldAck,
     PendingJob,
     PendingJobStatus,
+    PoolWorkers,
     PreemptResponse,
     QuotaUsage,
     QuotaUsageAck,
@@ -43,6 +44,7 @@ from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.scheduling_pass import SchedulingPass
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
+from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.shared import Component, Shared
 
 ELECTION_DELAY_S = 0.5
@@ -75,8 +77,16 @@ class QueueLeader(Component):
         self.directives = PlacementDirectives(shared)
         self._holds = HoldSender(shared, self.directives.numbers)
         self.preemption = PreemptionPlanner(shared, self._plan, self.directives)
+        self._yields = YieldPlanner(shared, self.waitlist, self._plan, self.preemption, self.on_preemption_retry_timer)
         self._pass = SchedulingPass(
-            shared, self.waitlist, self._plan, self.directives, self._holds, self.preemption, self._send_status
+            shared,
+            self.waitlist,
+            self._plan,
+            self.directives,
+            self._holds,
+            self.preemption,
+            self._yields,
+            self._send_status,
         )
         self._seen_leader = shared.view.leader
         self._unsynced: dict[str, None] = {}
@@ -217,6 +227,7 @@ class QueueLeader(Component):
         self.directives.clear()
         self.waitlist.clear()
         self.preemption.clear()
+        self._yields.clear()
         self._plan.clear()
         self._pass.clear()
         self._holds.clear()
@@ -406,6 +417,10 @@ class QueueLeader(Component):
         if self.leading and response.epoch == self.epoch:
             self.preemption.on_preempt_response(fx, node, response)
             self._changed = self._changed or not response.enough
+
+    def on_pool_workers(self, fx: Effects, node: str, report: PoolWorkers) -> None:
+        if self.leading:
+            self._yields.on_pool_workers(fx, node, report)
 
     # --- Publishing
 

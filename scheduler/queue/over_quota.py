@@ -44,6 +44,9 @@ class OverQuota:
     def __len__(self) -> int:
         return len(self._jobs)
 
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._jobs)
+
     def __contains__(self, job: int) -> bool:
         return job in self._jobs
 

@@ -10,8 +10,9 @@ that are being stopped count as expected releases in the next plan.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from math import inf
 
@@ -36,6 +37,13 @@ PAUSE_S = 2.0
 """The backoff for a node that could not free enough capacity, and for a search that found no node."""
 NODES_MAX = 16
 """The maximum number of nodes on which an array preempts at a time."""
+
+Cost = tuple[int, int]
+"""The cost of freeing capacity on a node. The first number outweighs a job's preferences, and the second does not."""
+NO_COST = -1, 0
+"""The cost of a node on which a job already fits."""
+CostFunction = Callable[[Resources, Node], Cost | None]
+"""Returns the cost of freeing an amount on a node, or None if that is impossible."""
 
 
 @dataclass(slots=True)
@@ -84,7 +92,7 @@ class PreemptionPlanner(Component):
         job, until_s = self._failed_search
         if queued.job in self._preemptions or due_s == -inf or soon or (job == queued.job and fx.now < until_s):
             return False
-        nodes = self._choose(queued, tier, count, fx.now)
+        nodes = self.choose_nodes(queued, count, partial(self._cost, tier))
         if not any(nodes.values()):
             self._failed_search = queued.job, fx.now + PAUSE_S
             return False
@@ -159,18 +167,19 @@ class PreemptionPlanner(Component):
         else:
             self.forget(preemption.queued.job)
 
-    def _choose(self, queued: QueuedJob, tier: int, count: int, now: float) -> dict[str, bool]:
+    def choose_nodes(self, queued: QueuedJob, count: int, cost_of: CostFunction) -> dict[str, bool]:
         """Choose the nodes with the lowest preemption cost for up to `count` tasks, one on each, or for a whole gang.
 
         The result maps each node to whether tasks must be preempted on it. It is empty if there are too few nodes.
         """
         candidates: list[tuple[tuple[int, tuple[bool, ...], int, int], str]] = []
         for node in self._view.nodes():
-            cost = self._cost(queued, queued.eq_class.amount, tier, node)
-            if cost is not None and node.name not in self._paused:
-                victim_tier, shortfall = cost
+            if not node.usable or first_unmet(queued.eq_class.constraints, node.labels) is not None:
+                continue
+            cost = cost_of(queued.eq_class.amount, node)
+            if cost is not None:
                 unmet = unmet_preferences(queued.eq_class.constraints, node)
-                candidates.append(((victim_tier, unmet, shortfall, node.number), node.name))
+                candidates.append(((cost[0], unmet, cost[1], node.number), node.name))
         needed = queued.eq_class.nodes or 1
         if len(candidates) < needed:
             return {}
@@ -179,25 +188,24 @@ class PreemptionPlanner(Component):
             return dict(islice(must_preempt.items(), min(count, NODES_MAX)))
         rule, nodes = rule_in(queued.eq_class.constraints), filter(None, map(self._view.get, must_preempt))
         if queued.eq_class.members:
-            return self._choose_for_components(queued, tier, list(nodes))
+            return self._choose_for_components(queued, cost_of, list(nodes))
         chosen = choose_nodes(shortest_prefix(nodes, needed, rule), needed, rule)
         return {node.name: must_preempt[node.name] for node in chosen}
 
-    def _choose_for_components(self, queued: QueuedJob, tier: int, nodes: list[Node]) -> dict[str, bool]:
+    def _choose_for_components(self, queued: QueuedJob, cost_of: CostFunction, nodes: list[Node]) -> dict[str, bool]:
         members = queued.eq_class.members
-        chosen = assign_nodes(members, nodes, lambda size, node: self._cost(queued, size, tier, node) is not None)
+        chosen = assign_nodes(members, nodes, lambda size, node: cost_of(size, node) is not None)
         return {node.name: not fits(size, node.free) for size, node in zip(members, chosen, strict=False)}
 
-    def _cost(self, queued: QueuedJob, amount: Resources, tier: int, node: Node) -> tuple[int, int] | None:
+    def _cost(self, tier: int, amount: Resources, node: Node) -> Cost | None:
         """Return the cost of using a node, as (highest tier to preempt, CPU shortfall).
 
         The tier is -1 if the job fits without preemption. Return None if the job cannot run on the node.
         """
-        eq_class = queued.eq_class
-        if not node.usable or node.report is None or first_unmet(eq_class.constraints, node.labels) is not None:
+        if node.report is None or node.name in self._paused:
             return None
         if fits(amount, node.free):
-            return -1, 0
+            return NO_COST
         for each in self._tiers(node):
             if each.tier < tier and fits(amount, each.free - node.claimed):
                 return each.tier, max(0, amount.cpu_milli - node.free.cpu_milli)

@@ -19,6 +19,7 @@ from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
+from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.shared import Component, Shared
 
 TRIES_PER_PASS = 1000
@@ -41,6 +42,7 @@ class SchedulingPass(Component):
         directives: PlacementDirectives,
         holds: HoldSender,
         preemption: PreemptionPlanner,
+        yields: YieldPlanner,
         send_status: Callable[[Effects, WaitlistEntry], None],
     ) -> None:
         super().__init__(shared)
@@ -49,6 +51,7 @@ class SchedulingPass(Component):
         self._directives = directives
         self._holds = holds
         self._preemption = preemption
+        self._yields = yields
         self._send_status = send_status
         self._grown: dict[str, Node] = {}
         self._idle = False
@@ -130,7 +133,11 @@ class SchedulingPass(Component):
 
     def _to_reserve(self) -> list[QueuedJob]:
         depth = 1 if self._config.queue_policy == "easy" else self._config.reservations_max
-        return [self._waitlist.entries[job_id].queued for job_id in self._waitlist.queue.first(depth)]
+        queue = self._waitlist.queue
+        jobs = queue.first(depth)
+        if self._yields.pinned:  # Without a hold, a worker's replacement would take the capacity that it has freed.
+            jobs += sorted((job for job in self._yields.pinned if job in queue and job not in jobs), key=queue.position)
+        return [self._waitlist.entries[job_id].queued for job_id in jobs]
 
     def _try_preempt(self, fx: Effects) -> bool:
         """Try to preempt lower-tier tasks for the head of the queue. Return whether a preemption started."""

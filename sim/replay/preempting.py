@@ -13,12 +13,12 @@ from math import inf
 from typing import NamedTuple
 
 from scheduler.core.effects import Effects
-from scheduler.executor.preemption import minimal_subset
 from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
+from scheduler.placement.victims import minimal_subset
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner

@@ -202,6 +202,16 @@ class AllocationRunner:
         if live is not None:
             live.gang_wait_over.set()
 
+    def request_yield(self, id: AllocationId) -> None:
+        """Send SIGWINCH to a pool worker. A program ignores that signal until it is ready to handle it."""
+        self._nursery.start_soon(self._signal_yield, str(id))
+
+    async def _signal_yield(self, name: str) -> None:
+        try:
+            await self._services.runtime.signal(name, "WINCH", "command")
+        except (ContainerError, OSError) as error:  # The request is repeated while it applies.
+            log.debug("cannot signal a pool worker", container=name, why=str(error))
+
     def _ensure_live(self, allocation: Allocation) -> _LiveContainer | None:
         live = self._live.get(allocation.id)
         if live is None and allocation.id not in self._exited:

@@ -71,6 +71,7 @@ class Queueing(Part, frozen=True):
     singleton: bool = False
     licences: dict[str, int] = msgspec.field(default_factory=dict)
     qos: str = ""
+    worker_pool: str = ""
 
     @property
     def corresponding(self) -> Dependency | None:
@@ -85,7 +86,7 @@ def check(queueing: Queueing) -> None:
     require(
         abs(queueing.nice) <= NICE_MAX, "queueing.nice", queueing.nice, f"Use a number from -{NICE_MAX} to {NICE_MAX}."
     )
-    for field in ("account", "partition", "reservation", "qos"):
+    for field in ("account", "partition", "reservation", "qos", "worker_pool"):
         name = getattr(queueing, field)
         require(
             not name or _NAME.fullmatch(name),
