@@ -20,6 +20,7 @@ class IngressSettings(msgspec.Struct, frozen=True, kw_only=True):
     `nodes` run Caddy. `acme_url` is the directory of an ACME server, or empty for the cluster's internal CA.
     `acme_root` is the PEM certificate that signs that server's own, if hosts do not trust it. `domains` lists the
     domains that each user may use. Its key `*` applies to all other users. Without an entry, any domain is allowed.
+    `trusted_proxies` are the networks whose `X-Forwarded-*` headers are passed on.
     """
 
     nodes: tuple[str, ...] = ()
@@ -27,6 +28,15 @@ class IngressSettings(msgspec.Struct, frozen=True, kw_only=True):
     acme_email: str = ""
     acme_root: str = ""
     domains: dict[str, tuple[str, ...]] = {}
+    trusted_proxies: tuple[str, ...] = ()
+
+
+class NodeReport(msgspec.Struct, frozen=True):
+    """The state of a node whose Caddy runs. `rejected` has Caddy's reason for each HOST/PATH that it cannot serve."""
+
+    address: str
+    preserves_websockets: bool
+    rejected: dict[str, str]
 
 
 class Route(NamedTuple):

@@ -387,6 +387,9 @@ class HostNameDocument(TypedDict):
     issuer: Literal["acme", "internal", "operator"]
     expires_unix_s: float | None
     problem: str
+    certificate_error: str
+    retry_unix_s: float | None
+    expires_soon: bool
 
 class ImageCopyDocument(TypedDict):
     node: str
@@ -417,11 +420,15 @@ class IngressBody(TypedDict):
     acme_email: NotRequired[str | None]
     acme_root: NotRequired[str | None]
     domains: NotRequired[Mapping[str, Sequence[str] | None]]
+    trusted_proxies: NotRequired[Sequence[str] | None]
+    acme_key_id: NotRequired[str | None]
+    acme_mac_key: NotRequired[str | None]
 
 class IngressDocument(TypedDict):
     settings: IngressSettingsDocument
     problems: dict[str, str]
     root_certificate: str
+    closing_websockets: list[str]
 
 class IngressSettingsDocument(TypedDict):
     nodes: list[str]
@@ -429,6 +436,7 @@ class IngressSettingsDocument(TypedDict):
     acme_email: str
     acme_root: str
     domains: dict[str, list[str]]
+    trusted_proxies: list[str]
 
 class InputTakenDocument(TypedDict):
     taken: int

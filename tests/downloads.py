@@ -79,10 +79,11 @@ def documented_builder() -> Download:
 BUILDER = documented_builder()
 POSTGRES = debian_image("postgres.tar", "bookworm", "postgresql-15,busybox")
 SEAWEEDFS = conda_program("weed", "seaweedfs=4.18")
+RECENT_CADDY = conda_program("caddy", "caddy=2.11.2")
 
 if __name__ == "__main__":
     try:
         with ThreadPoolExecutor() as threads:
-            list(threads.map(Download.build, (BUILDER, POSTGRES, SEAWEEDFS)))
+            list(threads.map(Download.build, (BUILDER, POSTGRES, SEAWEEDFS, RECENT_CADDY)))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error.stdout[-4000:]}{error.stderr[-4000:]}{error}")

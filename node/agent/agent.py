@@ -55,6 +55,7 @@ from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
 from node.driver.host_removal import HostRemoval
 from node.driver.members import Members
+from node.gateway.ingress.container_access import ContainerAccess
 from node.gateway.ingress.controller import IngressController
 from node.gateway.ingress.directory import IngressDirectory
 from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
@@ -493,8 +494,12 @@ class Agent:
                 start_supervised(serving, backups.run)
                 process = self._edges.caddy(self._directory.ingress)
                 address_of = parts.services.control.address_of
-                caddy = IngressController(process, ingress, machine, base.peers, address_of, parts.sites.config.listen)
+                caddy = IngressController(
+                    process, ingress, machine, base.peers, address_of, parts.sites.config.listen, base.gossip.address[0]
+                )
                 start_supervised(serving, caddy.run)
+                if base.network is not None:
+                    start_supervised(serving, ContainerAccess(self._name, ingress, base.network).run)
                 start_supervised(serving, volume_backups.restore_automatically, base, backups, send)
             await self._stop.wait()
             base.events.finish()

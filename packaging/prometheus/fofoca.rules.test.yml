@@ -39,6 +39,9 @@ tests:
       - {eval_time: 60m, alertname: FofocaServiceUnproven, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaTasksFail, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaTasksRestart, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaIngressDown, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaHostNamesFail, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaCertificatesExpire, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaBackupsDamaged, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaBackupsBehind, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaVolumesWithoutBackup, exp_alerts: []}
@@ -109,3 +112,13 @@ tests:
       - {expr: 'count(ALERTS{alertname="FofocaBackupsBehind", alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: "{}", value: 1}]}
       - {expr: 'count(ALERTS{alertname="FofocaVolumesWithoutBackup", alertstate="firing"})', eval_time: 1h, exp_samples: []}
       - {expr: 'count(ALERTS{alertname="FofocaVolumesWithoutBackup", alertstate="firing"})', eval_time: 25h, exp_samples: [{labels: "{}", value: 1}]}
+  - name: the ingress fails
+    interval: 5m
+    input_series:
+      - {series: 'fofoca_ingress_failing_nodes{instance="n1"}', values: "1x20"}
+      - {series: 'fofoca_ingress_failing_host_names{instance="n1"}', values: "1x20"}
+      - {series: 'fofoca_ingress_expiring_certificates{instance="n1"}', values: "1x20"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="FofocaIngressDown", alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: "{}", value: 1}]}
+      - {expr: 'count(ALERTS{alertname="FofocaHostNamesFail", alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: "{}", value: 1}]}
+      - {expr: 'count(ALERTS{alertname="FofocaCertificatesExpire", alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: "{}", value: 1}]}

@@ -111,6 +111,27 @@ groups:
         annotations:
           summary: "{{ $value }} volumes have no backups, and would be lost with their host."
           runbook: docs/operations/troubleshooting.md#fofocavolumeswithoutbackup
+      - alert: FofocaIngressDown
+        expr: quantile(0.5, fofoca_ingress_failing_nodes) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "The ingress has a problem on {{ $value }} nodes."
+          runbook: docs/operations/troubleshooting.md#fofocaingressdown
+      - alert: FofocaHostNamesFail
+        expr: quantile(0.5, fofoca_ingress_failing_host_names) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The ingress cannot serve or get a certificate for {{ $value }} host names."
+          runbook: docs/operations/troubleshooting.md#fofocahostnamesfail
+      - alert: FofocaCertificatesExpire
+        expr: quantile(0.5, fofoca_ingress_expiring_certificates) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} certificates of the ingress have expired or expire soon."
+          runbook: docs/operations/troubleshooting.md#fofocacertificatesexpire
       - alert: FofocaLedgerSlow
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(fofoca_ledger_commit_seconds_bucket[5m]))) > 1
         for: 10m

@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.end_to_end.command_line import CommandLine, CommandResult, eventually, stop
 
 CURL = ("curl", "--silent", "--show-error", "--fail", "--noproxy", "*", "--max-time", "30")
+MAC_KEY = "dGVzdC1r" * 6
 
 
 def user(lab: CommandLine, name: str) -> CommandLine:
@@ -22,23 +23,26 @@ def fetch(lab: CommandLine, node: str, url: str, root: Path, *options: object) -
     return lab("lab", "exec", node, "--", *CURL, "--cacert", root, "--connect-to", "::127.0.0.1:", *options, url)
 
 
-def self_signed(path: Path, name: str) -> Path:
+def self_signed(path: Path, name: str, curve: str = "P-256") -> Path:
     """Write a certificate and its key to one file. `name` has the form DNS:HOST or IP:ADDRESS."""
-    key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "-")
+    key = ("-newkey", "ec", "-pkeyopt", f"ec_paramgen_curve:{curve}", "-nodes", "-keyout", "-")
     command = ["openssl", "req", "-x509", *key, "-subj", "/CN=test", "-addext", f"subjectAltName={name}"]
     path.write_bytes(subprocess.run(command, capture_output=True, check=True).stdout)
     return path
 
 
 @contextmanager
-def pebble(lab: CommandLine, directory: Path, validated_node: int, validity_s: int = 86_400) -> Iterator[Path]:
+def pebble(
+    lab: CommandLine, directory: Path, validated_node: int, validity_s: int = 86_400, port: int = 14000
+) -> Iterator[Path]:
     """Run Pebble on n1's loopback, make it the ingress's ACME server, and yield the root of its certificates.
 
     Every host name resolves to the node `validated_node`.
     """
     pem = self_signed(directory / "pebble.pem", "IP:127.0.0.1")
-    addresses = {"listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000"}
+    addresses = {"listenAddress": f"127.0.0.1:{port}", "managementListenAddress": "127.0.0.1:15000"}
     config = {**addresses, "certificate": str(pem), "privateKey": str(pem), "httpPort": 80, "tlsPort": 443}
+    config |= {"externalAccountBindingRequired": True, "externalAccountMACKeys": {"customer": MAC_KEY}}
     (directory / "pebble.json").write_text(json.dumps({"pebble": {**config, "certificateValidityPeriod": validity_s}}))
     dns = ("-dns01", "127.0.0.1:8053", "-management", "127.0.0.1:8055", "-defaultIPv4", f"10.78.0.{validated_node}")
     unused = ("-defaultIPv6", "", "-http01", "", "-https01", "", "-tlsalpn01", "")
@@ -51,7 +55,8 @@ def pebble(lab: CommandLine, directory: Path, validated_node: int, validity_s: i
     try:
         request = (*on_n1, *CURL, "--cacert", pem, "https://127.0.0.1:15000/roots/0")
         (root := directory / "pebble-root.pem").write_text(eventually("Pebble responds", lambda: lab(*request).out, 60))
-        lab.ok("ingress", "set", "--nodes", "n1,n2", "--acme", "https://127.0.0.1:14000/dir", "--acme-root", pem)
+        acme = ("--acme", f"https://127.0.0.1:{port}/dir", "--acme-root", pem, "--acme-key-id", "customer")
+        CommandLine(lab.lab, {"ACME_MAC_KEY": MAC_KEY}).ok("ingress", "set", "--nodes", "n1,n2", *acme)
         yield root
     finally:
         for process in processes:

@@ -196,7 +196,7 @@ def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: 
         eventually("Caddy has stopped", lambda: not Path(f"/var/lib/fofoca-lab-{lab.lab}/n1/ingress").exists())
         assert issued() == 1
         eventually("the renewal is due", lambda: time.time() > first_unix_s - 18, 60)
-        lab.ok("ingress", "set", "--nodes", "n1,n2")  # Caddy checks at its start, and then only every ten minutes.
+        lab.ok("ingress", "set", "--nodes", "n1,n2")
         eventually("the renewal", lambda: expiry_unix_s() > first_unix_s)
         eventually("the first certificate has expired", lambda: time.time() > first_unix_s + 1)
         assert (fetch(lab, "n2", "https://a.example/", root).out, issued()) == ("up\n", 2)

@@ -22,6 +22,14 @@ def test_site_survives_an_agent_restart_and_the_loss_of_its_host(boot) -> None:
     first.run(f"fofoca service deploy shop --detach {options} -- {SERVE}")
     assert first.wait_until(f"fofoca ingress certificate show >/root/ca.pem && {FETCH}") == "new\n"
 
+    # Containers reach the ingress of their own node and that of another node.
+    request = rf"(printf 'GET / HTTP/1.0\nHost: shop.example\n\n'; sleep 5) | nc -w 20 {first.address} 80"
+    for node in ("n1", "n2"):
+        response = first.run(
+            f'fofoca run --image busybox --cpu 100m --memory 32M --constraint node={node} -- sh -c "{request}"'
+        )
+        assert "Location: https://shop.example/" in response
+
     caddy = first.run("pgrep -x caddy")
     first.run("fofoca exec shop -- sh -c 'echo saved >/d/index.html'; systemctl stop fofoca")
     assert first.run(FETCH) == "saved\n"

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from cluster.volume_backups import BackupState
-from node.api.framework import node_documents
+from node.api.framework import ingress_documents, node_documents
 from node.api.framework.services import Services
 from node.base.host.inventory import Pressure, read_pressure
 from node.driver.timings import Histogram
@@ -47,6 +47,7 @@ class NodeCollector:
         yield from self._queue()
         yield from self._service_states()
         yield from self._volume_backups()
+        yield from self._ingress()
         for name, count in measures.counts.items():
             yield _counter(name, f"{name.replace('_', ' ').capitalize()} since the agent started.", count)
         yield _histogram(
@@ -127,11 +128,34 @@ class NodeCollector:
 
     def _volume_backups(self) -> Iterator[Metric]:
         if (backups := self._services.volume_backups) is not None:
-            states = Counter(backups.catalogue.state(each.key) for each in self._services.volumes.registry.of(""))
+            states: Counter[BackupState] = Counter()
+            for volume in self._services.volumes.registry.of(""):
+                state = backups.catalogue.state(volume.key)
+                if volume.needs_backups or state is not BackupState.NONE:
+                    states[state] += 1
             help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
             yield _labelled_gauge("backup", "volumes", help_text, {each.value: states[each] for each in BackupState})
             help_text = "Number of volumes in whose backups damage was found during the last day."
             yield _gauge("damaged_backup_repositories", help_text, backups.catalogue.count_damaged())
+
+    def _ingress(self) -> Iterator[Metric]:
+        directory = self._services.ingress
+        if directory is None:
+            return
+        problems = ingress_documents.node_problems(self._services, directory)
+        yield _gauge("ingress_failing_nodes", "Ingress nodes that are unreachable or cannot run Caddy.", len(problems))
+        routes = []
+        if directory.settings.nodes:
+            routes = [route for route in ingress_documents.host_names(directory, "") if route.service]
+        failing = {route.host for route in routes if route.problem or route.certificate_error}
+        help_text = "Host names that have a rejected route, or whose last request for a certificate failed."
+        yield _gauge("ingress_failing_host_names", help_text, len(failing))
+        expiring = {route.host for route in routes if route.expires_soon}
+        help_text = "Certificates in use that have expired, or whose renewal is overdue."
+        yield _gauge("ingress_expiring_certificates", help_text, len(expiring))
+        if expiries := [route.expires_unix_s for route in routes if route.expires_unix_s]:
+            help_text = "The time at which the first certificate in use expires."
+            yield _gauge("ingress_certificate_expiry_timestamp_seconds", help_text, min(expiries))
 
     def _service_states(self) -> Iterator[Metric]:
         """Yield the service metrics.

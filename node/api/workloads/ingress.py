@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import re
 import ssl
-import time
-from typing import TYPE_CHECKING, Annotated, Literal
+from ipaddress import ip_network
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
-from cluster.ingress import EVERYONE, IngressSettings, Route, active_routes, host_name_problem
-from node.api.framework import node_documents
+from cluster.ingress import EVERYONE, IngressSettings
+from node.api.framework.ingress_documents import HostNameDocument, host_names, node_problems
 from node.api.framework.parameters import OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.base.security.tokens import check_user_name
-from node.gateway.ingress.caddy_config import Certificate
+from node.gateway.ingress.caddy_config import AccountBinding, Certificate
 from node.gateway.ingress.caddy_process import PORTS
-from node.gateway.ingress.directory import ROOT_CERTIFICATE, UPLOADED, expiry_unix_s
+from node.gateway.ingress.directory import ACCOUNT_BINDINGS, ROOT_CERTIFICATE, UPLOADED, storage_group_of
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.spec.ingress import HOST_NAME
 
@@ -32,44 +32,36 @@ _PEM = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _FORMS = {
     "acme_url": (re.compile(r"https://[\w.:\[\]-]{1,255}(/[\w./~-]{0,255})?", re.ASCII), "https://HOST/directory"),
     "acme_email": (re.compile(r"[\w.+-]{1,64}@[\w.-]{1,180}", re.ASCII), "NAME@DOMAIN"),
+    "acme_key_id": (re.compile(r"[\w.:/+=@-]{1,255}", re.ASCII), "that the certificate authority has provided"),
 }
 
 
-class HostNameDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """One route of a host name. `service` is empty if the name is unused, and `(sites)` if it leads to a site.
-
-    `shadowed` means that an older service has the same rule. `certificate` is `none` if no node could obtain one.
-    `problem` is the reason why the ingress cannot serve the name, or empty.
-    """
-
-    host: str
-    path: str
-    owner: str
-    service: str
-    port: int
-    shadowed: bool
-    certificate: Literal["none", "pending", "valid", "expired"]
-    issuer: Literal["internal", "acme", "operator"]
-    expires_unix_s: float | None
-    problem: str = ""
-
-
 class IngressDocument(msgspec.Struct, frozen=True):
-    """The settings of the ingress, why it is down on some nodes, and the internal CA's root certificate if any."""
+    """The settings of the ingress, why it is down on some nodes, and the internal CA's root certificate if any.
+
+    `closing_websockets` lists the nodes whose Caddy is too old to keep WebSockets open during a change.
+    """
 
     settings: IngressSettings
     problems: dict[str, str]
     root_certificate: str
+    closing_websockets: list[str] = []
 
 
 class IngressBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Changes to the ingress settings. An omitted field keeps its value. In `domains`, null removes a user's entry."""
+    """Changes to the ingress settings. An omitted field keeps its value. In `domains`, null removes a user's entry.
+
+    `acme_key_id` and `acme_mac_key` are the external account binding for the ACME server. An empty ID removes it.
+    """
 
     nodes: Names | None = None
     acme_url: str | None = None
     acme_email: str | None = None
     acme_root: Pem | None = None
     domains: dict[str, Names | None] = {}
+    trusted_proxies: Names | None = None
+    acme_key_id: str | None = None
+    acme_mac_key: str | None = None
 
 
 class CertificateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -88,29 +80,7 @@ def _directory(context: RequestContext) -> IngressDirectory:
 async def list_host_names(context: RequestContext) -> list[HostNameDocument]:
     """List host names with their targets and certificates. Operators see those of all users."""
     owner = context.owner_filter()
-    return [] if owner is None else _host_names(_directory(context), owner)
-
-
-def _host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocument]:
-    requested = [each for each in directory.requested_routes() if directory.names.get(each.host) == each.owner]
-    active, used = set(active_routes(requested, directory.names.get)), {each.host for each in requested}
-    unused = [Route(host, "", 0, user, "") for host, user in directory.names.items() if host not in used]
-    settings, uploaded, issued, documents = directory.settings, directory.uploaded(), directory.issued(), []
-    for each in sorted(each for each in (*requested, *unused) if owner in ("", each.owner)):
-        certificate = uploaded.get(each.host) or issued.get(each.host)
-        expires_unix_s = expiry_unix_s(certificate) if certificate else None
-        problem = host_name_problem(each.host)
-        absent: Literal["none", "pending"] = "pending" if each.service and settings.nodes and not problem else "none"
-        document = HostNameDocument(
-            **each._asdict(),
-            shadowed=bool(each.service) and each not in active and not problem,
-            problem=problem,
-            certificate=absent if expires_unix_s is None else "valid" if expires_unix_s > time.time() else "expired",
-            issuer="operator" if each.host in uploaded else "acme" if settings.acme_url else "internal",
-            expires_unix_s=expires_unix_s,
-        )
-        documents.append(document)
-    return documents
+    return [] if owner is None else host_names(_directory(context), owner)
 
 
 @route("PUT /v1/host-names/{name}", operators="route a host name to a site")
@@ -119,14 +89,14 @@ async def route_to_sites(context: RequestContext) -> list[HostNameDocument]:
     directory, host = _directory(context), context.path("name")
     _check_host_name("name", host)
     await directory.route_to_sites(context.principal.name, host)
-    return [each for each in _host_names(directory, "") if each.host == host]
+    return [each for each in host_names(directory, "") if each.host == host]
 
 
 @route("DELETE /v1/host-names/{name}")
 async def release(context: RequestContext) -> list[HostNameDocument]:
     """Release a host name, and list the remaining ones. An operator can release a name that another user routes."""
     directory, caller = _directory(context), context.principal
-    return _host_names(directory, await directory.release(context.path("name"), caller.name, operator=caller.operator))
+    return host_names(directory, await directory.release(context.path("name"), caller.name, operator=caller.operator))
 
 
 @route("PUT /v1/host-names/{name}/certificate", operators="upload a certificate")
@@ -135,7 +105,7 @@ async def upload(context: RequestContext, body: CertificateBody) -> list[HostNam
     directory, host = _directory(context), context.path("name")
     _check_host_name("name", host)
     await directory.upload(host, Certificate(body.chain, body.key))
-    return [each for each in _host_names(directory, "") if each.host == host]
+    return [each for each in host_names(directory, "") if each.host == host]
 
 
 @route("DELETE /v1/host-names/{name}/certificate", operators="delete a certificate")
@@ -145,24 +115,21 @@ async def remove_certificate(context: RequestContext) -> list[HostNameDocument]:
     if host not in directory.uploaded():
         raise NotFound(f"The host name {host[:253]} has no uploaded certificate. Run `fofoca ingress ls`.")
     await directory.credentials.remove(UPLOADED, host)
-    return [each for each in _host_names(directory, "") if each.host == host]
+    return [each for each in host_names(directory, "") if each.host == host]
 
 
 @route("GET /v1/ingress")
 async def show(context: RequestContext) -> IngressDocument:
     """Show the settings and the state of the ingress. Users see only the domains that apply to them."""
     directory, caller = _directory(context), context.principal
-    settings, problems = directory.settings, {}
-    for node in settings.nodes:
-        if node_documents.host_state(context.services, node) not in node_documents.REACHABLE_STATES:
-            problems[node] = "its agent is unreachable"
-        elif problem := directory.problems.get(node):
-            problems[node] = problem
+    settings = directory.settings
+    problems = node_problems(context.services, directory)
     domains = {
         user: each for user, each in settings.domains.items() if caller.operator or user in (caller.name, EVERYONE)
     }
     root = directory.caddy_files().get(ROOT_CERTIFICATE, b"").decode()
-    return IngressDocument(msgspec.structs.replace(settings, domains=domains), problems, root)
+    closing = [node for node, report in directory.current_reports().items() if not report.preserves_websockets]
+    return IngressDocument(msgspec.structs.replace(settings, domains=domains), problems, root, closing)
 
 
 @route("PATCH /v1/ingress", operators="configure the ingress")
@@ -171,6 +138,9 @@ async def configure(context: RequestContext, body: IngressBody) -> IngressDocume
     directory = _directory(context)
     _check_nodes(context, [each for each in body.nodes or () if each not in directory.settings.nodes])
     _check_settings(body)
+    if body.trusted_proxies:
+        context.services.cluster_version.require(6, "--trusted-proxies")
+        body = msgspec.structs.replace(body, trusted_proxies=tuple(map(_network, body.trusted_proxies)))
     if body.acme_root:  # The file can also have a private key, and every user can read the settings.
         body = msgspec.structs.replace(body, acme_root="".join(f"{each}\n" for each in _PEM.findall(body.acme_root)))
 
@@ -179,11 +149,38 @@ async def configure(context: RequestContext, body: IngressBody) -> IngressDocume
         domains = {user: each for user, each in {**old.domains, **body.domains}.items() if each is not None}
         if len(domains) > DOMAIN_USERS_MAX:
             raise InvalidValue("domains", len(domains), f"List at most {DOMAIN_USERS_MAX:,} users.")
-        given = {field: value for field, value in msgspec.structs.asdict(body).items() if value is not None}
+        given = {field: getattr(body, field) for field in old.__struct_fields__ if getattr(body, field) is not None}
         return msgspec.structs.replace(old, **given | {"domains": domains})
 
-    await directory.stored_settings.update("default", change)
+    changes = [directory.stored_settings.change("default", change)]
+    if body.acme_key_id is not None or body.acme_mac_key:
+        context.services.cluster_version.require(6, "--acme-key-id")
+        url = directory.settings.acme_url if body.acme_url is None else body.acme_url
+        changes.append(directory.credentials.change(ACCOUNT_BINDINGS, storage_group_of(url), _binding(body, url)))
+    await directory.stored_settings.store.commit(*changes)
     return await show(context)
+
+
+def _network(text: str) -> str:
+    try:
+        network = ip_network(text.strip(), strict=False)
+    except ValueError:
+        network = None
+    if network is None or "%" in text:
+        raise InvalidValue("trusted_proxies", text[:100], "Use an IP address, or a network such as 192.0.2.0/24.")
+    return str(network)
+
+
+def _binding(body: IngressBody, acme_url: str) -> bytes | None:
+    """Return the stored form of the account binding, or None to remove it."""
+    if not body.acme_key_id and not body.acme_mac_key:
+        return None
+    if not body.acme_key_id or not acme_url:
+        raise InvalidValue("acme_key_id", body.acme_key_id or "", "Set it together with an ACME server and a MAC key.")
+    key = (body.acme_mac_key or "").strip().rstrip("=").replace("+", "-").replace("/", "_")
+    if not re.fullmatch(r"[A-Za-z0-9_-]{16,1024}", key):
+        raise InvalidValue("acme_mac_key", "(not shown)", "Set it to the Base64 key that belongs to the key ID.")
+    return msgspec.json.encode(AccountBinding(body.acme_key_id, key))
 
 
 def _check_nodes(context: RequestContext, new: list[str]) -> None:

@@ -16,7 +16,7 @@ from node.base.errors import AgentUnreachable
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.bulk import for_each
-from node.cli.commands import cluster_backup, cluster_version, host_start, protection, single_copies
+from node.cli.commands import cluster_backup, cluster_version, host_start, ingress, protection, single_copies
 from node.cli.names import NODE
 from node.command_support import connect
 from node.command_support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, CommandError
@@ -51,7 +51,8 @@ def show(as_json: bool) -> None:
         output.print_json(status if copies is None else {**status, "single_copies": copies})
     else:
         version = cluster_version.describe(status.get("version"))
-        click.echo("\n".join([protection.summary(status), *single_copies.describe(copies), *version]))
+        problems = ingress.describe_problems(agents)
+        click.echo("\n".join([protection.summary(status), *single_copies.describe(copies), *problems, *version]))
 
 
 cluster.add_command(cluster_backup.backup)

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 import click
 
 from fofoca.documents import HostNameDocument, IngressBody, IngressDocument
+from node.base.errors import ApiProblem
 from node.cli import output
 from node.cli.field_errors import errors_named
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from scheduler.model.formatting import abbreviate_list
 
+if TYPE_CHECKING:
+    from fofoca.transport.agents import Agents
+
+NAMES_SHOWN_MAX = 10
+MAC_KEY_VARIABLE = "ACME_MAC_KEY"
 PEM_BYTES_MAX = 64 << 10
 PEM_FILE = click.File("rb")
 
@@ -34,8 +42,26 @@ def _target(route: HostNameDocument) -> str:
     return f"{route['service'] or 'unused'}{port}{remark}"
 
 
-def _expiry(route: HostNameDocument) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(route["expires_unix_s"])) if route["expires_unix_s"] else ""
+def _time(unix_s: float | None) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_s)) if unix_s else ""
+
+
+def describe_problems(agents: Agents) -> list[str]:
+    """Return the lines of `fofoca cluster show` about the ingress."""
+    try:
+        status = agents.get_ingress().json()
+        routes = agents.list_host_names().json() if status["settings"]["nodes"] else []
+    except ApiProblem:  # The agent is starting, or its release has no ingress.
+        return []
+    lines = _node_problems(status)
+    for field, text in (
+        ("problem", "The ingress cannot serve"),
+        ("certificate_error", "The ingress cannot obtain a certificate for"),
+        ("expires_soon", "Certificates have expired or expire soon for"),
+    ):
+        if hosts := sorted({route["host"] for route in routes if route["service"] and route.get(field)}):
+            lines.append(f"{text} {abbreviate_list(hosts, NAMES_SHOWN_MAX)}. Run `fofoca ingress ls`.")
+    return lines
 
 
 def _print_status(status: IngressDocument) -> None:
@@ -46,12 +72,29 @@ def _print_status(status: IngressDocument) -> None:
     print(f"Certificates: {settings['acme_url'] or 'internal CA'}")
     for user, domains in settings["domains"].items():
         print(f"Domains of {user}: {', '.join(domains) or 'none'}")
-    _warn_about_nodes(status)
+    if proxies := settings.get("trusted_proxies"):
+        print(f"Trusted proxies: {', '.join(proxies)}")
+    if nodes := status.get("closing_websockets"):
+        print(f"Any change closes all WebSockets on {', '.join(nodes)}. Caddy 2.7 or later keeps them open.")
+    _warn(_node_problems(status))
 
 
-def _warn_about_nodes(status: IngressDocument) -> None:
-    for node, problem in status["problems"].items():
-        print(f"fofoca: warning: The ingress on {node} has a problem: {problem}.", file=sys.stderr)
+def _node_problems(status: IngressDocument) -> list[str]:
+    return [f"The ingress on {node} has a problem: {problem}." for node, problem in status["problems"].items()]
+
+
+def _certificate_problems(routes: list[HostNameDocument]) -> list[str]:
+    return [
+        f"Cannot obtain a certificate for {route['host']}: {route['certificate_error']}. "
+        f"The next attempt is after {_time(route['retry_unix_s'])}."
+        for route in routes
+        if route.get("certificate_error")
+    ]
+
+
+def _warn(problems: list[str]) -> None:
+    for problem in dict.fromkeys(problems):
+        print(f"fofoca: warning: {problem}", file=sys.stderr)
 
 
 def _read_pem(file: IO[bytes]) -> str:
@@ -74,13 +117,14 @@ def _names(text: str) -> list[str]:
         TARGET=_target,
         CERTIFICATE=lambda route: route["certificate"],
         ISSUER=lambda route: route["issuer"],
-        EXPIRES=_expiry,
+        EXPIRES=lambda route: _time(route["expires_unix_s"]),
     )
 )
 def list_(owner: str | None) -> list[HostNameDocument]:
     """List your host names, their targets, and the state of their certificates. Operators see those of all users."""
-    _warn_about_nodes(connect.agents().get_ingress().json())
-    return connect.agents().list_host_names(owner=owner).json()
+    routes = connect.agents().list_host_names(owner=owner).json()
+    _warn(_node_problems(connect.agents().get_ingress().json()) + _certificate_problems(routes))
+    return routes
 
 
 @ingress.command("show", short_help="Show the settings of the ingress.")
@@ -99,13 +143,23 @@ def show() -> IngressDocument:
 @click.option("--email", metavar="ADDRESS", help="Contact address for the ACME account.")
 @click.option("--acme-root", type=PEM_FILE, metavar="FILE", help="Trust this CA for connections to the ACME server.")
 @click.option(
+    "--acme-key-id", metavar="ID", help=f"Bind the ACME account with this ID and ${MAC_KEY_VARIABLE}, or `none`."
+)
+@click.option("--trusted-proxies", metavar="CIDR,...", help="Accept X-Forwarded-For from these networks, or `none`.")
+@click.option(
     "--domains", multiple=True, metavar="USER=DOMAIN,...",
     help="Restrict a user to these domains, to `none`, or allow `any`. The user * stands for all others.",
 )  # fmt: skip
 @connect.connection_options
 @output.json_option(_print_status)
 def set_(
-    nodes: str | None, acme: str | None, email: str | None, acme_root: IO[bytes] | None, domains: tuple[str, ...]
+    nodes: str | None,
+    acme: str | None,
+    email: str | None,
+    acme_root: IO[bytes] | None,
+    acme_key_id: str | None,
+    trusted_proxies: str | None,
+    domains: tuple[str, ...],
 ) -> IngressDocument:
     """Change the given settings (operators only). Without an ACME server, an internal CA issues the certificates."""
     if invalid := [each for each in domains if "=" not in each]:
@@ -118,7 +172,22 @@ def set_(
         "acme_root": _read_pem(acme_root) if acme_root else "" if acme else None,
         "domains": {user: None if names == "any" else _names(names) for user, names in pairs},
     }
-    with errors_named({"acme_url": "--acme", "acme_email": "--email", "acme_root": "--acme-root"}):
+    if trusted_proxies is not None:
+        body["trusted_proxies"] = _names(trusted_proxies)
+    if acme_key_id == "none":
+        body["acme_key_id"] = ""
+    elif acme_key_id is not None:
+        body["acme_key_id"] = acme_key_id
+        body["acme_mac_key"] = os.environ.get(MAC_KEY_VARIABLE)
+    options = {
+        "acme_url": "--acme",
+        "acme_email": "--email",
+        "acme_root": "--acme-root",
+        "acme_key_id": "--acme-key-id",
+        "acme_mac_key": MAC_KEY_VARIABLE,
+        "trusted_proxies": "--trusted-proxies",
+    }
+    with errors_named(options):
         return connect.agents().update_ingress(body).json()
 
 

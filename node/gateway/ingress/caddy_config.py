@@ -6,7 +6,7 @@ therefore does not change when instances do, and a rolling update does not reloa
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from cluster.ingress import SITES, IngressSettings, Route
@@ -16,6 +16,8 @@ from node.gateway.proxy.site_request import HEADERS
 ADMIN = "unix/state/admin.sock"
 """Paths are relative to Caddy's working directory, because the path of a socket is limited to 107 bytes."""
 STORAGE, ACME_ROOT = "state/storage", "acme-root.pem"
+STREAM_CLOSE_DELAY = "168h"
+"""How long a WebSocket survives a reload. Until it closes, it keeps the former configuration in Caddy's memory."""
 Json = dict[str, Any]
 
 
@@ -26,27 +28,45 @@ class Certificate(NamedTuple):
     key: str
 
 
-def build(
-    settings: IngressSettings, upstreams: Mapping[Route, str], loaded: Sequence[Certificate], managed: Sequence[str],
-    issuer_address: str,
-) -> Json:  # fmt: skip
-    """Return a node's configuration.
+class AccountBinding(NamedTuple):
+    """The credentials with which some ACME servers link a new account to a customer (RFC 8555, section 7.3.4)."""
 
-    `upstreams` has each route's HOST:PORT, if known. Caddy obtains certificates for the host names in `managed`.
-    It forwards ACME challenges to `issuer_address`, unless that is empty.
-    """
-    hosts = sorted({each.host for each in upstreams})
+    key_id: str
+    mac_key: str
+
+
+class Entry(NamedTuple):
+    """Everything that one route adds to a node's configuration."""
+
+    route: Route
+    upstream: str
+    """HOST:PORT, or "" if it is not known."""
+    certificate: Certificate | None
+    is_self_issued: bool
+    """Whether this node's Caddy issues the certificate with the internal CA."""
+
+
+def build(
+    settings: IngressSettings, entries: Sequence[Entry], *, issuer_address: str, preserves_websockets: bool
+) -> Json:
+    """Return the configuration of a node's server. It forwards ACME challenges to `issuer_address`, if that is set."""
+    hosts = sorted({entry.route.host for entry in entries})
     not_found = {"handle": [{"handler": "static_response", "status_code": 404}]}
     location = {"Location": ["https://{http.request.host}{http.request.uri}"]}
     redirect = {"handler": "static_response", "status_code": 308, "headers": location}
     plain: list[Json] = [{"match": [{"host": hosts}], "handle": [redirect]}] if hosts else []
-    if issuer_address and hosts:
+    if issuer_address:
         forward = {"handler": "reverse_proxy", "upstreams": [{"dial": join_address(issuer_address, 80)}]}
         # Two nodes can briefly take each other for the issuer, so a challenge is forwarded only once.
-        challenge = {"host": hosts, "path": ["/.well-known/acme-challenge/*"], "header": {"X-Forwarded-Host": None}}
+        challenge = {"path": ["/.well-known/acme-challenge/*"], "header": {"X-Forwarded-Host": None}}
         plain.insert(0, {"match": [challenge], "handle": [forward]})
     common = {"automatic_https": {"disable": True}, "protocols": ["h1", "h2"], "read_header_timeout": "30s"}
-    secure = [*(_proxy(route, address) for route, address in upstreams.items()), not_found]
+    options: Json = {}
+    if settings.trusted_proxies:
+        options["trusted_proxies"] = settings.trusted_proxies
+    if preserves_websockets:
+        options["stream_close_delay"] = STREAM_CLOSE_DELAY
+    secure = [*(_proxy(entry.route, entry.upstream, options) for entry in entries), not_found]
     servers = {
         "http": {"listen": [":80"], "routes": [*plain, not_found], **common},
         "https": {"listen": [":443"], "routes": secure, "tls_connection_policies": [{}], **common},
@@ -57,11 +77,11 @@ def build(
         "logging": {
             "logs": {"default": {"writer": {"output": "file", "filename": "state/caddy.log", "roll_size_mb": 5}}}
         },
-        "apps": {"http": {"servers": servers}, **_certificates(settings, loaded, managed)},
+        "apps": {"http": {"servers": servers}, **_certificates(settings, entries)},
     }
 
 
-def _proxy(route: Route, address: str) -> Json:
+def _proxy(route: Route, address: str, options: Json) -> Json:
     paths = {"path": [route.path, f"{route.path}/*"]} if route.path else {}
     proxy: Json = {
         "handler": "reverse_proxy",
@@ -70,6 +90,7 @@ def _proxy(route: Route, address: str) -> Json:
         "transport": {"protocol": "http", "keep_alive": {"enabled": False}, "dial_timeout": "2s"},
         "load_balancing": {"try_duration": "5s"},
         "flush_interval": "10ms",
+        **options,
     }
     if route.service == SITES:  # The gateway may trust this node, and would then let visitors define sites.
         proxy["headers"] = {"request": {"delete": [*HEADERS, "X-Fofoca-*", "Forwarded", "X-Real-IP"]}}
@@ -77,21 +98,50 @@ def _proxy(route: Route, address: str) -> Json:
     return {"match": [{"host": [route.host], **paths}], "handle": [proxy if address else unavailable]}
 
 
-def _certificates(settings: IngressSettings, loaded: Sequence[Certificate], managed: Sequence[str]) -> Json:
-    """Return the apps for certificates. They contact no server but the operator's, and change no trust store."""
-    issuer: Json = {"module": "internal", "lifetime": "72h"}
-    if settings.acme_url:
-        # Only an HTTP challenge can be forwarded to the issuer. Caddy would retry with Let's Encrypt's test server.
-        issuer = {"module": "acme", "ca": settings.acme_url, "test_ca": settings.acme_url, "email": settings.acme_email}
-        issuer["challenges"] = {"tls-alpn": {"disabled": True}}
-        issuer["trusted_roots_pem_files"] = [ACME_ROOT] if settings.acme_root else []
+def _certificates(settings: IngressSettings, entries: Sequence[Entry]) -> Json:
+    """Return the server's apps for certificates. They contact no other server, and change no trust store."""
+    loaded = dict.fromkeys(entry.certificate for entry in entries if entry.certificate)
     tls: Json = {
-        "certificates": {"load_pem": [{"certificate": each.chain, "key": each.key} for each in loaded]},
+        "certificates": {"load_pem": [{"certificate": chain, "key": key} for chain, key in loaded]},
         "disable_ocsp_stapling": True,
     }
-    if not managed:
+    if settings.acme_url:
+        # The server automates no name. The policy only lets it respond to the challenges in its storage.
+        tls["automation"] = {"policies": [_policy(_acme_issuer(settings))]}
+    self_issued = sorted({entry.route.host for entry in entries if entry.is_self_issued})
+    if not self_issued:
         return {"tls": tls}
-    tls["certificates"]["automate"] = managed
-    tls["automation"] = {"policies": [{"subjects": managed, "issuers": [issuer], "disable_ocsp_stapling": True}]}
+    tls["certificates"]["automate"] = self_issued
+    tls["automation"] = {"policies": [_policy({"module": "internal", "lifetime": "72h"}, subjects=self_issued)]}
     authority = {"name": "Fofoca internal CA", "install_trust": False}
     return {"tls": tls, "pki": {"certificate_authorities": {"local": authority}}}
+
+
+def build_request(settings: IngressSettings, hosts: Sequence[str], binding: AccountBinding | None) -> Json:
+    """Return the configuration of a Caddy that only obtains or renews certificates, and logs to stderr."""
+    issuer = _acme_issuer(settings)
+    if binding is not None:
+        issuer["external_account"] = binding._asdict()
+    # The window is wider than the agent's, so Caddy never skips a requested renewal.
+    policy = _policy(issuer, subjects=hosts, renewal_window_ratio=0.5)
+    tls = {"certificates": {"automate": hosts}, "automation": {"policies": [policy]}, "disable_ocsp_stapling": True}
+    return {
+        "admin": {"disabled": True, "config": {"persist": False}},
+        "storage": {"module": "file_system", "root": STORAGE},
+        "apps": {"tls": tls},
+    }
+
+
+def _policy(issuer: Json, **options: object) -> Json:
+    return {"issuers": [issuer], "disable_ocsp_stapling": True, **options}
+
+
+def _acme_issuer(settings: IngressSettings) -> Json:
+    return {
+        "module": "acme",
+        "ca": settings.acme_url,
+        "test_ca": settings.acme_url,  # The default is a server of Let's Encrypt.
+        "email": settings.acme_email,
+        "challenges": {"tls-alpn": {"disabled": True}},  # Only an HTTP challenge can be forwarded to the issuer.
+        "trusted_roots_pem_files": [ACME_ROOT] if settings.acme_root else [],
+    }

@@ -1,4 +1,4 @@
-"""The Caddy process of one node. It outlives the agent, and the next agent adopts it. All methods block."""
+"""The Caddy process of one node. It outlives the agent, and the next agent adopts it. Plain methods block."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
+import trio
 
 from node.base.errors import Conflict
 from node.base.host.durable_file import ensure_content, read_text_or_empty, write_durably
 from node.base.host.process_tree import find_by_command_prefix
+from node.base.processes import proxy_variables, start_process
+from node.gateway.ingress import acme_log
 from node.gateway.ingress.caddy_config import ACME_ROOT, ADMIN, STORAGE
 from node.network.listening_ports import listening_ports
 
@@ -27,6 +30,11 @@ TIMEOUT_S, POLL_S = 20.0, 0.05
 FILE_BYTES_MAX = 64 << 10
 SHARED_FILE = re.compile(r"(acme|certificates|pki)(/[\w@+-][\w@+.-]{0,254}){1,5}", re.ASCII)
 """The files of Caddy's storage that the cluster shares: ACME accounts, certificates and the internal CA."""
+_REJECTION = re.compile(r"loading new config: (.*?)(?:\"\})?$", re.MULTILINE)
+
+
+class ConfigRejected(Conflict):
+    """Caddy has rejected a configuration. If it was running, it still serves the former one."""
 
 
 class CaddyProcess:
@@ -36,6 +44,9 @@ class CaddyProcess:
         self._directory, self._config = directory, directory / "caddy.json"
         self._storage = directory / STORAGE
         self._noted = directory / "noted"
+        self.accepted_file = directory / "accepted"
+        self._version = (0, 0)
+        self._version_pid = 0
         self._pid = 0
         self._child: subprocess.Popen[bytes] | None = None
 
@@ -46,7 +57,7 @@ class CaddyProcess:
     def _arguments(self) -> list[str]:
         return ["caddy", "run", "--config", str(self._config)]
 
-    def _is_running(self) -> bool:
+    def is_running(self) -> bool:
         if self._child is not None:
             self._child.poll()
         with suppress(psutil.Error):  # The process has exited.
@@ -55,11 +66,34 @@ class CaddyProcess:
         self._pid = next(find_by_command_prefix(self._arguments()), 0)
         return bool(self._pid)
 
+    def preserves_websockets(self) -> bool:
+        """Return whether Caddy can reload without closing WebSockets. Raises Conflict or OSError."""
+        # After an upgrade, the running program is older than the installed one.
+        program = f"/proc/{self._pid}/exe" if self.is_running() else _installed_program()
+        if not self._pid or self._pid != self._version_pid:
+            self._version = _version_of(program)
+            self._version_pid = self._pid
+        return self._version >= (2, 7)
+
+    async def request_certificates(self, config: bytes, hosts: Sequence[str]) -> dict[str, str]:
+        """Run a second Caddy for one request per name, and return the errors by name. Raises Conflict or OSError."""
+        path = self._directory / "request.json"
+        await trio.to_thread.run_sync(write_durably, path, config)
+        await trio.Path(path).chmod(0o644)
+        command = [*_unprivileged(), "--pdeathsig=KILL", "caddy", "run", "--config", str(path)]
+        env = self._environment() | proxy_variables()
+        process = await start_process(
+            command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, env=env, cwd=self._directory
+        )
+        try:
+            assert process.stderr is not None
+            return await acme_log.read_errors(process.stderr, hosts)
+        finally:
+            await process.aclose()
+
     def apply(self, config: bytes, acme_root: str, files: Mapping[str, bytes]) -> None:
         """Start or reload Caddy if necessary, after writing `files` to its storage. Raises Conflict or OSError."""
-        if shutil.which("caddy") is None:
-            raise Conflict("Caddy is not installed. Install it, and disable its own service")
-        is_running = self._is_running()
+        is_running = self.is_running()
         applied = [read_text_or_empty(each) for each in (self._config, self._directory / ACME_ROOT)]
         if is_running and not files and applied == [config.decode(), acme_root]:
             return
@@ -71,9 +105,7 @@ class CaddyProcess:
         write_durably(self._directory / ACME_ROOT, acme_root.encode())
         (self._directory / ACME_ROOT).chmod(0o644)
         if is_running:
-            self._run(
-                ["caddy", "reload", "--force", "--config", "/dev/stdin", "--address", ADMIN], config, as_root=True
-            )
+            self._reload(config, "--force")
         write_durably(self._config, config)
         self._config.chmod(0o644)  # The directory admits only Caddy's group.
         if not is_running:
@@ -98,7 +130,7 @@ class CaddyProcess:
         except subprocess.TimeoutExpired:
             raise Conflict(f"Caddy did not accept its configuration within {TIMEOUT_S:g} s") from None
         if result.returncode:
-            raise Conflict(f"Caddy cannot be configured: {_last_line(result.stderr)}")
+            raise _failure("Caddy cannot be configured", result.stderr)
 
     def _start(self) -> None:
         # Caddy would share a port with another Caddy without an error, and each would get half of the requests.
@@ -110,10 +142,24 @@ class CaddyProcess:
                 cwd=self._directory, env=self._environment(), start_new_session=True,
             )  # fmt: skip
         deadline_s = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < deadline_s and not {("tcp", port) for port in PORTS} <= listening_ports(()):
+        while time.monotonic() < deadline_s and not self._has_loaded():
             if self._child.poll() is not None:
-                raise Conflict(f"Caddy exited: {_last_line(log.read_bytes())}")
+                raise _failure("Caddy exited", log.read_bytes())
             time.sleep(POLL_S)
+
+    def _has_loaded(self) -> bool:
+        """Return whether the new process has accepted its configuration. It may open its ports before it fails."""
+        if not {("tcp", port) for port in PORTS} <= listening_ports(()):
+            return False
+        try:
+            # This waits for the initial load, and then changes nothing.
+            self._reload(self._config.read_bytes())
+        except Conflict:
+            return False  # The process exits, and its log has the reason.
+        return True
+
+    def _reload(self, config: bytes, *options: str) -> None:
+        self._run(["caddy", "reload", *options, "--config", "/dev/stdin", "--address", ADMIN], config, as_root=True)
 
     def news(self, stored: Mapping[str, bytes]) -> dict[str, bytes]:
         """Return the cluster's files that must replace Caddy's own.
@@ -146,10 +192,10 @@ class CaddyProcess:
             return
         for number in (signal.SIGTERM, signal.SIGKILL):
             deadline_s = time.monotonic() + TIMEOUT_S
-            if self._is_running():
+            if self.is_running():
                 with suppress(ProcessLookupError):
                     os.kill(self._pid, number)
-            while self._is_running() and time.monotonic() < deadline_s:
+            while self.is_running() and time.monotonic() < deadline_s:
                 time.sleep(POLL_S)
         shutil.rmtree(self._directory)
 
@@ -171,5 +217,30 @@ def _unprivileged() -> list[str]:
     return ["setpriv", *identity, f"--inh-caps={capabilities}", f"--ambient-caps={capabilities}"]
 
 
-def _last_line(output: bytes) -> str:
-    return output.decode(errors="replace").strip().rpartition("\n")[2][-300:]
+def _installed_program() -> str:
+    program = shutil.which("caddy")
+    if program is None:
+        raise Conflict("Caddy is not installed. Install it, and disable its own service")
+    return program
+
+
+def _version_of(program: str) -> tuple[int, int]:
+    """Return Caddy's major and minor version, or zeros for a build that has none."""
+    with open(program, "rb") as file:
+        command = [*_unprivileged(), f"/proc/self/fd/{file.fileno()}", "version"]
+        try:
+            result = subprocess.run(
+                command, pass_fds=[file.fileno()], env={}, capture_output=True, timeout=TIMEOUT_S, check=False
+            )
+        except subprocess.TimeoutExpired:
+            raise Conflict(f"Caddy did not print its version within {TIMEOUT_S:g} s") from None
+    version = re.match(rb"v?(\d+)\.(\d+)", result.stdout)
+    return (int(version[1]), int(version[2])) if version else (0, 0)
+
+
+def _failure(summary: str, output: bytes) -> Conflict:
+    text = output.decode(errors="replace").strip()
+    if rejection := _REJECTION.search(text):
+        return ConfigRejected(f"Caddy rejects the configuration: {rejection[1][-300:]}")
+    last_line = text.rpartition("\n")[2]
+    return Conflict(f"{summary}: {last_line[-300:]}")

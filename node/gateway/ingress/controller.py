@@ -1,23 +1,26 @@
 """Keep one node's Caddy in line with the cluster's services, settings and certificates.
 
-One ingress node, the issuer, lets its Caddy obtain and renew certificates, and copies them to the store. The other
+One ingress node, the issuer, obtains and renews certificates, and copies them to the store. The other
 nodes load them from there, and forward ACME challenges to the issuer. A new issuer starts from the stored files.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 import trio
 
-from cluster.ingress import SITES, Route, active_routes, choose_issuer
+from cluster.ingress import SITES, IngressSettings, NodeReport, Route, active_routes, choose_issuer
 from node.base import logs
 from node.base.config.addresses import join_address, split_address
 from node.base.errors import NodeError
 from node.gateway.ingress import caddy_config
+from node.gateway.ingress.acme_requests import AcmeRequests
+from node.gateway.ingress.caddy_config import Entry
 from node.gateway.ingress.caddy_process import CaddyProcess
-from node.gateway.ingress.directory import IngressDirectory
+from node.gateway.ingress.directory import IngressDirectory, certificates_in, files_of_authority
+from node.gateway.ingress.route_loader import RouteLoader
 from node.peers.rpc import Peers
 from node.volumes.destinations import is_reachable_host
 from scheduler.scheduler import Scheduler
@@ -31,15 +34,19 @@ class IngressController:
     """Manages one node's Caddy.
 
     `address_of` returns a service's permanent address by its key, or "". `gateway` is this node's `gateway.listen`.
+    `address` is the IP address at which other nodes reach this one.
     """
 
     def __init__(
         self, caddy: CaddyProcess, directory: IngressDirectory, machine: Scheduler, peers: Peers,
-        address_of: Callable[[str], str], gateway: str | None,
+        address_of: Callable[[str], str], gateway: str | None, address: str,
     ) -> None:  # fmt: skip
         self._directory, self._machine, self._peers, self._address_of = directory, machine, peers, address_of
         self._caddy = caddy
         self._gateway = gateway
+        self._address = address
+        self._loader = RouteLoader(caddy.accepted_file)
+        self._requests = AcmeRequests(caddy, directory)
         self._usable_s: dict[str, float] = {}
         """When each ingress node was last reachable and without a problem."""
         self._changed = trio.Event()
@@ -47,18 +54,25 @@ class IngressController:
 
     async def run(self) -> None:
         """Manage Caddy while this node is selected. On any other node, wait without polling."""
+        async with trio.open_nursery() as nursery:
+            await self._run(nursery)
+
+    async def _run(self, nursery: trio.Nursery) -> None:
         me = self._peers.name
         while True:
             self._changed, problem = trio.Event(), ""
             is_selected = me in self._directory.settings.nodes
+            self._requests.cancel_outdated()
             try:
                 if is_selected and self._machine.served() is not None:  # Otherwise the services are not known yet.
-                    await self._reconcile()
+                    await self._reconcile(nursery)
                 elif not is_selected and self._caddy.was_started:
                     await trio.to_thread.run_sync(self._caddy.remove)
             except (NodeError, OSError) as error:
                 if (problem := str(error)) != self._directory.problems.get(me):
                     log.error("cannot run the ingress", why=problem)
+            if not is_selected or (problem and not await trio.to_thread.run_sync(self._caddy.is_running)):
+                self._directory.reports.offer_soon(me, None, announce=True)
             self._directory.problems.offer_soon(me, problem or None, announce=True)
             with trio.move_on_after(RETRY_S if problem else CHECK_S if is_selected else float("inf")):
                 await self._changed.wait()
@@ -79,38 +93,60 @@ class IngressController:
         address = self._address_of(f"{route.owner}/{route.service}")
         return address and join_address(address, route.port)
 
-    async def _reconcile(self) -> None:
-        directory, settings, issuer = self._directory, self._directory.settings, self._issuer()
-        routes = active_routes(directory.requested_routes(), directory.names.get)
-        upstreams = {each: self._upstream(each) for each in routes}
-        hosts, uploaded = sorted({each.host for each in routes}), directory.uploaded()
+    async def _reconcile(self, nursery: trio.Nursery) -> None:
+        directory = self._directory
+        settings = directory.settings
+        issuer = self._issuer()
         is_issuer = issuer == self._peers.name
-        certificates = uploaded if is_issuer else directory.issued() | uploaded
-        managed = [each for each in hosts if is_issuer and each not in uploaded]
-        address = None if is_issuer or not settings.acme_url else self._peers.address_of(issuer)
-        loaded = [certificates[each] for each in hosts if each in certificates]
-        issuer_address = split_address("api.listen", address)[0] if address else ""
-        config = caddy_config.build(settings, upstreams, loaded, managed, issuer_address)
-        stored, group = directory.caddy_files() if is_issuer else {}, directory.storage_group
-        news = await trio.to_thread.run_sync(self._caddy.news, stored)
-        await trio.to_thread.run_sync(self._caddy.apply, msgspec.json.encode(config), settings.acme_root, news)
+        stored = directory.caddy_files()
+        news: dict[str, bytes] = {}
+        own: dict[str, bytes] = {}
         if is_issuer:
-            await trio.to_thread.run_sync(self._caddy.note, stored)
-            await self._share(group, managed, is_internal=not settings.acme_url)
+            news = await trio.to_thread.run_sync(self._caddy.news, stored)
+            own = files_of_authority(await trio.to_thread.run_sync(self._caddy.shared_files), settings.acme_url) | news
+        uploaded = directory.uploaded()
+        certificates = certificates_in(stored) | certificates_in(own) | uploaded
+        entries = []
+        for route in active_routes(directory.requested_routes(), directory.names.get):
+            is_self_issued = is_issuer and not settings.acme_url and route.host not in uploaded
+            certificate = None if is_self_issued else certificates.get(route.host)
+            entries.append(Entry(route, self._upstream(route), certificate, is_self_issued))
+        address = None if is_issuer or not settings.acme_url else self._peers.address_of(issuer)
+        issuer_address = split_address("api.listen", address)[0] if address else ""
+        report = await trio.to_thread.run_sync(self._configure, settings, entries, issuer_address, news)
+        directory.reports.offer_soon(self._peers.name, report, announce=True)
+        if not is_issuer:
+            return
+        await trio.to_thread.run_sync(self._caddy.note, stored)
+        if settings == directory.settings:
+            managed = sorted({entry.route.host for entry in entries} - uploaded.keys())
+            self._requests.start_due(nursery, managed if settings.acme_url else [], own)
+            await self._share(own, managed)
 
-    async def _share(self, group: str, managed: list[str], *, is_internal: bool) -> None:
-        """Store the files that Caddy has for the current certificate authority."""
+    def _configure(
+        self, settings: IngressSettings, entries: Sequence[Entry], issuer_address: str, files: Mapping[str, bytes]
+    ) -> NodeReport:
+        """Make Caddy serve the entries that it accepts. This call blocks."""
+        preserves_websockets = self._caddy.preserves_websockets()
 
-        def is_current(name: str) -> bool:
-            kind, authority, *rest = name.split("/")
-            if kind != "certificates":
-                return kind == ("pki" if is_internal else "acme")
-            return (authority == "local") == is_internal and bool(rest) and rest[0] in managed
+        def load(selected: Sequence[Entry]) -> None:
+            config = caddy_config.build(
+                settings, selected, issuer_address=issuer_address, preserves_websockets=preserves_websockets
+            )
+            self._caddy.apply(msgspec.json.encode(config), settings.acme_root, files)
 
-        files = await trio.to_thread.run_sync(self._caddy.shared_files)
-        files = {name: content for name, content in files.items() if is_current(name)}
-        if group == self._directory.storage_group:
-            try:
-                await self._directory.store_files(files)
-            except NodeError as error:  # Caddy still serves, so this is not a problem of the node.
-                log.warning("cannot store certificates in the cluster", why=str(error))
+        rejected = self._loader.load(entries, load)
+        reasons = {entry.route.host + entry.route.path: reason for entry, reason in rejected.items()}
+        return NodeReport(self._address, preserves_websockets, reasons)
+
+    async def _share(self, files: Mapping[str, bytes], managed: Sequence[str]) -> None:
+        """Store the account or the internal CA, and the certificates that are in use."""
+        used = {
+            path: content
+            for path, content in files.items()
+            if not path.startswith("certificates/") or path.split("/")[2] in managed
+        }
+        try:
+            await self._directory.store_files(used)
+        except NodeError as error:  # Caddy still serves, so this is not a problem of the node.
+            log.warning("cannot store certificates in the cluster", why=str(error))

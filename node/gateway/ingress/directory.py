@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Iterable
+import re
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import lru_cache
 
 import msgspec
 import trio
 
-from cluster.ingress import SITES, IngressSettings, Route, allowed_domains, is_within
+from cluster.certificates import Attempts, Validity
+from cluster.ingress import SITES, IngressSettings, NodeReport, Route, allowed_domains, is_within
 from node.base import logs
 from node.base.errors import Conflict, InvalidValue, NodeError, NotFound, NotPermitted, is_outcome_unknown
-from node.gateway.ingress.caddy_config import Certificate
+from node.gateway.ingress.caddy_config import AccountBinding, Certificate
 from node.store.credentials import Credentials
 from node.store.store import Store
 from node.store.tables import Kind, Table
@@ -25,7 +27,10 @@ PROBLEMS = Kind("ingress-problems", str)
 """By node, why its Caddy does not run."""
 SITE_NAMES = Kind("site-host-names", str)
 """The host names that lead to sites, with their owners."""
+REPORTS = Kind("ingress-reports", NodeReport)
+ATTEMPTS = Kind("certificate-attempts", Attempts)
 UPLOADED = "certificates"
+ACCOUNT_BINDINGS = "acme-bindings"
 ROOT_CERTIFICATE = "pki/authorities/local/root.crt"
 NAMES_PER_OWNER_MAX = 100
 
@@ -38,6 +43,8 @@ class IngressDirectory:
     def __init__(self, store: Store, credentials: Credentials, machine: Scheduler) -> None:
         self.stored_settings, self.names = Table(store, SETTINGS), Table(store, HOST_NAMES)
         self.problems, self._sites = Table(store, PROBLEMS), Table(store, SITE_NAMES)
+        self.reports = Table(store, REPORTS)
+        self.attempts = Table(store, ATTEMPTS)
         self.credentials, self._machine = credentials, machine
 
     @property
@@ -47,7 +54,24 @@ class IngressDirectory:
     @property
     def storage_group(self) -> str:
         """The group of credentials with Caddy's files. Each certificate authority has its own."""
-        return f"caddy-{hashlib.sha256(self.settings.acme_url.encode()).hexdigest()[:8]}"
+        return storage_group_of(self.settings.acme_url)
+
+    def account_binding(self) -> AccountBinding | None:
+        stored = self.credentials.get(ACCOUNT_BINDINGS, self.storage_group)
+        return msgspec.json.decode(stored, type=AccountBinding) if stored else None
+
+    def acme_digest(self) -> str:
+        """Return a digest of the settings on which the success of an ACME request depends."""
+        settings = self.settings
+        values = (settings.nodes, settings.acme_url, settings.acme_email, settings.acme_root, self.account_binding())
+        return hashlib.sha256(msgspec.json.encode(values)).hexdigest()[:16]
+
+    def current_attempts(self) -> dict[str, Attempts]:
+        digest = self.acme_digest()
+        return {host: entry for host, entry in self.attempts.items() if entry.settings_digest == digest}
+
+    def current_reports(self) -> dict[str, NodeReport]:
+        return {node: report for node, report in self.reports.items() if node in self.settings.nodes}
 
     def requested_routes(self) -> list[Route]:
         """Return the rules of all services, those of the oldest service first, and then those for sites."""
@@ -138,32 +162,51 @@ class IngressDirectory:
     def caddy_files(self) -> dict[str, bytes]:
         """Return the shared files of Caddy's storage by path."""
         stored = self.credentials.group(self.storage_group).values()
-        return {path: text.encode() for each in stored for path, text in msgspec.json.decode(each).items()}
+        files = {path: text.encode() for value in stored for path, text in msgspec.json.decode(value).items()}
+        return files_of_authority(files, self.settings.acme_url)  # Release 0.5 also stored those of former servers.
 
     async def store_files(self, files: dict[str, bytes]) -> None:
         """Store the files that have changed. One value holds a directory, so a certificate never lacks its key."""
+        group = self.storage_group
         directories: dict[str, dict[str, str]] = {}
         for path in sorted(files):
             directories.setdefault(path.rpartition("/")[0], {})[path] = files[path].decode(errors="replace")
         for directory, texts in directories.items():
-            if directory.startswith("certificates/") and not _certificates_in(texts):
+            if directory.startswith("certificates/") and not certificates_in({path: files[path] for path in texts}):
                 continue  # Caddy is writing these files.
             name, value = hashlib.sha256(directory.encode()).hexdigest()[:32], msgspec.json.encode(texts)
-            if self.credentials.get(self.storage_group, name) != value:
-                await self.credentials.put(self.storage_group, name, value)
+            if self.credentials.get(group, name) != value:
+                await self.credentials.put(group, name, value)
 
     def issued(self) -> dict[str, Certificate]:
         """Return the certificates that Caddy has obtained, by host name."""
-        return _certificates_in({path: content.decode() for path, content in self.caddy_files().items()})
+        return certificates_in(self.caddy_files())
 
 
-def _certificates_in(files: dict[str, str]) -> dict[str, Certificate]:
+def storage_group_of(acme_url: str) -> str:
+    return f"caddy-{hashlib.sha256(acme_url.encode()).hexdigest()[:8]}"
+
+
+def files_of_authority(files: Mapping[str, bytes], acme_url: str) -> dict[str, bytes]:
+    """Select the accounts and certificates of an ACME server, or the files of the internal CA if the URL is empty."""
+    if acme_url:
+        # Caddy names a directory after the URL, and replaces or omits its punctuation.
+        authority = "[^a-z0-9/]*".join(["", *re.findall("[a-z0-9]", acme_url.removeprefix("https://").lower()), ""])
+        pattern = re.compile(f"certificates/{authority}/|acme/{authority}/users/")
+    else:
+        pattern = re.compile("certificates/local/|pki/")
+    return {path: content for path, content in files.items() if pattern.match(path)}
+
+
+def certificates_in(contents: Mapping[str, bytes]) -> dict[str, Certificate]:
+    """Return the complete certificates among Caddy's files, by host name."""
+    files = {path: content.decode(errors="replace") for path, content in contents.items()}
     pairs = {
         path.split("/")[-2]: Certificate(chain, files.get(f"{path[:-4]}.key", ""))
         for path, chain in files.items()
         if path.startswith("certificates/") and path.endswith(".crt")
     }
-    return {host: each for host, each in pairs.items() if expiry_unix_s(each) is not None}
+    return {host: each for host, each in pairs.items() if validity_of(each) is not None}
 
 
 def _claimed(host: str, owner: str, current: str | None) -> str:
@@ -173,8 +216,8 @@ def _claimed(host: str, owner: str, current: str | None) -> str:
 
 
 @lru_cache(maxsize=4096)
-def expiry_unix_s(certificate: Certificate) -> float | None:
-    """Return when a certificate expires, or None if it is malformed or does not match its key."""
+def validity_of(certificate: Certificate) -> Validity | None:
+    """Return when a certificate is valid, or None if it is malformed or does not match its key."""
     from cryptography import x509  # slow to import
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -182,7 +225,8 @@ def expiry_unix_s(certificate: Certificate) -> float | None:
     try:
         leaf = x509.load_pem_x509_certificates(certificate.chain.encode())[0]
         key = load_pem_private_key(certificate.key.encode(), None)
-        return leaf.not_valid_after_utc.timestamp() if key.public_key() == leaf.public_key() else None
+        validity = Validity(leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp())
+        return validity if key.public_key() == leaf.public_key() else None
     except (ValueError, TypeError, UnsupportedAlgorithm):
         return None
 
@@ -190,7 +234,7 @@ def expiry_unix_s(certificate: Certificate) -> float | None:
 def _check_certificate(host: str, certificate: Certificate) -> None:
     from cryptography import x509
 
-    if expiry_unix_s(certificate) is None:
+    if validity_of(certificate) is None:
         raise InvalidValue("chain", "(not shown)", "Use a PEM certificate and its own PEM key without a passphrase.")
     extensions = (each.value for each in x509.load_pem_x509_certificate(certificate.chain.encode()).extensions)
     alternatives = (each for each in extensions if isinstance(each, x509.SubjectAlternativeName))

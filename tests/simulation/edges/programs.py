@@ -210,8 +210,15 @@ class SimulatedRestic(Restic):
 class SimulatedCaddy(CaddyProcess):
     """Stores the configuration and the shared files, and serves no requests."""
 
-    def _is_running(self) -> bool:
+    def is_running(self) -> bool:
         return False
+
+    def preserves_websockets(self) -> bool:
+        return True
+
+    async def request_certificates(self, config: bytes, hosts: Sequence[str]) -> dict[str, str]:
+        await trio.sleep(RUN_S)
+        return dict.fromkeys(hosts, "the ACME server is unreachable")
 
     def apply(self, config: bytes, acme_root: str, files: Mapping[str, bytes]) -> None:
         self._storage.mkdir(parents=True, exist_ok=True)
