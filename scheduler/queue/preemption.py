@@ -92,7 +92,7 @@ class PreemptionPlanner(Component):
         job, until_s = self._failed_search
         if queued.job in self._preemptions or due_s == -inf or soon or (job == queued.job and fx.now < until_s):
             return False
-        nodes = self.choose_nodes(queued, count, partial(self._cost, tier))
+        nodes = self._choose(queued, tier, count, fx.now)
         if not any(nodes.values()):
             self._failed_search = queued.job, fx.now + PAUSE_S
             return False
@@ -166,6 +166,10 @@ class PreemptionPlanner(Component):
             self._plan.pin(preemption.queued.job, tuple(preemption.nodes), preemption.since_s)
         else:
             self.forget(preemption.queued.job)
+
+    def _choose(self, queued: QueuedJob, tier: int, count: int, now: float) -> dict[str, bool]:
+        """Choose the nodes for a job of `tier`. The replay simulator overrides this method."""
+        return self.choose_nodes(queued, count, partial(self._cost, tier))
 
     def choose_nodes(self, queued: QueuedJob, count: int, cost_of: CostFunction) -> dict[str, bool]:
         """Choose the nodes with the lowest preemption cost for up to `count` tasks, one on each, or for a whole gang.

@@ -31,6 +31,7 @@ from scheduler.placement.score import POLICIES
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.waitlist import Waitlist
+from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.quotas import (
     MINUTES,
     UNTIMED_S,
@@ -93,8 +94,9 @@ class AgentsQueue(JobResolver):
         self._waitlist = Waitlist(shared, plan.is_feasible)
         self._preemption = InstantPreemption(shared, plan, self._orders, self._running, self.preempted)
         holds = NoHolds(shared, self._orders.numbers)
+        yields = YieldPlanner(shared, self._waitlist, plan, self._preemption, lambda _fx: None)
         self._pass = InstantPass(
-            shared, self._waitlist, plan, self._orders, holds, self._preemption, lambda _fx, _entry: None
+            shared, self._waitlist, plan, self._orders, holds, self._preemption, yields, lambda _fx, _entry: None
         )
 
     @property
