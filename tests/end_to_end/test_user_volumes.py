@@ -22,6 +22,7 @@ import pytest
 
 from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
+from tests.end_to_end.docker import images
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -314,6 +315,37 @@ def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLi
     gil.ok("container", "create", "bad", "--image", "busybox", "--cpu", "100m", "--", "/absent")
     assert "exited after its start" in gil("container", "start", "bad").err
     gil.ok("container", "rm", "bad")
+
+
+@pytest.mark.skipif("systemctl" in images.MISSING, reason="needs systemd")
+def test_halt_stops_a_container_but_a_drain_does_not(lab: CommandLine, tmp_path: Path) -> None:
+    def state() -> str:
+        return lab.ok("container", "ls", "--json").json[0]["state"]
+
+    def has_exited() -> bool:
+        users = {volume["name"]: volume["used_by"] for volume in lab.ok("volume", "ls", "--json").json}
+        return not users["container.system"]
+
+    def is_booted() -> bool:
+        return lab("exec", "system", "--", "systemctl", "is-active", "app").code == 0
+
+    for name, archive in images.archives(tmp_path, "systemd"):
+        lab.ok("image", "import", name, archive)
+    lab.ok("container", "create", "system", "--image", "systemd", "--cpu", "100m", "--memory", "128M", "--clean")
+    try:
+        lab.ok("container", "start", "system")
+        eventually("it has booted", is_booted, 60)
+        node = volumes(lab)["container.system"]
+        try:
+            lab.ok("drain", node, "--deadline", "1s")
+            eventually("it has exited", has_exited, 50)
+        finally:
+            lab.ok("uncordon", node)
+        eventually("it has booted again", is_booted, 60)
+        lab("exec", "system", "--", "systemctl", "halt")
+        eventually("it is stopped", lambda: state() == "stopped", 60)
+    finally:
+        lab.ok("container", "rm", "--force", "system")
 
 
 def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandLine) -> None:

@@ -14,7 +14,6 @@ from node.containers.runtime.protocol import (
     SIGNAL_TARGETS,
 )
 from node.containers.runtime.spec import (
-    SYSTEMD_HALT,
     ContainerSpec,
 )
 
@@ -42,7 +41,9 @@ def time_limit_ms(spec: ContainerSpec) -> int:
 
 
 def signal_number(name: str) -> int:
-    return signal.SIGRTMIN + 3 if name == SYSTEMD_HALT else signal.Signals[f"SIG{name}"].value
+    if name.startswith("RTMIN+"):
+        return signal.SIGRTMIN + int(name.removeprefix("RTMIN+"))
+    return signal.Signals[f"SIG{name}"].value
 
 
 async def send_directive(directory: ContainerDirectory, name: str, text: str) -> bool:

@@ -147,6 +147,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 SYSTEMD_HALT = "RTMIN+3"
 """The signal that makes systemd stop its units and exit. SIGTERM would make it re-execute itself."""
+SYSTEMD_REBOOT = "RTMIN+5"
+"""The signal for `reboot`. In a container, systemd also stops its units and exits."""
 OWN_ADDRESS = "self"
 DEFAULT_UMASK = 0o022
 """The umask of commands in containers, regardless of the agent's umask."""

@@ -50,7 +50,7 @@ SYSTEMD_PROGRAMS = (
     *(f"{SYSTEMD}/systemd{end}" for end in ("", "-shutdown", "-journald", "-executor")),
 )  # fmt: skip
 """Releases of systemd before 255 have no executor."""
-SYSTEMD_UNITS = ("*.target", "systemd-halt.service", "systemd-journald.s*")
+SYSTEMD_UNITS = ("*.target", "systemd-halt.service", "systemd-reboot.service", "systemd-journald.s*")
 UNIT = """[Unit]
 Wants=systemd-journald.service
 After=systemd-journald.service

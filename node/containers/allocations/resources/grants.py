@@ -16,7 +16,7 @@ from node.base.host.mounts.secret_files import SecretFiles
 from node.base.security.job_secrets import JobSecrets
 from node.containers.allocations.resources.allowances import Allowances
 from node.containers.runtime.errors import UnsupportedError
-from node.containers.runtime.spec import ContainerSpec, Feature
+from node.containers.runtime.spec import SYSTEMD_HALT, SYSTEMD_REBOOT, ContainerSpec, Feature
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import Config
 from scheduler.model.system_container import POWEROFF_EXIT_CODE
@@ -29,6 +29,11 @@ POWEROFF_CONFIG = Config(
     content=b"[Unit]\nSuccessAction=exit-force\nSuccessActionExitStatus=%d\n" % POWEROFF_EXIT_CODE,
 )
 """Containers may not call reboot(2), so systemd would otherwise exit with 0 after both `reboot` and `poweroff`."""
+HALT_CONFIG = Config(
+    target="/run/systemd/system/systemd-halt.service.d/fofoca.conf",
+    content=POWEROFF_CONFIG.content + b"[Service]\nExecStart=\n",
+)
+"""The same for `halt`, whose unit runs a command in older releases of systemd."""
 
 
 async def no_user_volumes(owner: str, spec: JobSpec) -> None:
@@ -80,7 +85,9 @@ class Grants(msgspec.Struct, frozen=True):
             )
         files, privileges = self.allowances.files(allocation, directory), self.allowances.privileges(allocation)
         if spec.systemd and allocation.spec.files.root_volume and allocation.spec.service is not None:
-            configs = (*configs, POWEROFF_CONFIG)
+            configs = (*configs, POWEROFF_CONFIG, HALT_CONFIG)
+            if spec.stop_signal == SYSTEMD_HALT:  # A drain or a host's shutdown must not count as the user's `halt`.
+                spec = replace(spec, stop_signal=SYSTEMD_REBOOT)
         if configs:
             files = replace(files, configs=await self._write_configs(spec, allocation.owner, configs))
         if (files, privileges) == (spec.files, spec.privileges):
