@@ -59,11 +59,11 @@ class CommandLine:
             self.host_check.watch_nodes(self.lab)
         return CommandResult(done.returncode, done.stdout, done.stderr)
 
-    def start(self, *words: object, output: Path | None = None) -> subprocess.Popen[str]:
+    def start(self, *words: object, output: Path | None = None, stdin: int | None = None) -> subprocess.Popen[str]:
         """Start the command in the background. Pass an `output` file if its stdout could fill a pipe."""
         with output.open("wb") if output is not None else nullcontext(subprocess.PIPE) as out:
             return subprocess.Popen(
-                [FOFOCA, *map(str, words)], stdout=out, stderr=subprocess.PIPE, text=True,
+                [FOFOCA, *map(str, words)], stdin=stdin, stdout=out, stderr=subprocess.PIPE, text=True,
                 env=self.full_environment(), start_new_session=True,
             )  # fmt: skip
 
