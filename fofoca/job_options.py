@@ -58,6 +58,7 @@ class JobOptions(TypedDict, total=False):
     add_host: Sequence[str]
     sysctl: Sequence[str]
     ipv6: bool
+    internal: bool
     open: bool
     upload: Sequence[str | PathLike[str]]
     artifact: Sequence[str]
@@ -185,6 +186,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "add_host": ("networking.hosts", "host", True),
     "sysctl": ("networking.sysctls", "text", True),
     "ipv6": ("networking.ipv6", "flag", False),
+    "internal": ("networking.internal", "flag", False),
     "open": ("networking.open", "flag", False),
     "upload": ("files.uploads", "text", True),
     "artifact": ("files.artifacts", "text", True),

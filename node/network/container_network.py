@@ -512,6 +512,7 @@ class ContainerNetwork:
                 allocation.spec.gang.size if allocation.spec.gang is not None else 0,
                 (name,) if allocation.spec.network == SHARED else (),
                 gang_nodes=allocation.gang_nodes,
+                internal=requested.internal,
             )
             self._records.put(attachment)
             if add_rules:

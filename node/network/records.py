@@ -72,6 +72,8 @@ class Attachment(msgspec.Struct, frozen=True):
     """Former members."""
     gang_nodes: tuple[str, ...] = ()
     """The gang's nodes in rank order."""
+    internal: bool = False
+    """Whether the container may not open connections to addresses outside the cluster."""
 
     @property
     def containers(self) -> tuple[str, ...]:

@@ -238,6 +238,8 @@ INET = """
   set pools6 { type ipv6_addr; flags interval; }
   set hosts4 { type ipv4_addr; }
   set hosts6 { type ipv6_addr; }
+  set internal4 { type ipv4_addr; }
+  set internal6 { type ipv6_addr; }
   set ingress_ports { type inet_service; }
   map services { type inet_proto . inet_service : verdict; }
   map addresses { type SERVICE_TYPE : verdict; }
@@ -337,6 +339,8 @@ INET = """
     LATE
     ct original SERVICE_IP daddr SERVICE_POOL goto apart
     ct status dnat accept
+    ip saddr @internal4 oifname != @bridges ip daddr != @pools4 ip daddr != @hosts4 jump refuse
+    ip6 saddr @internal6 oifname != @bridges ip6 daddr != @pools6 ip6 daddr != @hosts6 jump refuse
     goto apart
   }
   chain refuse {
@@ -444,6 +448,8 @@ def _elements(table: str, attachment: Attachment) -> Iterator[str]:
                 yield f"add element {family} {table} peers{version} {{ {mark} . {address} }}"
                 if family == "inet" and attachment.traffic_class:
                     yield f"add element inet {table} classes{version} {{ {address} : {attachment.traffic_class} }}"
+                if family == "inet" and attachment.internal:
+                    yield f"add element inet {table} internal{version} {{ {address} }}"
                 if attachment.open:
                     yield f"add element {family} {table} open{version} {{ {address} }}"
     yield from _published(table, attachment)

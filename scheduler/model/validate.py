@@ -120,6 +120,8 @@ def _check_command(spec: JobSpec) -> None:
         "Only jobs of users with a local account on the nodes can use the host network. Use another network mode."
     )
     _require(spec.network != networking.HOST_NETWORK or spec.user is not None, "network", spec.network, expected)
+    if spec.networking.internal and spec.network == networking.HOST_NETWORK:
+        raise InvalidSpec("networking.internal", "with the network host", "Use the network mode bridge.")
 
 
 def _check_project(spec: JobSpec) -> None:

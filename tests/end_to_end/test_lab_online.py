@@ -103,6 +103,7 @@ class TestOnlineLab:
         targets = f"{INDEX_NAME} {MACHINE_ADDRESS}:8000 10.78.1.2:8000 10.78.1.3:8000 10.78.0.254:8000"
         script = f"for at in {targets}; do timeout 10 wget -qO /dev/null http://$at/ && echo $at; done; true"
         assert world.output(FOFOCA, "run", "--", "sh", "-c", script).split() == targets.split()[:2]
+        assert world.output(FOFOCA, "run", "--internal", "--", "sh", "-c", script) == ""
 
     def test_warm_executor_installs_packages(self, world):
         assert world.output(sys.executable, "-c", WARM_EXECUTOR) == "42 True\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations
 
-from node.cli.compose.extension import project_flag
+from node.cli.compose.extension import STRICT_HINT, is_strict, project_flag
 from node.cli.compose.mounts import declaration, is_external, resource_name
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, parse_bool
 from node.cli.options.project import VARIABLE
@@ -41,5 +41,7 @@ def _internal(declared: Table, file: ComposeFile) -> Table:
         return {}
     if file.declared.get("network_mode"):
         return {}
-    file.warnings.append("its networks are internal, but the service can still reach the internet.")
+    if is_strict(file):
+        return {"internal": True}
+    file.warnings.append(f"its networks are internal, but the service can still reach the internet. {STRICT_HINT}")
     return {}

@@ -82,6 +82,8 @@ class Networking(Part, frozen=True):
     """The Compose networks that the task belongs to (see scheduler/services/segments.py)."""
     isolated: bool | None = None
     """Whether the task is separated from its owner's other projects. With None, the cluster's policy decides."""
+    internal: bool = False
+    """Whether the task can open connections only to the cluster's tasks and services."""
 
 
 def check(networking: Networking) -> None:

@@ -87,8 +87,9 @@ def test_internal_networks_and_restart_policy_apply_in_strict_mode_and_warn_othe
     networks = "networks: {a: {internal: true}, b: }"
     result = compose(f"x-fofoca: {{strict: {strict}}}\nservices: {{{services}}}\n{networks}", "up")
     bodies = [body for method, _, body in agent.requests if method == "PUT"]
+    assert ["internal" in body.get("networking", {}) for body in bodies] == [strict, False]
     assert ["no_restart" in body["deploy"] for body in bodies] == [strict, False]
-    assert result.err.count("strict: true") == (0 if strict else 1)
+    assert result.err.count("strict: true") == (0 if strict else 2)
 
 
 def test_port_can_move_from_an_orphan_to_another_service(compose: Compose, agent: Any) -> None:
