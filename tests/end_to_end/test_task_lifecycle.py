@@ -102,6 +102,9 @@ def test_task_result_is_shown_in_full(fofoca: CommandLine) -> None:
     bomb = "x=0123456789abcdef; while :; do x=$x$x; done"
     killed = fofoca.submit(*SMALL, "--init", "--", "sh", "-c", "kill -9 $$")
     hungry = fofoca.submit(*SMALL, "--attempts", "1", "--", "sh", "-c", bomb)
+    for init in ((), ("--init",)):
+        exited = fofoca.submit(*SMALL, *init, "--", "sh", "-c", "exit 137")
+        assert wait_for_task(fofoca, exited, state="failed", exit_code=137)["reason"] == "exit code 137"
     failed = wait_for_task(fofoca, killed, state="failed", exit_code=137)
     assert (failed["reason"], failed["result"]["signal"], failed["result"]["oom_killed"]) == ("signal 9", 9, False)
     failed = wait_for_task(fofoca, hungry, state="failed", exit_code=137)

@@ -264,9 +264,10 @@ def parse_exit(fields: dict[str, str]) -> Exit:
 
     code, started_unix_ms = number("exit_code"), number("started_unix_ms")
     counted = "stdout_bytes" in fields
+    was_signalled = 128 < code < 128 + 65 and not number("exited")
     return Exit(
         exit_code=code if started_unix_ms and code >= 0 else None,
-        signal=code - 128 if started_unix_ms and 128 < code < 128 + 65 else None,
+        signal=code - 128 if started_unix_ms and was_signalled else None,
         oom_killed=number("oom_killed") > 0,
         killed_for_others=number("killed_for_others") > 0,
         timed_out=number("timed_out") > 0,

@@ -188,7 +188,7 @@ async def run(runtime: Runtime, spec: ContainerSpec) -> Exit:
         return await runtime.wait(spec.name)
 
 
-@pytest.mark.parametrize("code", [0, 1, 7, 255])
+@pytest.mark.parametrize("code", [0, 1, 137, 255])
 async def test_exit_code_is_passed_through(backend: Backend, code: int) -> None:
     exit_status = await run(backend.open(), backend.spec("1.1.1", backend.exits(code)))
     assert (exit_status.exit_code, exit_status.signal, exit_status.error) == (code, None, None)

@@ -38,10 +38,12 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <sched.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
@@ -54,7 +56,11 @@ extern void lxc_container_new(void) __attribute__((weak));
 
 static int groups[GROUPS_MAX], count, joined, is_attach, first, is_set_up, killed_by, ready = -1;
 
-static pid_t monitor;
+static pid_t monitor, command_pid;
+
+/* Whether the command has exited by itself with a code above 128, which LXC also uses for signals. LXC's init shares
+ * this memory with the monitor. It is NULL unless the supervisor has set FOFOCA_REPORT_EXIT. */
+static volatile int *has_high_code;
 
 static const char *workdir, *owner;
 
@@ -135,6 +141,11 @@ __attribute__((constructor)) static void on_load(void) {
     if (getenv("FOFOCA_FIRST")) {
         first = 1;
         unsetenv("FOFOCA_FIRST");
+    }
+    if (getenv("FOFOCA_REPORT_EXIT")) {
+        void *shared = mmap(NULL, sizeof(int), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+        has_high_code = shared == MAP_FAILED ? NULL : shared;
+        unsetenv("FOFOCA_REPORT_EXIT");
     }
     monitor = getpid();
     if (!list) {
@@ -250,6 +261,9 @@ pid_t fork(void) {
         real = (pid_t (*)(void))dlsym(RTLD_NEXT, "fork");
     }
     pid_t child = real();
+    if (is_set_up && getpid() == 1) {
+        command_pid = child;
+    }
     if (is_set_up && getpid() == 1 && child > 2) {
         announce_command(child);
     }
@@ -285,13 +299,24 @@ pid_t waitpid(pid_t pid, int *status, int how) {
     if (ended > 0 && first && getpid() == monitor) {
         killed_by = WIFSIGNALED(child_status) ? WTERMSIG(child_status) : 0;
     }
+    int is_command = first ? getpid() == monitor : ended == command_pid;
+    if (ended > 0 && is_command && has_high_code && WIFEXITED(child_status) && WEXITSTATUS(child_status) > 128) {
+        *has_high_code = 1;
+    }
     if (status && ended > 0) {
         *status = child_status;
     }
     return ended;
 }
 
+pid_t wait(int *status) {
+    return waitpid(-1, status, 0);
+}
+
 __attribute__((destructor)) static void on_exit_of_monitor(void) {
+    if (has_high_code && *has_high_code && getpid() == monitor) {
+        kill(getppid(), SIGURG); /* see on_signal in supervise_events.c */
+    }
     if (killed_by && getpid() == monitor) {
         _exit(128 + killed_by);
     }

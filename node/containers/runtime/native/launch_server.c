@@ -257,7 +257,7 @@ static int serve_request(int link, int children, char **directories) {
             fds[1].fd = -1;
         }
     }
-    code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
+    code = WIFEXITED(status) ? WEXITSTATUS(status) | EXITED : 128 + WTERMSIG(status);
     /* Clean up first, because the next command follows the reply immediately. */
     next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !has_leftover_mount();
     close(files[OUTPUT]); /* Only now may a writer that follows the command's file finish. */

@@ -18,6 +18,9 @@ struct reply {
 /* A flag in an exit code: the warm container accepts no more commands. */
 enum { NOT_REUSABLE = 0x100 };
 
+/* A flag in an exit code: the command has exited, and was not killed by a signal. */
+enum { EXITED = 0x200 };
+
 /* The descriptors sent with a command: stdout, stderr and, optionally, the input of `launch run` and the socket for the
  * output files that it opens. */
 enum { OUTPUT, ERRORS, SESSION, OPENED, FILES_MAX };

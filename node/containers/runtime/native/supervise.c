@@ -70,6 +70,9 @@ static void execute(char **command, int out, int err, int report, int made) {
         dup2(out, 0);
         ioctl(0, TIOCSCTTY, 0);
     }
+    if (config.lxc) {
+        setenv("FOFOCA_REPORT_EXIT", "1", 1);
+    }
     if (config.library[0]) {
         set_join_environment(made);
     }
@@ -289,12 +292,14 @@ int finish(void) {
     if (self.shut_down) {
         exit_code = -1;
     }
+    /* After a stop or an out-of-memory kill, a shell's exit code only passes on the signal that its child received. */
+    int exited = (config.lxc ? self.has_exited : WIFEXITED(self.status)) && self.phase <= RUNNING && kills <= 0;
     snprintf(buffer, sizeof buffer,
              "exit_code %d\noom_killed %d\nkilled_for_others %d\ntimed_out %d\nlease_expired %d\nmemory_peak_bytes "
              "%lld\ncpu_ns %lld\n"
-             "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nerror %s\n",
+             "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nexited %d\nerror %s\n",
              exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, self.started_unix_ms,
-             ended_unix_ms, self.out.size, self.err.size, self.error);
+             ended_unix_ms, self.out.size, self.err.size, exited, self.error);
     if (range.active && config.placeholder[0]) {
         remove_container();
     }

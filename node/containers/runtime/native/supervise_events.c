@@ -323,6 +323,11 @@ pid_t reap(int flags) {
 void on_signal(void) {
     struct signalfd_siginfo info;
     while (read(self.signals, &info, sizeof info) == sizeof info) {
+        /* join.c reports that the exit code of lxc-execute is the command's own. */
+        if (info.ssi_signo == SIGURG && (pid_t)info.ssi_pid == self.child) {
+            self.has_exited = 1;
+            continue;
+        }
         if (info.ssi_signo == SIGHUP) {
             on_control_files();
         }

@@ -87,6 +87,7 @@ void on_guest_exit(void) {
     disconnect();
     if (received) {
         self.cleared = 1;
+        self.has_exited = (code & EXITED) != 0;
         self.status = (code & 0xff) << 8;
     } else {
         self.connection_lost = 1;

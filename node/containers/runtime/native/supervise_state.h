@@ -55,6 +55,8 @@ struct task_state {
     pid_t child;
     int ended, status, timer, signals, ready, oom, oom_above, command, rest_tries, link, notes, cleared,
         connection_lost, peak;
+    /* Whether a container's command is known to have exited, as opposed to being killed by a signal. */
+    int has_exited;
     long long find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at,
         long_running_at, ooms, started_unix_ms;
     /* In a warm container: its usage and peak before this task, and the task's largest RSS. */
