@@ -219,7 +219,7 @@ class JobRow:
             return 0
         from scheduler.model.task import count_restarts  # rarely needed and slow to import
 
-        return count_restarts([each["attempt"] for each in self.task["previous"]])
+        return count_restarts([old["attempt"] for old in self.task["previous"] if not old.get("unconfirmed")])
 
     @property
     def nice(self) -> int:
@@ -321,8 +321,8 @@ class JobRow:
     def crash(self) -> int:
         """The signal with which the script's last program crashed, or 0.
 
-        Nodes cannot distinguish a shell that died of signal n from one that exited with 128 + n. A crash is attributed
-        to the program, because shells rarely crash.
+        Releases before 0.6 recorded exit code 128 + n as signal n. A crash is attributed to the program, because shells
+        rarely crash.
         """
         signal = self.result.get("signal") or 0
         return signal if self.state == "FAILED" and signal in CRASHES and self.asked.get("directory") else 0
@@ -493,6 +493,8 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
     """Yield a row for each stored earlier attempt of a job or array element, oldest first."""
     members = [line.task] if line.index is not None else line.job.get("listed") or []
     for position, each in enumerate(line.task.get("previous", ())):
+        if each.get("unconfirmed"):
+            continue
         result = _result_or_empty(each)
         same = [other for task in members for other in task.get("previous", ()) if other["attempt"] == each["attempt"]]
         is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (each, *same))

@@ -115,7 +115,10 @@ class Attempts(Component):
         if job.spec.gang is not None and not reserve_s:
             gang_nodes = gang_nodes or _gang_nodes(job)
         retried = ((index, job.task(index).previous) for index, attempt in tasks if attempt > 1)
-        restarts = tuple((index, count_restarts([each.attempt for each in previous])) for index, previous in retried)
+        restarts = tuple(
+            (index, count_restarts([old.attempt for old in previous if not old.unconfirmed]))
+            for index, previous in retried
+        )
         spec = task_spec(job.spec, tasks[0][0]) if tasks else job.spec
         if tasks and job.record.own_time_limits:
             spec = replace(spec, time_limit_s=job.record.time_limit_of(*tasks[0]))

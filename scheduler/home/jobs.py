@@ -505,7 +505,8 @@ class Job:
         if not self.finished:
             all_started = self._counts[Phase.RUNNING] or any(self._counts[phase] for phase in FINAL)
             return State.RUNNING if all_started else State.PENDING
-        if self.record.cancelled and self.untouched:
+        # All tasks of a cancelled array can turn out to have finished in their ranges.
+        if self.record.cancelled and (self.untouched or self.spec.array is not None):
             return State.CANCELLED
         # Tasks that were cancelled individually or with their gang matter less than failures of other tasks.
         precedence = (State.FAILED, State.LOST, State.CANCELLED)

@@ -24,7 +24,7 @@ from scheduler.home.meters import Meters
 from scheduler.home.notices import notify_step, placed_notice, started_notice
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
-from scheduler.model.task import AllocationId, Result, TaskRecord
+from scheduler.model.task import AllocationId, PreviousAttempt, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
@@ -122,10 +122,18 @@ class TaskActions(Component):
             yield index, result
 
     def _cancel_in_range(self, fx: Effects, job: Job, index: int, node: str, result: Result | None) -> None:
-        """Record that a task has started although it was cancelled."""
+        """Record a task that started before its node received the cancellation.
+
+        A task that has finished keeps its outcome, unless that would change the job's final state, on which dependent
+        jobs and clients may have acted.
+        """
+        job_state = job.state
         job.uncancel(index)
         put_job(fx, job.record)
-        job.put(index, TaskRecord(State.CANCELLED, FIRST_ATTEMPT, node, False, job.record.why_cancelled, result))
+        cancelled = TaskRecord(State.CANCELLED, FIRST_ATTEMPT, node, False, job.record.why_cancelled, result)
+        job.put(index, _with_own_outcome(cancelled))
+        if job_state.final and job.state is not job_state:
+            job.put(index, cancelled)
         put_task(fx, job.id, index, job.tasks[index])
         self._meters.ended(fx, job, AllocationId(job.id, index, FIRST_ATTEMPT), node, 0.0, result)
 
@@ -133,6 +141,8 @@ class TaskActions(Component):
         """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
         self.advance(fx, job, index, Transition.REQUEST, node=node)
         self.advance(fx, job, index, Transition.REFUSE, reason=reason)
+        attempt = PreviousAttempt(FIRST_ATTEMPT, node, reason, unconfirmed=True)
+        job.put(index, replace(job.tasks[index], previous=(attempt,)))
         put_task(fx, job.id, index, job.tasks[index])
         job.retry_now(index)
 
@@ -268,3 +278,13 @@ class HomeComponent(Component):
     def __init__(self, actions: TaskActions) -> None:
         super().__init__(actions.shared)
         self._task_actions, self._jobs, self._attempts = actions, actions.jobs, actions.attempts
+
+
+def _with_own_outcome(cancelled: TaskRecord) -> TaskRecord:
+    """Return a cancelled task's record as succeeded or failed if its command has exited by itself."""
+    result = cancelled.result
+    if result is None or result.exit_code is None or result.stopped or result.not_started:
+        return cancelled
+    if result.success:
+        return replace(cancelled, state=State.SUCCEEDED, reason="", tries=1)
+    return replace(cancelled, state=State.FAILED, reason=result.describe(), tries=1)

@@ -186,10 +186,12 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
     result: Result | None = None
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     """The time at which the attempt was preempted, if it was."""
+    unconfirmed: bool | msgspec.UnsetType = msgspec.UNSET
+    """True if the attempt was in a lost range, so it may never have started. It does not count as a restart."""
 
 
 def count_restarts(previous_attempts: Sequence[int]) -> int:
-    """Return how often a task was restarted, given the numbers of the attempts in `TaskRecord.previous`.
+    """Return how often a task was restarted, given the numbers of the confirmed attempts in `TaskRecord.previous`.
 
     Attempt numbers are also used up by refused requests and by ranges on failed nodes, which started nothing.
     """

@@ -165,13 +165,17 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An earlier attempt of a task. `result` is null if no node observed its exit."""
+    """An earlier attempt of a task. `result` is null if no node observed its exit.
+
+    `unconfirmed` is true if the task was in a batch on a node that failed, so it may never have started there.
+    """
 
     attempt: int
     node: str
     reason: str
     result: ResultDocument | None
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
+    unconfirmed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -122,7 +122,7 @@ class _Attempt(NamedTuple):
 
 def _attempts(task: TaskView) -> list[_Attempt]:
     """Return the attempts of a task that the home node still stores, oldest first."""
-    attempts = [_Attempt(each.attempt, each.node, each.result, True) for each in task.previous]
+    attempts = [_Attempt(old.attempt, old.node, old.result, True) for old in task.previous if not old.unconfirmed]
     if task.node:
         attempts.append(_Attempt(task.attempt, task.node, task.result, task.state.final))
     return attempts
@@ -157,7 +157,10 @@ class _TaskLog:
         if attempt_text == PREVIOUS:
             if not task.previous:
                 raise NotFound(f"{title} has no previous attempt.")
-            self._attempt = task.previous[-1].attempt
+            previous = task.previous[-1]
+            if previous.unconfirmed:
+                raise NotFound(f"{title} has no output from its previous attempt: {previous.reason}.")
+            self._attempt = previous.attempt
         elif self._attempt and self._attempt not in known:
             available = (
                 f"Available attempts: {', '.join(map(str, known))}." if known else "The task has not started yet."

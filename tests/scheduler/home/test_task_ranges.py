@@ -194,7 +194,19 @@ def test_cancel_stops_ranges_immediately_and_records_started_tasks(tasks):
     assert len(cluster.checks.started) == begun
     assert set(cluster.tasks(job)) == {id_.index for id_ in cluster.checks.started}
     assert all(task.result is not None for task in cluster.tasks(job).values())
+    assert cluster.counts(job)[State.SUCCEEDED] == begun
     assert sum(cluster.counts(job).values()) == 2000
+    assert cluster.agent("n1").job_state(job) is State.CANCELLED
+
+
+def test_array_stays_cancelled_if_all_its_tasks_turn_out_to_have_succeeded():
+    cluster = RangeCluster(RANGES_FOR_ALL)
+    job = cluster.submit("n1", array(60))
+    while len(cluster.checks.started) < 60:
+        cluster.run(0.001)
+    cluster.request(CancelJob(job, 0.0))
+    cluster.run(10)
+    assert cluster.counts(job) == {State.SUCCEEDED: 60}
     assert cluster.agent("n1").job_state(job) is State.CANCELLED
 
 
@@ -254,6 +266,8 @@ def test_unfinished_range_tasks_of_failed_node_rerun_without_counting_toward_att
     assert cluster.counts(job) == {State.SUCCEEDED: 200}
     assert finished
     assert not finished & {id_.index for id_ in cluster.checks.started if id_.attempt > 1}
+    retried = [task for task in cluster.tasks(job).values() if task.attempt > 1]
+    assert {task.previous for task in retried} == {(PreviousAttempt(1, "n2", "node n2 failed", unconfirmed=True),)}
 
 
 def test_drained_node_starts_no_more_tasks_and_evicts_long_ones():
