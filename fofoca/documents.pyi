@@ -458,10 +458,26 @@ class InvitationDocument(TypedDict):
     address: str
     hosts: int
     until: float
+    id: str
 
 class InvitationRequestBody(TypedDict):
     hosts: NotRequired[int]
     valid_s: NotRequired[float]
+
+class InvitationStatusDocument(TypedDict):
+    id: str
+    node: str
+    hosts: int
+    used_by: list[str]
+    until: float
+
+class IssuedTokenBody(TypedDict):
+    id: str
+    name: str
+    role: str
+    issued_unix_s: int
+    expires_unix_s: int
+    key_id: str
 
 JobAction: TypeAlias = Literal["exec", "freeze", "hold", "release", "requeue", "rerun", "signal", "suspend", "thaw"]
 
@@ -759,6 +775,7 @@ class PolicyDocument(TypedDict):
     user_images_bytes_max: int
     isolate_projects: bool
     batch_lost_grace_s: float
+    schedule_lost_grace_s: float
 
 class PortDocument(TypedDict):
     protocol: str
@@ -780,6 +797,7 @@ class PreviousAttemptDocument(TypedDict):
     reason: str
     result: ResultDocument | None
     preempted_unix_s: NotRequired[float]
+    unconfirmed: NotRequired[bool]
 
 ProjectAction: TypeAlias = Literal["remove", "rollback", "start", "stop"]
 
@@ -969,6 +987,7 @@ class SafetyDocument(TypedDict):
     kind: Literal["safety"]
     name: str
     refuse_risky: bool
+    final_removal: bool
 
 class ScaleBody(TypedDict):
     replicas: int

@@ -26,8 +26,14 @@ class _Routes(BaseApi):
     def post_cluster_backup(self, body, /, **query):
         return self.post("/v1/cluster/backup", body, **query)
 
+    def list_cluster_invitations(self, /, **query):
+        return self.get("/v1/cluster/invitations", **query)
+
     def post_cluster_invitations(self, body=None, /, **query):
         return self.post("/v1/cluster/invitations", body or {}, **query)
+
+    def remove_cluster_invitation(self, invitation, /, **query):
+        return self.delete(f"/v1/cluster/invitations/{segment(invitation)}", **query)
 
     def post_cluster_protection(self, body, /, **query):
         return self.post("/v1/cluster/protection", body, **query)
@@ -424,6 +430,9 @@ class _Routes(BaseApi):
 
     def list_tokens(self, /, **query):
         return self.get("/v1/tokens", **query)
+
+    def register_token(self, body, /, **query):
+        return self.post("/v1/tokens", body, **query)
 
     def remove_token(self, token, /, **query):
         return self.delete(f"/v1/tokens/{segment(token)}", **query)

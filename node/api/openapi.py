@@ -31,6 +31,7 @@ PATH_PARAMETERS = {
         "A job ID, optionally with a task selection: `12001`, `12001.0-24,30`.",
         r"^[1-9][0-9]{0,18}([._][0-9,:%\[\]-]+)?$",
     ),
+    "invitation": ("An invitation ID.", r"^[0-9a-f]+$"),
     "session": ("The session ID returned by `exec`.", ""),
     "digest": ("The digest of an archive.", r"^sha256:[0-9a-f]{64}$"),
     "transfer": ("The ID of a volume transfer.", r"^[0-9a-f]+$"),

@@ -80,6 +80,9 @@ class KeyRotation:
         for callback in self._subscribers:
             callback()
 
+    def key_ids(self) -> tuple[str, ...]:
+        return _ids(self._keys)
+
     def is_secondary(self, key_id: str) -> bool:
         """Return whether this node has a key, and it is not the primary key."""
         return key_id in _ids(self._keys)[1:]

@@ -1,14 +1,14 @@
-"""Persist the tokens that were used on this node and all revoked tokens.
+"""Persist the issued and the revoked tokens, and those that were used on this node.
 
-Tokens are signed, so any node can verify one without a registry. A token listing therefore contains only tokens that
-were used, collected from all nodes. An unused token can still be revoked by its ID.
+Tokens are signed, so any node can verify one without a registry. `fofoca token create` registers a token only so that
+it can be listed. A token that was created without access to the cluster is listed from its first use.
 
 Revocations are cluster objects. The file has a copy of them, for an agent that is still waiting for etcd.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -23,6 +23,7 @@ from node.base.security.tokens import Claims
 from node.store.store import Store
 
 KIND = "revoked-tokens"
+ISSUED_KIND = "issued-tokens"
 SEEN_MAX = 10_000
 RETRY_S = 10.0
 
@@ -31,6 +32,12 @@ log = logs.get("tokens")
 
 class SeenToken(Claims, frozen=True, array_like=True):
     """A token's claims without its signature. It grants no access."""
+
+
+class IssuedToken(Claims, frozen=True):
+    """A new token's claims, and the ID of the cluster key that signed it. It grants no access."""
+
+    key_id: str
 
 
 class _Register(msgspec.Struct, frozen=True, array_like=True):
@@ -55,6 +62,7 @@ class TokenRegistry:
         self._path = path
         self._seen: dict[str, SeenToken] = {}
         self._revoked: dict[str, int] = {}
+        self._issued: dict[str, IssuedToken] = {}
         self._changed = trio.Event()
         self._writing = trio.Lock()
         self.revision = 0
@@ -70,6 +78,7 @@ class TokenRegistry:
                 )
                 set_aside_if_damaged(path, error)
         store.cache.subscribe(KIND, self._on_records)
+        store.cache.subscribe(ISSUED_KIND, self._on_issued)
 
     def is_revoked(self, id_: str) -> bool:
         return id_ in self._revoked
@@ -86,8 +95,16 @@ class TokenRegistry:
         self._changed.set()
         return True
 
-    def seen(self, unix_s: float) -> list[SeenToken]:
-        return [each for each in self._seen.values() if each.expires_unix_s > unix_s and each.id not in self._revoked]
+    async def record_issue(self, token: IssuedToken) -> None:
+        """Store a new token's claims on all nodes until it expires."""
+        key = f"{ISSUED_KIND}/{token.id}"
+        await self._store.offer([Record(key, token.issued_unix_s, 0, _encode(token), token.expires_unix_s)])
+
+    def seen(self, unix_s: float, key_ids: Collection[str] = ()) -> list[Claims]:
+        """Return the valid tokens that were registered or were used on this node. `key_ids` are the cluster's keys."""
+        tokens: dict[str, Claims] = {**self._issued, **self._seen}
+        invalid = self._revoked.keys() | {token.id for token in self._issued.values() if token.key_id not in key_ids}
+        return [token for token in tokens.values() if token.expires_unix_s > unix_s and token.id not in invalid]
 
     async def revoke(self, id_: str, expires_unix_s: int) -> Sequence[str]:
         """Revoke a token on all nodes. Return the live nodes that did not respond, which receive it later.
@@ -116,6 +133,12 @@ class TokenRegistry:
             if await self._write():
                 self._changed.set()
                 await trio.sleep(RETRY_S)
+
+    def _on_issued(self, records: Sequence[Record], expired: Sequence[str]) -> None:
+        for record in records:
+            self._issued[record.name] = msgspec.msgpack.decode(record.value, type=IssuedToken)
+        for id_ in expired:
+            self._issued.pop(id_, None)
 
     def _on_records(self, records: Sequence[Record], expired: Sequence[str]) -> None:
         if new := {each.name: each.version for each in records if each.name not in self._revoked}:

@@ -26,6 +26,7 @@ NAMES = {
     "POST /v1/projects/{name}/versions": "record_project_version",
     "POST /v1/services/{name}/rollback": "roll_back_service",
     "POST /v1/sessions/{session}/input": "write_session_input",
+    "POST /v1/tokens": "register_token",
     "POST /v1/volumes/{name}/transfers": "transfer_volume",
     "POST /v1/workflows": "submit_workflow",
     "PUT /v1/containers/{name}": "create_container",

@@ -1,4 +1,4 @@
-"""Endpoints for adding hosts: creating invitations, and the join request, which authenticates with an invitation
+"""Endpoints for adding hosts: managing invitations, and the join request, which authenticates with an invitation
 instead of a token.
 """
 
@@ -10,11 +10,12 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from node.api.framework.forward import collect_from_all, fan_out
 from node.api.framework.request import EncryptedEndpoint, RequestContext, read_body
-from node.api.framework.routes import route
+from node.api.framework.routes import MISSING, route
 from node.api.framework.services import Services
-from node.base.errors import NotFound
-from node.peers.joining.invitations import Invitations
+from node.base.errors import NotFound, PeerUnreachable
+from node.peers.joining.invitations import Invitations, InvitationStatus
 
 BODY_BYTES_MAX = 128 << 10
 VALID_S_MAX = 7 * 86_400.0
@@ -38,13 +39,44 @@ class InvitationDocument(msgspec.Struct):
     address: str
     hosts: int
     until: float
+    id: str
 
 
 @route("POST /v1/cluster/invitations", status=201, admins="invite hosts into the cluster")
 async def invite(context: RequestContext, body: InvitationRequest = ONE_HOST) -> InvitationDocument:
     """Invite hosts into the cluster."""
     invitation, until = _invitations(context.services).create(body.hosts, body.valid_s)
-    return InvitationDocument(str(invitation), context.services.address, body.hosts, until)
+    return InvitationDocument(str(invitation), context.services.address, body.hosts, until, invitation.id.hex())
+
+
+@route("GET /v1/cluster/invitations", headers=MISSING, admins="list invitations")
+async def list_invitations(context: RequestContext) -> list[InvitationStatus]:
+    """List the invitations of all nodes that have not expired."""
+    invitations = _local_statuses(context.services) + await collect_from_all(context, InvitationStatus)
+    return sorted(invitations, key=lambda invitation: invitation.until)
+
+
+@route("DELETE /v1/cluster/invitations/{invitation}", admins="revoke invitations")
+async def revoke_invitation(context: RequestContext) -> InvitationStatus:
+    """Revoke an invitation of any node. Hosts that have used it stay in the cluster."""
+    id_ = context.path("invitation")
+    for status in _local_statuses(context.services):
+        if status.id == id_:
+            _invitations(context.services).revoke(id_)
+            return status
+    for status in await collect_from_all(context, InvitationStatus, get="/v1/cluster/invitations"):
+        if status.id == id_:
+            responses, _ = await fan_out(context, [status.node])
+            if not responses:
+                raise PeerUnreachable(status.node, "it has not confirmed that the invitation is revoked")
+            return msgspec.json.decode(responses[status.node].body, type=InvitationStatus)
+    if context.missing:
+        raise PeerUnreachable(min(context.missing), "no other node has an invitation with this ID")
+    raise NotFound("No invitation has this ID. Run `fofoca cluster invitations` to list the IDs.")
+
+
+def _local_statuses(services: Services) -> list[InvitationStatus]:
+    return services.invitations.statuses(services.jobs.machine.node) if services.invitations is not None else []
 
 
 class JoinEndpoint(EncryptedEndpoint):

@@ -1,4 +1,4 @@
-"""Endpoints to list the tokens in use by ID and to revoke them."""
+"""Endpoints to register, list and revoke tokens."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from node.api.framework.routes import MISSING, route
 from node.api.schema.documents import TokenDocument
 from node.api.schema.render import to_document
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
-from node.base.security.tokens import ID, LIFETIME_S_MAX, Role
-from node.store.token_registry import TokenRegistry
+from node.base.security.tokens import ID, LIFETIME_S_MAX, Role, check_user_name
+from node.store.token_registry import IssuedToken, TokenRegistry
 from scheduler.model.notice import NoticeKind
 
 PATH = "/v1/tokens"
@@ -29,16 +29,30 @@ class RevokedTokenDocument(TokenDocument, frozen=True, kw_only=True):
 
 @route("GET /v1/tokens", headers=MISSING)
 async def list_tokens(context: RequestContext) -> list[TokenDocument]:
-    """List the valid tokens that have been used on any node. Users see only their own."""
+    """List the valid tokens. Users see only their own."""
     return await _list_cluster_tokens(context)
+
+
+@route("POST /v1/tokens", status=201, admins="register tokens")
+async def register(context: RequestContext, body: IssuedToken) -> TokenDocument:
+    """Register a new token, so that it is listed before its first use. The request does not contain the token."""
+    context.services.cluster_version.require(6, "Registering a token")
+    check_user_name(body.name)
+    if ID.fullmatch(body.id) is None:
+        raise InvalidValue("id", "(not shown)", "Use the token's ID of 12 hex digits.")
+    if not 0 < body.issued_unix_s < body.expires_unix_s < time.time() + 2 * LIFETIME_S_MAX:
+        raise InvalidValue("expires_unix_s", body.expires_unix_s, "Use the times that the token contains.")
+    if body.key_id not in _key_ids(context):
+        raise InvalidValue("key_id", body.key_id, "This cluster does not have the key that signed the token.")
+    await _register(context).record_issue(body)
+    return to_document(TokenDocument, body)
 
 
 @route("DELETE /v1/tokens/{token}", status=202, headers=MISSING)
 async def revoke(context: RequestContext) -> RevokedTokenDocument:
     """Revoke a token on all nodes. Users can revoke their own tokens, and administrators can revoke any token.
 
-    There is no list of issued tokens, so an unknown ID may still be valid. Administrators can therefore revoke tokens
-    that have never been used.
+    An unknown ID may belong to a token that was never registered, so administrators can revoke any ID.
     """
     id_ = context.path("token")
     if ID.fullmatch(id_) is None:
@@ -48,7 +62,7 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
     if token is None and not context.principal.admin:
         if context.missing:
             raise PeerUnreachable(min(context.missing), f"that node may have the only record of token {id_}")
-        raise NotFound(f"You have not used a token with ID {id_}. Ask an administrator to revoke it.")
+        raise NotFound(f"You have no token with ID {id_}. Ask an administrator to revoke it.")
     token = token or _unused_token(id_)
     unresponsive = await _register(context).revoke(id_, token.expires_unix_s)
     running = await workloads(context, token.name) if token.name else msgspec.UNSET
@@ -58,7 +72,7 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
 
 
 def _unused_token(id_: str) -> TokenDocument:
-    """Return a placeholder document for a token that has never been used.
+    """Return a placeholder document for a token that was never registered or used.
 
     Its expiry is the maximum lifetime of ten years.
     """
@@ -70,12 +84,16 @@ async def _list_cluster_tokens(context: RequestContext) -> list[TokenDocument]:
     principal = context.principal
     tokens = {
         each.id: to_document(TokenDocument, each)
-        for each in _register(context).seen(time.time())
+        for each in _register(context).seen(time.time(), _key_ids(context))
         if principal.admin or each.name == principal.name
     }
     others = await collect_from_all(context, TokenDocument, get=PATH)
     tokens |= {each.id: each for each in others if not _register(context).is_revoked(each.id)}
     return sorted(tokens.values(), key=lambda each: (each.name, each.issued_unix_s))
+
+
+def _key_ids(context: RequestContext) -> tuple[str, ...]:
+    return context.services.keys.key_ids() if context.services.keys is not None else ()
 
 
 def _register(context: RequestContext) -> TokenRegistry:

@@ -10,8 +10,9 @@ from pathlib import Path
 import click
 
 from fofoca.documents import KeysDocument, RevokedTokenDocument, TokenDocument
+from fofoca.errors import ClientError
 from fofoca.transport.agents import Agents, ApiResponse
-from node.base.errors import ApiProblem
+from node.base.errors import ApiProblem, NodeError
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.commands.users import describe_workloads
@@ -131,7 +132,7 @@ def token() -> None:
     """Manage the tokens that authenticate users. Tokens are signed with the cluster key."""
 
 
-@token.command("list", short_help="List the tokens in use.")
+@token.command("list", short_help="List the valid tokens.")
 @output.json_option(
     output.Table[TokenDocument](
         ID=lambda token: token["id"],
@@ -143,7 +144,7 @@ def token() -> None:
 )
 @connect.connection_options
 def token_list() -> list[TokenDocument]:
-    """List the IDs of valid tokens that have been used on any node. Administrators see the tokens of all users."""
+    """List the IDs of valid tokens. Administrators see the tokens of all users."""
     return connect.agents().list_tokens().json()
 
 
@@ -173,8 +174,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
             print(heading, *lines, advice, sep="\n", file=sys.stderr)
         if not revoked.get("name"):
             print(
-                "fofoca: The token is revoked. No node has seen this token in use, so check the ID if "
-                "someone has used the token.",
+                "fofoca: The token is revoked. No node has seen this token, so check the ID.",
                 file=sys.stderr,
             )
 
@@ -207,7 +207,8 @@ def _revoke(text: str, agents: Agents) -> ApiResponse[RevokedTokenDocument]:
 def token_create(name: str | None, user: str | None, role: str, lifetime: str, path: Path | None) -> None:
     """Create a token for the user NAME and print it. Set FOFOCA_TOKEN to the token to use it.
 
-    The token's ID, which you can use to revoke it, is printed on stderr.
+    The token's ID, which you can use to revoke it, is printed on stderr. The command also registers the ID with the
+    cluster, so that `fofoca token ls` shows it.
     """
     from node.base.security.keys import read_keys
     from node.base.security.tokens import Tokens, id_of
@@ -219,7 +220,23 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
     key = read_keys(path or _key_file()).primary
     new_token = Tokens(key).create(name or user or "", role, time.time(), parse_duration(lifetime, "lifetime"))
     print(new_token, flush=True)
+    _register(new_token, key)
     print(f"fofoca: To revoke this token, run `fofoca token revoke {id_of(new_token)}`.", file=sys.stderr)
+
+
+def _register(new_token: str, key: bytes) -> None:
+    """Register a token's claims. The token itself is not sent, because another cluster may be selected."""
+    import msgspec
+
+    from cluster import KeyRing
+    from node.base.security.tokens import Tokens
+
+    ((key_id, _),) = KeyRing(key).list()
+    try:
+        claims = msgspec.to_builtins(Tokens(key).read(new_token, time.time()))
+        connect.agents().register_token({**claims, "key_id": key_id})
+    except (ClientError, NodeError) as error:
+        print(f"fofoca: The token will be listed only after its first use: {error}", file=sys.stderr)
 
 
 def _key_file() -> Path:

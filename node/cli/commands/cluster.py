@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from fofoca.api import Request
-from fofoca.documents import InvitationDocument
+from fofoca.documents import InvitationDocument, InvitationStatusDocument
 from fofoca.transport.agents import Agents, parse_address
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable
@@ -148,9 +148,37 @@ def invite(hosts: int, valid: str) -> InvitationDocument:
     """Create a join token and print the command to run on the new hosts.
 
     Keep the token secret, because it gives access to the cluster key. It expires when all invited hosts have joined,
-    when its time is up, or when the agent that created it stops.
+    when its time is up, or when the agent that created it stops. `fofoca cluster uninvite` revokes it.
     """
     return _invite(hosts, parse_duration(valid, "valid"))
+
+
+@cluster.command("invitations", short_help="List the invitations.")
+@output.json_option(
+    output.Table[InvitationStatusDocument](
+        ID=lambda invitation: invitation["id"],
+        NODE=lambda invitation: invitation["node"],
+        USED=lambda invitation: f"{len(invitation['used_by'])}/{invitation['hosts']}",
+        EXPIRES=lambda invitation: f"in {output.duration(invitation['until'] - time.time())}",
+    )
+)
+@connect.connection_options
+def invitations() -> list[InvitationStatusDocument]:
+    """List the invitations that have not expired. Their tokens are never shown."""
+    response = connect.agents().list_cluster_invitations()
+    if response.missing:
+        click.echo(f"fofoca: No response from {response.missing}. The list may be incomplete.", err=True)
+    return response.json()
+
+
+@cluster.command("uninvite", short_help="Revoke an invitation.")
+@click.argument("invitation_id", metavar="ID")
+@connect.connection_options
+def uninvite(invitation_id: str) -> None:
+    """Revoke an invitation, so that no more hosts can join with it. `fofoca cluster invitations` shows the IDs."""
+    revoked = connect.agents().remove_cluster_invitation(invitation_id).json()
+    if revoked["used_by"]:
+        click.echo(f"fofoca: These hosts already have the cluster key: {', '.join(revoked['used_by'])}.", err=True)
 
 
 @cluster.command("join", short_help="Join this host to a cluster.")

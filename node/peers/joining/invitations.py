@@ -52,6 +52,16 @@ class _Given(msgspec.Struct):
     responses: dict[tuple[str, str], Welcome] = msgspec.field(default_factory=dict)
 
 
+class InvitationStatus(msgspec.Struct, frozen=True):
+    """An invitation without its secret. Up to `hosts` hosts can use it at `node` before the Unix time `until`."""
+
+    id: str
+    node: str
+    hosts: int
+    used_by: list[str]
+    until: float
+
+
 class Invitations:
     """Issues invitations and handles the join requests that use them."""
 
@@ -71,6 +81,17 @@ class Invitations:
         invitation, until = Invitation.new(), self._clock() + valid_s
         self._issued[invitation.id] = _Given(invitation, hosts, until)
         return invitation, until
+
+    def statuses(self, node: str) -> list[InvitationStatus]:
+        """Return the invitations that have not expired. `node` is this node's name."""
+        self._drop_expired()
+        return [
+            InvitationStatus(id_.hex(), node, issued.hosts, [name for name, _ in issued.responses], issued.expires_at)
+            for id_, issued in self._issued.items()
+        ]
+
+    def revoke(self, id_: str) -> None:
+        self._issued.pop(bytes.fromhex(id_), None)
 
     def handle_join(self, body: bytes) -> bytes:
         """Return the encrypted response to a join request.

@@ -25,8 +25,11 @@ def test_tokens_are_listed_with_dates_and_revoked_by_id(fofoca: Callable[..., An
 
 def test_create_prints_revoke_hint(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
     create_key(tmp_path / "key")
+    agent.prepare("POST", "/v1/tokens", TOKEN)
     made = fofoca("token", "create", "ana", "--role", "admin", "--key", str(tmp_path / "key"))
     token, id_ = made.out.strip(), id_of(made.out.strip())
+    assert agent.requests[-1][2]["id"] == id_
+    assert token not in str(agent.requests)
     assert made.out == f"{token}\n"
     assert made.err == f"fofoca: To revoke this token, run `fofoca token revoke {id_}`.\n"
     agent.prepare("DELETE", f"/v1/tokens/{id_}", {**TOKEN, "name": ""})
