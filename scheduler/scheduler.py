@@ -263,6 +263,7 @@ class Scheduler(Queries):
         else:
             self._on_member_unreachable(fx, event)
         self.parts.home.on_home_changed(fx, event.node)
+        self.parts.schedules.on_membership(fx, event.node)
         self.parts.leader.on_members(fx)
         self.stored_usage.on_members()
         self._review_controllers(fx, event.node)

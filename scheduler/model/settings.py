@@ -251,6 +251,8 @@ class Safety(Setting, frozen=True, tag="safety"):
 
     refuse_risky: bool = False
     """Whether to refuse these operations instead of warning about them."""
+    final_removal: bool = False
+    """Whether a host that is removed from now on cannot rejoin by starting its agent."""
 
 
 class Allowed(enum.StrEnum):
@@ -289,6 +291,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """Whether a project that does not choose is separated from its owner's other tasks."""
     batch_lost_grace_s: float = 0.0
     """How long batch tasks wait for an unreachable host, if that is longer than `scheduler.lost_grace_s`."""
+    schedule_lost_grace_s: float = 600.0
+    """How long a schedule skips its runs because an earlier one may still be running on a failed host."""
 
 
 AnySetting = (
@@ -310,7 +314,8 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
     User: ("run_minutes_max",),
     Preemption: ("grace_s",),
-    Policy: ("batch_lost_grace_s",),
+    Policy: ("batch_lost_grace_s", "schedule_lost_grace_s"),
+    Safety: ("final_removal",),
 }
 """The fields that need the current cluster version."""
 _LATER_FIELDS = (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization")
@@ -346,6 +351,7 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "memory_per_node_bytes_max": LIMIT, "stop_grace_max_s": SECONDS, "service_stop_grace_max_s": SECONDS,
     "run_min_s": SECONDS, "patience_s": SECONDS, "grace_s": (0, 3600, "Use 0 to 3600 seconds."),
     "times_max": (0, PREEMPTIONS_MAX, f"Use a number from 0 to {PREEMPTIONS_MAX}."),
+    "schedule_lost_grace_s": SECONDS,
     "batch_lost_grace_s": (0, LOST_GRACE_MAX_S, "Use a duration of up to one day."),
 }  # fmt: skip
 """The (minimum, maximum, error hint) of each numeric field, for every kind of setting that has the field."""
@@ -467,6 +473,8 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Partition, "preemptible"): 6,
     (Partition, "requeue"): 6,
     (Policy, "batch_lost_grace_s"): 6,
+    (Policy, "schedule_lost_grace_s"): 6,
+    (Safety, "final_removal"): 6,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

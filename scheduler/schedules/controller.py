@@ -6,7 +6,7 @@ run, the controller requests a vote on that scheduled time from all nodes and ne
 A node votes for only one controller per scheduled time, persists the vote, and never votes on an earlier time
 afterwards. No scheduled time therefore gets two runs, even across a partition or a failover. Without a quorum, the run
 waits. Votes also list the runs that are still active, whichever home node they have. A run whose home node
-does not vote may still be active, so the next run is skipped.
+does not vote may still be active, so runs are skipped for the policy's `schedule_lost_grace_s`.
 
 In a highly available cluster, the controller also claims the run in etcd, which grants one claim per scheduled time.
 The claim replaces the majority, so runs start whenever etcd has a quorum.
@@ -46,6 +46,7 @@ from scheduler.model.schedule import (
     run_key,
 )
 from scheduler.model.spec.queueing import After, Dependency
+from scheduler.placement.node import Membership
 from scheduler.schedules.clock_jumps import AHEAD_S, is_ahead, rewind
 from scheduler.schedules.times import ScheduleTimes
 from scheduler.services.definitions import SCHEDULE_KIND, Definitions
@@ -59,6 +60,7 @@ LATE_S = 60.0
 """A run that could not start within this time has missed its scheduled time."""
 ROUNDS_MAX = 4
 UNCONFIRMED_MAX = 16
+HOST_RESPONDS = (Membership.ALIVE, Membership.DOWN)
 STARTUP_DELAY_S = 0.5
 """Delay after startup in which a home node with a damaged ledger learns which job IDs it may issue."""
 
@@ -105,6 +107,8 @@ class ScheduleController(Component):
         """For each schedule, the unfinished runs whose home is this node, with their scheduled times."""
         self._lost_runs: dict[str, tuple[Job, float]] = {}
         """For each schedule, the latest local run that lost a task, and the time since which it has been lost."""
+        self._absent_since_s: dict[str, float] = {}
+        """The time at which each absent node failed or left."""
         self._claims_runs = False
         self._dirty: dict[str, None] = {}
         self._manual_unix_s = 0
@@ -130,6 +134,12 @@ class ScheduleController(Component):
         job = self._jobs.get(job_id)
         if job is not None and (key := self._track_run(job)) and job.finished:
             self._dirty[key] = None
+
+    def on_membership(self, fx: Effects, node: str) -> None:
+        if self._view.membership(node) in HOST_RESPONDS:
+            self._absent_since_s.pop(node, None)
+        else:
+            self._absent_since_s.setdefault(node, fx.now)
 
     def on_timer(self, fx: Effects, key: str) -> None:
         """Mark a schedule to be checked for a due run at the end of this event.
@@ -284,11 +294,20 @@ class ScheduleController(Component):
         nodes = (each.node for each in lost if each.result is None or each.result.estimated)
         is_unreachable = any(view.get(node) and not view.has_host(node) and node not in view.removed for node in nodes)
         is_latest = not any(each.job and each.unix_s > parse_run_key(job.record.key)[1] for each in schedule.runs)
-        stopped_s = lost_s + (job.spec.time_limit_s or inf) + job.spec.stop_grace_s
+        run_s_max = (job.spec.time_limit_s or inf) + job.spec.stop_grace_s
+        stopped_s = lost_s + min(run_s_max, self._settings.policy.schedule_lost_grace_s)
         if is_unreachable and is_latest and self._wall.now < stopped_s:
             return (job.id,)
         del self._lost_runs[key]
         return ()
+
+    def _is_given_up(self, now: float, node: str) -> bool:
+        """Return whether a host has been absent for so long that its runs no longer block new ones."""
+        if self._view.membership(node) in HOST_RESPONDS:
+            return False
+        policy = self._settings.policy
+        absent_s = now - self._absent_since_s.get(node, self._settled_s)
+        return absent_s >= max(policy.schedule_lost_grace_s, policy.batch_lost_grace_s)
 
     def _vote(self, fx: Effects, key: str, vote: Vote) -> bool:
         """Store this node's vote on which controller may start a scheduled run, and return True.
@@ -422,7 +441,8 @@ class ScheduleController(Component):
     def _start_approved(self, fx: Effects, schedule: Schedule, ballot: Ballot) -> None:
         """Start a run that a majority has approved, unless an earlier run may be active on a node that did not vote."""
         heard = ballot.votes.keys() | (self._view.removed - self._view.handing_over)
-        silent = {each.name: each.number for each in self._view.nodes() if each.name not in heard}
+        unheard = (node for node in self._view.nodes() if node.name not in heard)
+        silent = {node.name: node.number for node in unheard if not self._is_given_up(fx.now, node.name)}
         unconfirmed = dict.fromkeys((*schedule.unconfirmed, ballot.unrecorded_by))
         schedule = replace(schedule, unconfirmed=tuple(each for each in unconfirmed if each in silent))
         running = dict.fromkeys((*ballot.jobs, *self._active_runs(schedule.key)))

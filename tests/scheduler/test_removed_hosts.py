@@ -84,7 +84,7 @@ def test_claims_allow_one_run_per_time_if_both_sides_of_a_partition_reach_etcd(s
     assert len(set(times)) == len(times) >= 6
 
 
-@pytest.mark.parametrize("ending", ["return", "removal", "time limit"])
+@pytest.mark.parametrize("ending", ["return", "removal", "time limit", "grace"])
 def test_run_that_was_lost_on_an_unreachable_host_blocks_the_next_run(ending, monkeypatch):
     spec = replace(SPEC, on_lost=OnLost.FAIL, time_limit_s=200.0 if ending == "time limit" else None)
     monkeypatch.setattr("tests.scheduler.schedules.test_schedules.SPEC", spec)
@@ -100,7 +100,7 @@ def test_run_that_was_lost_on_an_unreachable_host_blocks_the_next_run(ending, mo
     assert "was lost on an unreachable host" in cluster.show(controller).schedule.runs[-1].why
     if ending == "removal":
         remove(cluster, host)
-    cluster.run(100 if ending == "time limit" else 30)
+    cluster.run({"time limit": 100, "grace": 500}.get(ending, 30))
     assert len(cluster.run_times()) == 2
 
 

@@ -75,6 +75,7 @@ RESTRICTIONS = {
 }
 OTHER_FIELDS = {
     # Defaults and exceptions forbid nothing.
+    "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "isolate_projects", "python_image", "python_index", "service_users"),
     # These restrict requests that create no work.
     *("freeze", "user_images_bytes_max"),

@@ -255,18 +255,20 @@ def test_time_that_ran_while_the_clock_was_ahead_is_skipped_later():
 
 
 @pytest.mark.parametrize("overlap", list(Overlap))
-def test_no_run_starts_while_an_earlier_run_and_its_home_are_unreachable(overlap):
+def test_runs_are_skipped_for_ten_minutes_if_an_earlier_run_and_its_home_are_unreachable(overlap):
     cluster = ScheduleCluster(run_mean_s=1e9, lost_grace_s=5)
     for name in ("n2", "n3"):
         cluster.world.hosts[name].post(SetAccepting(accepting=False))
     cluster.set(at="n1", overlap=overlap)
     cluster.run(12)
     (run,) = cluster.show().schedule.runs
-    cluster.world.injector.inject(Fault(0, "partition", ("n1",), 200.0))
+    cluster.world.injector.inject(Fault(0, "partition", ("n1",), 1e4))
     cluster.run(150)  # More runs are skipped than the history holds.
     assert cluster.run_times() == [run.unix_s]
     reason = cluster.show("n2").schedule.runs[-1].why
     assert reason == f"job {run.job} may still be running, and its home node n1 is unreachable"
+    cluster.run(500)
+    assert len(cluster.run_times()) > 1
 
 
 def test_schedule_continues_after_clock_was_years_ahead():
