@@ -5,7 +5,7 @@ the cluster. Gossip, the etcd membership, failover, the scheduler and the voters
 
 A running agent records its own host. Other agents correct a record only if it stays wrong for some time, which covers
 hosts that run the previous release and hosts that are off. Only a host's own running agent can undo its removal. Stale
-gossip and failover agents cannot.
+gossip and failover agents cannot. A final removal is never undone, but a new host can take the name.
 """
 
 from __future__ import annotations
@@ -60,10 +60,20 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the ledger of a removed host still has jobs or sites that a failover agent must manage."""
     profile: HostProfile | None = None
     """None until the host has run release 0.6 or later."""
+    is_final: bool = False
+    """Whether the removed host must not return."""
 
     @property
     def is_removed(self) -> bool:
         return self.state is HostState.REMOVED
+
+    def excludes(self, host_id: str) -> bool:
+        """Return whether the host with this ID must stay out of the cluster."""
+        return self.is_final and bool(host_id) and host_id == self.host_id
+
+    def is_replaced_by(self, host_id: str) -> bool:
+        """Return whether the host with this ID is a new one that takes the name of this removed host."""
+        return self.is_removed and bool(host_id) and self.host_id not in ("", host_id)
 
 
 class Sighting(NamedTuple):
@@ -79,7 +89,7 @@ class Sighting(NamedTuple):
 
 def corrected(record: Host | None, name: str, seen: Sighting | None, unix_s: float) -> Host | None:
     """Return the record that a host should have, or None for no record. `seen` is None if no node waits for it."""
-    if seen is not None and seen.is_running:
+    if seen is not None and seen.is_running and not (record is not None and record.excludes(seen.host_id)):
         stored_profile = record.profile if record is not None and record.host_id == seen.host_id else None
         return Host(name, seen.number, seen.host_id, profile=seen.profile or stored_profile)
     if record is None:
@@ -89,11 +99,19 @@ def corrected(record: Host | None, name: str, seen: Sighting | None, unix_s: flo
     return record if record.has_work or unix_s < record.since_unix_s + RETENTION_S else None
 
 
-def removed(record: Host | None, name: str, number: int, unix_s: float, *, has_work: bool) -> Host:
+def removed(
+    record: Host | None, name: str, number: int, unix_s: float, *, has_work: bool, is_final: bool = False
+) -> Host:
     """Return a host's record after its removal. Repeating a removal does not change its time."""
     record = record or Host(name, number)
     since_unix_s = record.since_unix_s if record.is_removed else int(unix_s)
-    return replace(record, state=HostState.REMOVED, since_unix_s=since_unix_s, has_work=has_work)
+    return replace(
+        record,
+        state=HostState.REMOVED,
+        since_unix_s=since_unix_s,
+        has_work=has_work,
+        is_final=is_final or record.is_final,
+    )
 
 
 def has_returned(old: Host | None, new: Host | None) -> bool:

@@ -13,7 +13,9 @@ from node.base import logs
 from node.base.config.addresses import join_address
 from node.base.errors import IdentityTaken
 from node.base.host.durable_file import write_durably
+from node.driver.host_list import HostList
 from node.peers.gossip import HOST_ID_KEY, GossipService
+from scheduler.core.clock import format_time
 
 ID_BYTES = 8
 
@@ -55,3 +57,14 @@ async def refuse_copy_of_running_host(path: Path, gossip: GossipService) -> None
             f"It is a copy of the data directory of node {former_name}, which is running at "
             f"{join_address(*known.alive_at)}. Give this node an empty directory.",
         )
+
+
+async def refuse_removed_host(path: Path, name: str, host_id: str, hosts: HostList) -> None:
+    """Raise IdentityTaken as soon as this node receives the record of its own final removal."""
+    record = await hosts.wait_until_excluded(name, host_id)
+    raise IdentityTaken(
+        "node.name",
+        name,
+        f"This host was removed from the cluster on {format_time(record.since_unix_s)}. Run "
+        f"`fofoca node shutdown --for-good` to stop its containers, or delete {path} to add it as a new host.",
+    )

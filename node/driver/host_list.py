@@ -81,9 +81,11 @@ class HostList:
     def removed(self) -> Mapping[str, Host]:
         return self._removed
 
-    async def mark_removed(self, name: str, number: int, *, has_work: bool) -> None:
+    async def mark_removed(self, name: str, number: int, *, has_work: bool, is_final: bool = False) -> None:
         """Record the removal of a host. Raises the errors of `Store.commit`."""
-        await self._table.update(name, lambda old: removed(old, name, number, time.time(), has_work=has_work))
+        await self._table.update(
+            name, lambda old: removed(old, name, number, time.time(), has_work=has_work, is_final=is_final)
+        )
 
     async def set_has_work(self, name: str, *, has_work: bool) -> None:
         """Record whether a removed host still needs a failover agent. This has no effect if the host has returned."""
@@ -95,6 +97,12 @@ class HostList:
     async def wait_until_removed(self, name: str) -> None:
         while name not in self._removed:
             await self._changed.wait()
+
+    async def wait_until_excluded(self, name: str, host_id: str) -> Host:
+        """Return the record of a host's final removal once there is one."""
+        while name not in self._removed or not self._removed[name].excludes(host_id):
+            await self._changed.wait()
+        return self._removed[name]
 
     def _on_records(self, changes: Mapping[str, Host | None]) -> None:
         for name, host in changes.items():

@@ -21,6 +21,7 @@ from scheduler.core.records import SITES
 from scheduler.home.jobs import any_unfinished
 from scheduler.model.events import ArchivedJobs
 from scheduler.model.messages import WatchedJobStatus, WatchJob
+from scheduler.model.settings import Safety
 
 READ_TIMEOUT_S = 8.0
 POLL_S = 1.0
@@ -57,7 +58,10 @@ class HostRemoval:
             ) from None
         await self._usage.copy_ledger(rows)
         has_work = bool(rows.get(SITES)) or await trio.to_thread.run_sync(any_unfinished, rows)
-        await self._hosts.mark_removed(name, self._machine.parts.view.number_of(name), has_work=has_work)
+        parts = self._machine.parts
+        safety = parts.settings.settings.get(Safety, "default")
+        is_final = safety is not None and safety.final_removal
+        await self._hosts.mark_removed(name, parts.view.number_of(name), has_work=has_work, is_final=is_final)
 
     async def resolve_dependencies(self) -> None:
         """Keep answering for removed hosts when local jobs depend on their jobs, because no agent does so any more."""
