@@ -35,7 +35,7 @@ from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
-from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host
+from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host, refuse_removed_host
 from node.agent.network import join_cluster
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.ssh_logins import SshLogins
@@ -71,10 +71,11 @@ from node.ledger.witness import WitnessedLedger
 from node.peers.events.log import EventSink
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from node.store.maintenance import reencrypt
-from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table
+from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, encode_allocation, read_table
+from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
-from scheduler.model.events import GossipReceived, HomeHeldUntil
+from scheduler.model.events import GossipReceived, HomeHeldUntil, SetAccepting
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
@@ -292,20 +293,30 @@ class Agent:
             await nursery.start(base.gossip.run)
             nursery.start_soon(base.store.run, partial(base.gossip.set_state, often=True))
             await base.store.refresh()
+            is_replacement = False
             if not self._failover_host:
-                base.gossip.set_state(
-                    HOST_ID_KEY, await trio.to_thread.run_sync(ensure_host_id, self._directory.host_id)
-                )
+                is_replacement = await self._identify_host(base, nursery)
             elif isinstance(self._location, ManagedLocator):
                 HaStatusTable(base.gossip).publish(failover_status(self._location.now, self._failover_host))
             await nursery.start(base.version_monitor.check_cluster)
             number = await identity.number(base.members, base.gossip.boot_epoch, self._excluded_number)
             await base.version_monitor.settle(is_founder=base.members.homes.complete)
             parts = await self._start_scheduler(record, rows, base, identity, number, nursery)
+            if is_replacement and DRAIN_KEY in rows.get(META, {}):  # The ledger has the removed host's drain.
+                parts.driver.post(SetAccepting(accepting=True, reason="a new host has replaced the removed one"))
             self._connect(base, parts, identity, nursery)
             await self._serve(base, parts)
             await self._leave_cluster(parts, base.gossip)
             nursery.cancel_scope.cancel()
+
+    async def _identify_host(self, base: BaseParts, nursery: trio.Nursery) -> bool:
+        """Publish this host's ID, and return whether it is a new host with the name of a removed one."""
+        stored_id = await trio.to_thread.run_sync(ensure_host_id, self._directory.host_id)
+        base.gossip.set_state(HOST_ID_KEY, stored_id)
+        host_id = (stored_id or b"").decode()
+        nursery.start_soon(refuse_removed_host, self._directory.host_id, self._name, host_id, base.hosts)
+        record = base.hosts.get(self._name)
+        return record is not None and record.is_replaced_by(host_id)
 
     async def _discover_moved_ledger(self, gossip: GossipService) -> bool:
         """Return whether peers report that this node's ledger has moved to etcd without its knowledge.
@@ -353,8 +364,7 @@ class Agent:
         base.members.set_timelines(scheduler.timelines)
         driver.enqueue(scheduler.handle(trio.current_time(), parts.meter.sample()))
         if base.network is not None:
-            services = scheduler.services_named, scheduler.resolve_service_name
-            await join_cluster(base.network, self._config, base.peers, base.gossip, *services, nursery)
+            await join_cluster(base.network, self._config, base.peers, base.gossip, scheduler, nursery)
         await parts.sites.listen_for_containers(base.network, nursery)
         runner.freezer.recover(scheduler.frozen(), scheduler.suspended_s())
         await runner.recover(scheduler.allocations(), restarted=self._boot.has_rebooted())

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 
 import trio
 
-from node.base import logs
+from node.agent import dns
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
 from node.base.config.sections import BRIDGE
@@ -16,9 +16,7 @@ from node.containers.runtime.runtime import Runtime
 from node.network import docker, routes
 from node.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
 from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network
-from node.network.dns.names import NameQuery, Requester, TaskAddresses
-from node.network.dns.server import HostNameservers, Resolver
-from node.network.dns.service_names import ExpandName, ServiceNames, ServicesNamed
+from node.network.dns.standby import take_sockets
 from node.network.host_networks import bridge_in_use
 from node.network.nftables import Nftables
 from node.network.peer_networks import KEY, PeerNetworks
@@ -27,9 +25,7 @@ from node.network.repair import NetworkRepairer
 from node.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
-from scheduler.model.task import AllocationId
-
-log = logs.get("network")
+from scheduler import Scheduler
 
 
 async def open_configured(config: AgentConfig, runtime: Runtime, root: Path) -> ContainerNetwork | None:
@@ -48,6 +44,8 @@ def remove(config: AgentConfig, root: Path) -> None:
     This is for a node that is shut down permanently. The call blocks.
     """
     settings = settings_of(config)
+    for dns_socket in take_sockets(root / dns.DIRECTORY):
+        dns_socket.close()
     routes.sync_routes({})
     ContainerNetwork(settings, root / "network", Nftables()).remove()
     docker.remove(bridge for bridge, _ in settings.networks.values())
@@ -116,8 +114,7 @@ async def join_cluster(
     config: AgentConfig,
     peers: Peers,
     gossip: GossipService,
-    services_named: ServicesNamed,
-    service_for_requester: ExpandName,
+    machine: Scheduler,
     nursery: trio.Nursery,
 ) -> None:
     """Start the DNS server, publish this node's network to its peers, and track their networks."""
@@ -135,31 +132,8 @@ async def join_cluster(
         if status is not None and member.name != peers.name:
             peer_networks.apply_status(member.name, status)
     network.subscribe(peer_networks.on_containers_changed)
-    address_of = network.service_addresses.address_of
-    services = ServiceNames(peers.name, services_named, address_of, service_for_requester, routed=network.routed)
-    network.names = network.names and await _start_dns(network, peer_networks.tasks_of, services, nursery)
+    if network.names:
+        bridges = [bridge for bridge, _ in settings_of(config).networks.values()]
+        network.names = await dns.NodeDns(network, peer_networks, machine, config.data_dir, bridges).start(nursery)
     nursery.start_soon(peer_networks.run)
     nursery.start_soon(NetworkRepairer(network, peer_networks).run)
-
-
-async def _start_dns(
-    network: ContainerNetwork,
-    tasks_of: Callable[[NameQuery], Iterable[TaskAddresses]],
-    services: ServiceNames,
-    nursery: trio.Nursery,
-) -> bool:
-    def requester_at(address: str) -> Requester | None:
-        attachment = network.owner_at(address)
-        if attachment is None:
-            return None
-        job = AllocationId.parse(attachment.name).job
-        return Requester(attachment.owner, job, attachment.gang_size, attachment.gang_nodes, attachment.name)
-
-    resolver = Resolver(requester_at, tasks_of, HostNameservers(network.gateways), services)
-    try:
-        port = await resolver.listen(network.gateways, nursery)
-        await trio.to_thread.run_sync(network.set_dns_port, port)
-    except (OSError, NetworkError) as error:
-        log.error("DNS for tasks is disabled: cannot listen on the bridge", why=str(error))
-        return False
-    return True

@@ -103,6 +103,7 @@ async def start_process(
     cwd: str | Path | None = None,
     start_new_session: bool = False,
     close_fds: bool = True,
+    pass_fds: Sequence[int] = (),
     umask: int = -1,
 ) -> Process:
     """Start a program, with the options of `subprocess.Popen`. Raises OSError."""
@@ -117,6 +118,7 @@ async def start_process(
             cwd=cwd,
             start_new_session=start_new_session,
             close_fds=close_fds,
+            pass_fds=pass_fds,
             umask=umask,
         )
 

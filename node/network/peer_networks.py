@@ -147,7 +147,7 @@ class PeerNetworks:
 
     def tasks_of(self, query: NameQuery) -> Iterator[TaskAddresses]:
         """Yield a job's networked tasks on this node, and those on other nodes if its owner has tasks here."""
-        yield from (each for each in self._local_tasks() if each.job == query.job)
+        yield from (each for each in self.local_tasks() if each.job == query.job)
         named = self._tasks_by_job.get(query.job, {})
         for index in sorted(named)[:ANSWERS_MAX] if query.index is None else (query.index,):
             yield from named.get(index, ())
@@ -267,7 +267,11 @@ class PeerNetworks:
     def _owners(self) -> frozenset[str]:
         return frozenset(each.owner for each in self._network.attachments().values())
 
-    def _local_tasks(self) -> Iterator[TaskAddresses]:
+    def remote_tasks(self) -> Iterator[TaskAddresses]:
+        for node in self._nodes.values():
+            yield from node.resolvable
+
+    def local_tasks(self) -> Iterator[TaskAddresses]:
         for attachment in self._network.attachments().values():
             for id_ in map(AllocationId.parse, attachment.containers):
                 yield TaskAddresses(attachment.owner, id_.job, id_.index, attachment.addresses)
@@ -381,7 +385,7 @@ class PeerNetworks:
         self._pending_rules |= previous ^ node.admitted
 
     async def _on_tasks_request(self, sender: str, owners: frozenset[str]) -> list[TaskAddresses]:
-        return [each for each in self._local_tasks() if each.owner in owners]
+        return [each for each in self.local_tasks() if each.owner in owners]
 
 
 def _remote_tasks(node: _PeerNode) -> Iterator[_RemoteTask]:

@@ -118,6 +118,21 @@ def matching_names(services: ServiceLister, name: str, image: str = "") -> list[
     return sorted(each for each, spec in named.items() if not image or untagged(image) == untagged(spec.image))
 
 
+def possible_names(service: Service, project: str) -> set[str]:
+    """Return the names that may refer to a service inside `project`, which is "" outside any project."""
+    own_project = project_of(service)
+    names = {service.name}
+    if not own_project:
+        return names
+    prefix = qualified_name(own_project, "")
+    if not service.name.startswith(prefix):
+        names.add(qualified_name(own_project, service.name))
+    if project in ("", own_project):
+        names.add(service.name.removeprefix(prefix))
+        names.update(alias for version in service.versions for alias in version.spec.deploy.aliases)
+    return names
+
+
 def _is_short_for(name: str, service: Service) -> bool:
     return (
         service.name.endswith(name)

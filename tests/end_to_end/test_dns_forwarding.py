@@ -69,12 +69,21 @@ async def query_tcp(message: bytes) -> bytes:
     return response[2:]
 
 
+async def serve(resolver: Resolver, task_status) -> None:
+    datagrams, listener = server.open_sockets([RESOLVER])
+    with datagrams, listener:
+        async with trio.open_nursery() as nursery:
+            resolver.serve([datagrams, listener], nursery, nursery)
+            await trio.lowlevel.checkpoint()
+            task_status.started()
+
+
 async def test_other_names_are_forwarded_over_udp_and_tcp() -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             await serve_upstream(nursery)
             resolver = Resolver({CLIENT: Requester("ann", 7001)}.get, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES)
-            await resolver.listen([RESOLVER], nursery)
+            await nursery.start(serve, resolver)
             external_query = query("example.org")
             assert await query_udp(external_query) == external_query + b"udp"
             assert (await query_tcp(external_query)).startswith(external_query + b"tcp")
@@ -91,7 +100,7 @@ async def test_unresponsive_upstream_server_is_skipped() -> None:
             resolver = Resolver(
                 {CLIENT: Requester("ann", 7001)}.get, lambda _: [ANN], lambda: [SILENT, UPSTREAM], NO_SERVICES
             )
-            await resolver.listen([RESOLVER], nursery)
+            await nursery.start(serve, resolver)
             external_query = query("example.org", 7)
             assert await query_udp(external_query) == external_query + b"udp"
             nursery.cancel_scope.cancel()
@@ -100,7 +109,7 @@ async def test_unresponsive_upstream_server_is_skipped() -> None:
 async def test_query_from_non_container_gets_no_response() -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            await Resolver(lambda _: None, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES).listen([RESOLVER], nursery)
+            await nursery.start(serve, Resolver(lambda _: None, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES))
             with pytest.raises(trio.TooSlowError), trio.fail_after(0.5):
                 await query_udp(query("example.org"))
             nursery.cancel_scope.cancel()
@@ -116,7 +125,7 @@ async def test_flood_from_one_owner_does_not_block_dns_for_others(
         async with trio.open_nursery() as nursery:
             await serve_upstream(nursery)
             resolver = Resolver(requesters.get, lambda _: [ANN], lambda: [SILENT, SILENT, UPSTREAM], NO_SERVICES)
-            await resolver.listen([RESOLVER], nursery)
+            await nursery.start(serve, resolver)
             before = len(os.listdir("/proc/self/fd"))
             idle = [await connected_from(each) for each in crowd for _ in range(60)]
             for each in crowd:
@@ -148,7 +157,7 @@ GETADDRINFO = "import socket, sys; print(len(socket.getaddrinfo(sys.argv[1], 80,
 
 async def test_glibc_resolves_a_name_whose_response_needs_tcp(tmp_path: Path, nursery: trio.Nursery) -> None:
     tasks = [TaskAddresses("ann", 7001, index, (f"10.77.1.{index}", f"fd77::{index}")) for index in range(1, 41)]
-    await Resolver({CLIENT: Requester("ann", 7001)}.get, lambda _: tasks, list, NO_SERVICES).listen([RESOLVER], nursery)
+    await nursery.start(serve, Resolver({CLIENT: Requester("ann", 7001)}.get, lambda _: tasks, list, NO_SERVICES))
     (tmp_path / "resolv.conf").write_text(f"nameserver {RESOLVER}\n")
     script = 'mount --bind "$1" /etc/resolv.conf && exec "$2" -c "$3" job-7001.fofoca.'
     command = ["unshare", "--mount", "sh", "-c", script, "sh", tmp_path / "resolv.conf", sys.executable, GETADDRINFO]

@@ -13,6 +13,8 @@ import pytest
 
 from node.containers.runtime.factory import lxc_problems
 from node.images.busybox import build_busybox_rootfs
+from node.lab import layout
+from node.network.dns.snapshot import read_snapshot
 from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
 from tests.end_to_end.load import Load
 
@@ -149,6 +151,40 @@ def test_connections_are_refused_without_instances_and_flushed_rules_return(lab:
     eventually("answered again", lambda: inside(lab, line).startswith("version 4"))
     for node in ("n1", "n2"):
         eventually(f"{node}'s programs, too", lambda at=node: request_from_host(lab, at).out.startswith("version 4"))  # type: ignore[misc]
+
+
+LOOKUPS = """
+until nslookup -type=a web.fofoca >/dev/null; do sleep 0.1; done
+while sleep 0.1; do
+    for name in web job-$FOFOCA_JOB_ID; do
+        if nslookup -type=a $name.fofoca >/dev/null; then echo resolved; else echo failed $name; fi
+    done
+done
+"""
+
+
+def test_containers_resolve_names_while_their_agent_restarts(lab: CommandLine, monkeypatch) -> None:
+    monkeypatch.setenv("FOFOCA_LAB", lab.lab)
+    deploy(lab, 4)
+    job = lab.submit("--image", "busybox", *SMALL, "--constraint", "node=n2", "--", "sh", "-c", LOOKUPS)
+    data = layout.data_directory() / "n2"
+
+    def lookups() -> list[str]:
+        return [line for log in data.glob(f"containers/{job}.*/stdout") for line in log.read_text().splitlines()]
+
+    def wait_for_lookups() -> None:
+        count = len(lookups())
+        eventually("the container has made more lookups", lambda: len(lookups()) >= count + 10)
+
+    wait_for_lookups()
+    eventually("the snapshot has the job", lambda: job in read_snapshot(data / "dns").local_tasks)
+    lab.ok("lab", "kill", "n2")
+    wait_for_lookups()
+    lab.ok("lab", "start", "n2")
+    wait_for_lookups()
+    assert set(lookups()) == {"resolved"}
+    assert "udp dport 53 " in lab.ok("lab", "exec", "n2", "--", "nft", "list", "ruleset").out, "no fallback port"
+    lab.ok("job", "cancel", job)
 
 
 def test_clients_reach_another_instance_when_host_fails(lab: CommandLine) -> None:

@@ -268,7 +268,15 @@ def test_unreachable_file_server_affects_only_jobs_that_use_it(host: Host) -> No
 def test_service_keeps_running_through_agent_restart(host: Host) -> None:
     deploy_web(host)
     server = host.run("pgrep -f '^httpd'")
-    host.run("systemctl restart fofoca")
+    lookup = f"nsenter --target {server.split()[0]} --net --mount /bin/nslookup -type=a web.fofoca"
+    response = host.wait_until(lookup)
+    host.wait_until("grep -q /web /var/lib/fofoca/dns/names")
+    host.run("systemctl stop fofoca")
+    try:
+        assert host.wait_until(lookup) == response  # An emulated host needs seconds to start the standby resolver.
+    finally:
+        host.run("systemctl start fofoca")
+    assert host.run(lookup) == response
     wait_for_web(host)
     assert host.run("pgrep -f '^httpd'") == server
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from importlib import import_module
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
@@ -47,6 +48,12 @@ class SrvTarget(msgspec.Struct, frozen=True):
     name: str
     port: int
     addresses: tuple[str, ...]
+
+
+def load_library() -> None:
+    """Import now the modules that are otherwise imported on first use."""
+    for name in ("dns.message", "dns.renderer", "dns.rdtypes.IN.SRV"):
+        import_module(name)
 
 
 def parse(message: bytes) -> Question | None:

@@ -2,8 +2,7 @@
 
 The resolver listens on the bridges and identifies the requester by its source address, which containers cannot forge
 (see `rules.py`). Concurrent queries and connections are limited per container and in total, and one owner cannot starve
-another (see `fair_slots.py`). Forwarded queries have a timeout. While the agent restarts, queries go unanswered for a
-second or two and stub resolvers retry.
+another (see `fair_slots.py`). Forwarded queries have a timeout. While no agent runs, `standby.py` serves the queries.
 
 The ranks of a gang start together and look each other up immediately, so the resolver waits briefly for a missing name
 in the requester's own job. If the member is still missing, perhaps because its image is being fetched, the response is
@@ -13,6 +12,7 @@ SERVFAIL. Stub resolvers retry after SERVFAIL but treat NXDOMAIN as final.
 from __future__ import annotations
 
 import errno
+import socket
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import ip_address
@@ -26,6 +26,7 @@ from node.network.dns.messages import Question
 from node.network.dns.names import (
     NameQuery,
     Requester,
+    ServiceQuery,
     TaskAddresses,
     find,
     is_cluster_name,
@@ -54,14 +55,12 @@ PIPELINED_MAX = 4
 """How many queries of one TCP connection are processed concurrently."""
 STREAM_BYTES_MAX = 65_535
 
-_Opened = list[tuple[trio.socket.SocketType, trio.SocketListener]]
-
 
 class Resolver:
     """The DNS server for this node's containers.
 
     `requester_at` returns the local container with a given address. `tasks_of` yields running tasks, including at least
-    those that match a query.
+    those that match a query. `previous` has the previous agent's services, which apply until `services` is ready.
     """
 
     def __init__(
@@ -70,7 +69,9 @@ class Resolver:
         tasks_of: Callable[[NameQuery], Iterable[TaskAddresses]],
         upstream: Callable[[], Sequence[str]],
         services: ServiceNames,
+        previous: ServiceNames | None = None,
     ) -> None:
+        self._previous = previous
         self._services = services
         self._requester_at = requester_at
         self._tasks_of = tasks_of
@@ -79,16 +80,13 @@ class Resolver:
         self._streams = FairSlots(STREAMS_MAX, STREAMS_PER_CONTAINER_MAX)
         self._forwarder = Forwarder()
 
-    async def listen(self, addresses: Sequence[str], nursery: trio.Nursery) -> int:
-        """Start serving on `addresses` over UDP and TCP, and return the port.
-
-        A fallback port is used if a host program has bound `PORT`. Raises OSError if an address cannot be bound.
-        """
-        port, opened = await _open_free(addresses)
-        for datagrams, listener in opened:
-            nursery.start_soon(self._serve_datagrams, datagrams, nursery)
-            nursery.start_soon(self._serve_streams, listener, nursery)
-        return port
+    def serve(self, sockets: Iterable[socket.socket], listeners: trio.Nursery, queries: trio.Nursery) -> None:
+        """Receive queries in the nursery `listeners`, and process them in `queries`. The caller closes the sockets."""
+        for bound in sockets:
+            if bound.type == socket.SOCK_DGRAM:
+                listeners.start_soon(self._serve_datagrams, trio.socket.from_stdlib_socket(bound), queries)
+            else:
+                listeners.start_soon(self._serve_streams, bound, queries)
 
     async def resolve(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
         """Return the response to a query, or None if the query is malformed, has an unknown source or exceeds the
@@ -125,26 +123,34 @@ class Resolver:
     def _resolve_instances(self, question: Question, requester: Requester, bytes_max: int) -> bytes | None:
         """Answer `tasks.NAME` if the requester has a service with that name. Otherwise return None."""
         query = parse_tasks(question.name)
-        query = query and self._services.qualify(query, requester)
-        if query is None or not self._services.exists(query, requester.owner):
+        services = self._services_for(query, requester)
+        query = query and services.qualify(query, requester)
+        if query is None or not services.exists(query, requester.owner):
             return None
-        addresses = self._services.instance_addresses(query, requester.owner)
+        addresses = services.instance_addresses(query, requester.owner)
         return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max)
+
+    def _services_for(self, query: ServiceQuery | None, requester: Requester) -> ServiceNames:
+        previous = self._previous
+        if query is None or previous is None or self._services.is_ready:
+            return self._services
+        return previous if previous.exists(previous.qualify(query, requester), requester.owner) else self._services
 
     async def _resolve_service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
         query, owner = parse_service(question.name), requester.owner
         deadline = trio.current_time() + WAIT_S
-        while query is not None and not self._services.is_ready:
+        services = self._services_for(query, requester)
+        while query is not None and not services.is_ready:
             if trio.current_time() >= deadline:
                 return messages.build_response(question, messages.SERVER_FAILED)
             await trio.sleep(POLL_S)
-        query = query and self._services.qualify(query, requester)
-        if query is None or not self._services.exists(query, owner):
+        query = query and services.qualify(query, requester)
+        if query is None or not services.exists(query, owner):
             return messages.build_response(question, messages.NO_NAME)
         if question.kind == messages.SRV:
-            targets = self._services.targets(query, owner)
+            targets = services.targets(query, owner)
             return messages.build_srv_response(question, targets, bytes_max, SERVICE_TTL_S)
-        addresses = self._services.addresses(query, owner)
+        addresses = services.addresses(query, owner)
         return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max, SERVICE_TTL_S)
 
     async def _addresses(self, query: NameQuery, requester: Requester) -> list[str]:
@@ -161,29 +167,36 @@ class Resolver:
         code = messages.SERVER_FAILED if upstream else messages.REFUSED
         return response or messages.build_response(question, code)
 
-    async def _serve_datagrams(self, socket: trio.socket.SocketType, nursery: trio.Nursery) -> None:
+    async def _serve_datagrams(self, datagrams: trio.socket.SocketType, nursery: trio.Nursery) -> None:
         async def reply(message: bytes, source: tuple[str, int]) -> None:
             resolve = await self.resolve(message, source[0], messages.DATAGRAM_BYTES_MAX)
             if resolve is not None:
                 with suppress(OSError):
-                    await socket.sendto(resolve, source)
+                    await datagrams.sendto(resolve, source)
 
-        with socket:
-            while True:
-                try:
-                    message, source = await socket.recvfrom(4096)
-                except OSError:
-                    continue  # an earlier response was undeliverable
-                nursery.start_soon(reply, message, source)
+        while True:
+            try:
+                message, source = await datagrams.recvfrom(4096)
+            except OSError:
+                continue  # an earlier response was undeliverable
+            nursery.start_soon(reply, message, source)
 
-    async def _serve_streams(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
+    async def _serve_streams(self, bound: socket.socket, nursery: trio.Nursery) -> None:
         async def handle(stream: trio.SocketStream) -> None:
             async with stream:
                 # the client may have disconnected
                 with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
                     await self._handle_stream(stream, stream.socket.getpeername()[0])
 
-        await trio.serve_listeners(handle, [listener], handler_nursery=nursery)
+        # `trio.serve_listeners` would close the socket, which the standby must hand over.
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(bound))
+        while True:
+            try:
+                nursery.start_soon(handle, await listener.accept())
+            except OSError as error:
+                if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS):
+                    raise
+                await trio.sleep(POLL_S)
 
     async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
         requester, scope = self._requester_at(source), trio.CancelScope()
@@ -225,27 +238,30 @@ class Resolver:
                 nursery.start_soon(reply, message)
 
 
-async def _open_free(addresses: Sequence[str]) -> tuple[int, _Opened]:
+def open_sockets(addresses: Sequence[str]) -> list[socket.socket]:
+    """Return a UDP socket and a listening TCP socket for each address.
+
+    A fallback port is used if a host program has bound `PORT`. Raises OSError if an address cannot be bound.
+    """
     for port in (PORT, *FALLBACK_PORTS):
         try:
-            return port, await _open(addresses, port)
+            return _open(addresses, port)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
     raise OSError(errno.EADDRINUSE, f"Ports {PORT} and {FALLBACK_PORTS[0]} to {FALLBACK_PORTS[-1]} are all in use.")
 
 
-async def _open(addresses: Iterable[str], port: int) -> _Opened:
+def _open(addresses: Iterable[str], port: int) -> list[socket.socket]:
     """Bind `port` for UDP and TCP on all `addresses`, or on none of them. Raises OSError on failure."""
     opened = []
     with ExitStack() as undo:
         for address in addresses:
-            family = trio.socket.AF_INET6 if ":" in address else trio.socket.AF_INET
-            datagrams = undo.enter_context(trio.socket.socket(family, trio.socket.SOCK_DGRAM))
-            await datagrams.bind((address, port))
-            (listener,) = await trio.open_tcp_listeners(port, host=address)
-            undo.callback(listener.socket.close)
-            opened.append((datagrams, listener))
+            family = socket.AF_INET6 if ":" in address else socket.AF_INET
+            datagrams = undo.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+            datagrams.bind((address, port))
+            listener = socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN)
+            opened += [datagrams, undo.enter_context(listener)]
         undo.pop_all()
     return opened
 

@@ -177,6 +177,8 @@ CONTAINER_NETWORK = {
     "node.network.bridges:enable_hairpin": nothing,
     "node.network.bridges:bridge_mtu": returning(1500),
     "node.network.bridges:has_ipv6": returning(False),
+    "node.network.dns.standby:run_standby": idle,
+    "node.network.dns.standby:take_sockets": returning(()),
     "node.network.host_networks:find_bridge": nothing,
     "node.network.netlink:query_netlink": returning(()),
     "node.network.listening_ports:listening_ports": returning(frozenset()),

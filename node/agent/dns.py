@@ -1,0 +1,214 @@
+"""Run the containers' DNS resolver in the agent, and maintain the snapshot from which its standby serves."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from math import inf
+from pathlib import Path
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.supervision import start_supervised
+from node.network.bridges import NetworkError
+from node.network.container_network import ContainerNetwork
+from node.network.dns.names import NameQuery, Requester, TaskAddresses
+from node.network.dns.server import HostNameservers, Resolver, open_sockets
+from node.network.dns.service_names import ServiceNames
+from node.network.dns.snapshot import Snapshot, read_snapshot, write_snapshot
+from node.network.dns.standby import run_standby, take_sockets
+from node.network.peer_networks import PeerNetworks
+from node.network.records import Attachment
+from scheduler import Scheduler
+from scheduler.model.service import Service
+from scheduler.model.task import AllocationId
+from scheduler.services.projects import possible_names
+
+DIRECTORY = "dns"
+SNAPSHOT_INTERVAL_S = 1.0
+PAUSE_S = 0.2
+SNAPSHOT_BYTES_PER_S = 50_000
+"""A large snapshot is taken less often, which bounds the CPU time in a large cluster."""
+CATCH_UP_S = 5.0
+"""How long a restarted agent uses the previous snapshot for tasks that their nodes have not reported yet."""
+RETRY_S = 10.0
+
+log = logs.get("network")
+
+
+class NodeDns:
+    """The DNS service of one node. `root` is the data directory."""
+
+    def __init__(
+        self, network: ContainerNetwork, peers: PeerNetworks, machine: Scheduler, root: Path, bridges: list[str]
+    ) -> None:
+        self._network = network
+        self._peers = peers
+        self._machine = machine
+        self._directory = root / DIRECTORY
+        self._bridges = bridges
+        self._services = ServiceNames(
+            machine.node,
+            machine.services_named,
+            network.service_addresses.address_of,
+            machine.resolve_service_name,
+            routed=network.routed,
+        )
+        self._previous = self._empty_snapshot()
+        self._caught_up_s = 0.0
+        self._containers_changed = trio.Event()
+        self._written: bytes | None = None
+        self._aliases: dict[str, dict[str, str]] = {}
+        self._alias_sources: object = None
+        """The service versions from which `_aliases` was computed."""
+
+    async def start(self, nursery: trio.Nursery) -> bool:
+        """Start serving, and return whether that succeeded."""
+        gateways = self._network.gateways
+        try:
+            sockets = await trio.to_thread.run_sync(self._take_over) or open_sockets(gateways)
+            await trio.to_thread.run_sync(self._network.set_dns_port, sockets[0].getsockname()[1])
+        except (OSError, NetworkError) as error:
+            log.error("DNS for tasks is disabled: cannot listen on the bridge", why=str(error))
+            return False
+        self._caught_up_s = trio.current_time() + CATCH_UP_S
+        self._network.subscribe(self._on_containers_changed)
+        nursery.start_soon(self._serve, sockets)
+        return True
+
+    def _take_over(self) -> list[socket.socket]:
+        """Return the standby's sockets if they have the right addresses, and load its snapshot. This call blocks."""
+        sockets = []
+        try:
+            sockets = take_sockets(self._directory)
+            if sockets:
+                self._previous = read_snapshot(self._directory)
+        except (OSError, msgspec.DecodeError) as error:
+            log.warning("cannot take over from the standby DNS resolver", why=str(error))
+        if {bound.getsockname()[0] for bound in sockets} == set(self._network.gateways):
+            return sockets
+        for bound in sockets:
+            bound.close()
+        return []
+
+    async def _serve(self, sockets: Sequence[socket.socket]) -> None:
+        upstream = HostNameservers(self._network.gateways)
+        previous = self._previous.service_names()
+        resolver = Resolver(self._requester_at, self._tasks_of, upstream, self._services, previous)
+        with ExitStack() as cleanup:
+            for bound in sockets:
+                cleanup.enter_context(bound)
+            async with trio.open_nursery() as nursery:
+                resolver.serve(sockets, nursery, nursery)
+                start_supervised(nursery, self._keep_snapshot)
+                await self._keep_standby(sockets)
+
+    async def _keep_standby(self, sockets: Sequence[socket.socket]) -> None:
+        while True:
+            try:
+                await run_standby(self._directory, sockets)
+            except OSError as error:
+                log.warning("cannot start the standby DNS resolver; retrying", why=str(error))
+            await trio.sleep(RETRY_S)
+
+    def _requester_at(self, address: str) -> Requester | None:
+        attachment = self._network.owner_at(address)
+        return _requester(attachment) if attachment is not None else None
+
+    def _tasks_of(self, query: NameQuery) -> Iterable[TaskAddresses]:
+        if trio.current_time() >= self._caught_up_s:
+            return self._peers.tasks_of(query)
+        tasks = list(self._peers.tasks_of(query))
+        reported = {task.index for task in tasks}
+        return tasks + [task for task in self._previous.remote_tasks.get(query.job, ()) if task.index not in reported]
+
+    # --- The snapshot
+
+    def _on_containers_changed(self) -> None:
+        self._containers_changed.set()
+
+    async def _keep_snapshot(self) -> None:
+        while True:
+            self._containers_changed = trio.Event()
+            await self._update_aliases()
+            content = msgspec.msgpack.encode(self._snapshot()) if self._network.attachments() else b""
+            pause_s = PAUSE_S + len(content) / SNAPSHOT_BYTES_PER_S
+            try:
+                if content != self._written:
+                    await trio.to_thread.run_sync(write_snapshot, self._directory, content)
+                    self._written = content
+            except OSError as error:
+                log.warning("cannot store the names for the standby DNS resolver; retrying", why=str(error))
+                pause_s = RETRY_S
+            await trio.sleep(pause_s)
+            with trio.move_on_after(SNAPSHOT_INTERVAL_S if content else inf):
+                await self._containers_changed.wait()
+
+    def _empty_snapshot(self) -> Snapshot:
+        return Snapshot(node=self._machine.node, routed=self._network.routed, bridges=self._bridges)
+
+    def _snapshot(self) -> Snapshot:
+        snapshot = self._empty_snapshot()
+        snapshot.local_tasks = _by_job(self._peers.local_tasks())
+        snapshot.remote_tasks = _by_job(self._peers.remote_tasks())
+        if trio.current_time() < self._caught_up_s:
+            snapshot.remote_tasks = self._previous.remote_tasks | snapshot.remote_tasks
+        for attachment in list(self._network.attachments().values()):
+            snapshot.requesters.update(dict.fromkeys(attachment.addresses, _requester(attachment)))
+            scope = self._scope(attachment)
+            if scope in self._aliases:
+                snapshot.scopes[attachment.name] = scope
+        snapshot.aliases = self._aliases
+        services = self._machine.parts.services
+        for service in services.definitions.all():
+            serving = services.serving(service.key)
+            if not services.table.settled:
+                serving = self._previous.services.get(service.name, {}).get(service.owner, serving)
+            snapshot.services.setdefault(service.name, {})[service.owner] = serving
+            snapshot.service_addresses[service.key] = self._network.service_addresses.address_of(service.key)
+        return snapshot
+
+    def _scope(self, attachment: Attachment) -> str:
+        """Return a key that is equal for containers that resolve all service names alike."""
+        local = self._machine.parts.executor.allocations().get(AllocationId.parse(attachment.name))
+        if local is None:
+            return ""
+        spec = local.allocation.spec
+        return repr((attachment.owner, spec.project, spec.networking.segments, spec.networking.isolated))
+
+    async def _update_aliases(self) -> None:
+        """Compute the aliases of new scopes, or of all scopes if a service has changed."""
+        definitions = self._machine.parts.services.definitions
+        sources = [(service.key, service.version, service.versions) for service in definitions.all()]
+        known = self._aliases if sources == self._alias_sources else {}
+        aliases: dict[str, dict[str, str]] = {"": {}}
+        for attachment in list(self._network.attachments().values()):
+            scope = self._scope(attachment)
+            if scope in known:
+                aliases[scope] = known[scope]
+            elif scope not in aliases:
+                aliases[scope] = self._aliases_of(attachment.name, definitions.all(attachment.owner))
+                await trio.lowlevel.checkpoint()
+        self._aliases = aliases
+        self._alias_sources = sources
+
+    def _aliases_of(self, container: str, services: Iterable[Service]) -> dict[str, str]:
+        project = self._machine.parts.executor.allocations()[AllocationId.parse(container)].allocation.spec.project
+        names = {name for service in services for name in possible_names(service, project)}
+        resolved = {name: self._machine.resolve_service_name(container, name) for name in names}
+        return {name: target for name, target in resolved.items() if target != name}
+
+
+def _requester(attachment: Attachment) -> Requester:
+    job = AllocationId.parse(attachment.name).job
+    return Requester(attachment.owner, job, attachment.gang_size, attachment.gang_nodes, attachment.name)
+
+
+def _by_job(tasks: Iterable[TaskAddresses]) -> dict[int, list[TaskAddresses]]:
+    by_job: dict[int, list[TaskAddresses]] = {}
+    for task in tasks:
+        by_job.setdefault(task.job, []).append(task)
+    return by_job

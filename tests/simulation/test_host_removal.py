@@ -1,0 +1,54 @@
+"""Hosts that start under the name of a removed host."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from tests.simulation.cluster import HostSpec, simulate, simulated
+
+
+async def remove_n3(cluster):
+    await trio.sleep(5)
+    cluster.hosts["n3"].power_cut()
+    await trio.sleep(30)
+    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3")).is_success
+    await trio.sleep(10)
+
+
+async def show_n3(cluster):
+    return (await cluster.request("n1", "GET", "/v1/nodes/n3")).json()
+
+
+@simulated
+async def test_new_host_does_not_inherit_the_cordon_of_a_removed_host(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    assert (await cluster.request("n1", "POST", "/v1/nodes/n3/cordon")).is_success
+    await remove_n3(cluster)
+    cluster.hosts["n3"].destroy()
+    await cluster.add_host(HostSpec(), "n3").wait_ready()
+    await trio.sleep(20)
+    assert (await show_n3(cluster))["accepting"]
+
+
+@pytest.mark.parametrize("ha", [False, True])
+def test_host_returns_after_a_final_removal_only_with_a_new_id(ha):
+    async def scenario(cluster):
+        await cluster.start([HostSpec()] * 3, ha=ha)
+        await cluster.request("n1", "PUT", "/v1/settings/safety/default", json={"final_removal": True})
+        await remove_n3(cluster)
+        host = cluster.hosts["n3"]
+        host.start()
+        with trio.fail_after(60):
+            while not cluster.exits:
+                await trio.sleep(0.5)
+        host.crash()
+        assert "was removed from the cluster" in str(cluster.exits[0].error)
+        await trio.sleep(30)
+        assert (await show_n3(cluster))["state"] == "left"
+        (host.data_dir / "host-id").unlink()
+        host.start()
+        await trio.sleep(30)
+        assert (await show_n3(cluster))["state"] == "alive"
+
+    simulate(1, scenario)
