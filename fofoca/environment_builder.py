@@ -15,6 +15,17 @@ from urllib.parse import urlsplit
 
 SOURCE, PACKAGES = ".fofoca/build", ".fofoca/packages"
 REQUIREMENTS, CONSTRAINTS, VERSIONS = "requirements.in", "constraints.in", "versions.txt"
+OPERATORS_INDEX = "FOFOCA_PYTHON_INDEX"
+INDEX_VARIABLES = ("UV_DEFAULT_INDEX", "UV_INDEX_URL", "PIP_INDEX_URL")
+_SITE_CUSTOMIZE = """\
+# Python ignores the .pth files of directories in PYTHONPATH.
+import importlib.machinery, importlib.util, os, site, sys
+here = os.path.dirname(__file__)
+site.addsitedir(here)
+hidden = importlib.machinery.PathFinder.find_spec("sitecustomize", [path for path in sys.path if path != here])
+if hidden is not None:
+    hidden.loader.exec_module(importlib.util.module_from_spec(hidden))
+"""
 
 
 def _run(*command: str) -> None:
@@ -29,19 +40,48 @@ def _python_with_pip() -> str:
     return sys.executable
 
 
-def _find_uv() -> str:
-    """Return the image's uv, or else install it from the package index."""
+def _select_indexes() -> str:
+    """Make uv use the indexes that pip would use, and return the main one.
+
+    uv ignores pip's variables, and lets its own variables override the options in a requirements file.
+    """
+    named = [os.environ.pop(name, "") for name in INDEX_VARIABLES]
+    index = next(filter(None, named), "")
+    for name in (CONSTRAINTS, REQUIREMENTS):
+        with open(name, encoding="utf-8") as file:
+            for match in re.finditer(r"(?m)^(?:--index-url|-i)[ =]*(\S+)", file.read()):
+                index = os.path.expandvars(match[1].strip("'\""))
+    if index:
+        os.environ["UV_DEFAULT_INDEX"] = index
+    options = [f"--extra-index-url {url}" for url in os.environ.get("PIP_EXTRA_INDEX_URL", "").split()]
+    options += [f"--find-links {url}" for url in os.environ.get("PIP_FIND_LINKS", "").split()]
+    if os.environ.get("PIP_NO_INDEX", "").lower() in ("1", "true", "yes", "on"):
+        options.append("--no-index")
+    with open(REQUIREMENTS, "a", encoding="utf-8") as file:
+        file.writelines(f"{option}\n" for option in options)
+    # Additional indexes keep their precedence, but the next index is tried if they have no suitable version.
+    os.environ.setdefault("UV_INDEX_STRATEGY", "unsafe-first-match")
+    return index
+
+
+def _find_uv(index: str) -> str:
+    """Return the image's uv, or else install it. A user's own index may lack it, so the operator's comes first."""
     search_path = os.pathsep.join((os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)))
     if path := shutil.which("uv", path=search_path):
         return path
     options = ("--quiet", "--disable-pip-version-check", "--no-cache-dir", "--only-binary=:all:", "--target=tools")
-    index = urlsplit(os.environ.get("PIP_INDEX_URL", ""))
-    trusted = ["--trusted-host", index.netloc.rpartition("@")[2]] if index.scheme == "http" else []  # as uv does
-    if subprocess.call([_python_with_pip(), "-m", "pip", "install", *options, *trusted, "uv"]):
-        sys.exit(
-            "error: The image has no uv, and pip cannot install it. Check the package index, or add uv to the image."
-        )
-    return os.path.abspath("tools/bin/uv")
+    python = _python_with_pip()
+    for url in dict.fromkeys([os.environ.get(OPERATORS_INDEX) or index, index]):
+        parts = urlsplit(url)
+        trusted = ["--trusted-host", parts.netloc.rpartition("@")[2]] if parts.scheme == "http" else []  # as uv does
+        variables = {**os.environ, "PIP_INDEX_URL": url} if url else None
+        if subprocess.call([python, "-m", "pip", "install", *options, *trusted, "uv"], env=variables) == 0:
+            return os.path.abspath("tools/bin/uv")
+    sys.exit(
+        "error: The installer uv cannot be downloaded, because the package index is unreachable from the nodes or "
+        "lacks it. A lab has network access only after `fofoca lab up --online`. On a cluster, check python_index in "
+        "policy/default, or add uv to the image."
+    )
 
 
 def main() -> None:
@@ -57,7 +97,7 @@ def main() -> None:
         PIP_ROOT_USER_ACTION="ignore",
         PYC_INVALIDATION_MODE="CHECKED_HASH",  # Archives have no timestamps, with which Python would check bytecode.
     )
-    uv = _find_uv()
+    uv = _find_uv(_select_indexes())
     with open(REQUIREMENTS, encoding="utf-8") as file:
         has_hashes = "--hash" in file.read()
     if not has_hashes:
@@ -70,6 +110,10 @@ def main() -> None:
             file.writelines(named)
     lists = ("--requirement", REQUIREMENTS, "--constraint", CONSTRAINTS if has_hashes else VERSIONS)
     _run(uv, "pip", "install", "--target", target, "--compile-bytecode", *lists)
+    names = os.listdir(target)
+    if any(name.endswith(".pth") for name in names) and "sitecustomize.py" not in names:
+        with open(os.path.join(target, "sitecustomize.py"), "w", encoding="utf-8") as file:
+            file.write(_SITE_CUSTOMIZE)
 
 
 if __name__ == "__main__":

@@ -145,9 +145,14 @@ def _source_files(requirements: Requirements) -> dict[str, bytes]:
 def _build_job(body: Mapping[str, Any], interpreters: Sequence[str], index: str) -> dict[str, Any]:
     job = {name: body[name] for name in _INHERITED if name in body}
     queueing = {name: value for name, value in body.get("queueing", {}).items() if name in _INHERITED_QUEUEING}
+    variables = dict(job.get("env", {}))
+    if index:
+        variables[builder.OPERATORS_INDEX] = index
+        if not any(map(variables.get, builder.INDEX_VARIABLES)):
+            variables["UV_DEFAULT_INDEX"] = index
     return job | {
         "argv": ["sh", "-c", _BUILD, "sh", *interpreters],
-        "env": {**(dict.fromkeys(("UV_DEFAULT_INDEX", "PIP_INDEX_URL"), index) if index else {}), **job.get("env", {})},
+        "env": variables,
         "memory_bytes": max(MEMORY_BYTES_MIN, body.get("memory_bytes", 0)),
         "queueing": queueing,
         "files": {"artifacts": [builder.PACKAGES]},

@@ -12,6 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from fofoca.api import Decoded, Request, target
@@ -54,6 +55,19 @@ class Failover:
     def agents(self, *addresses: AgentAddress) -> Agents:
         """Return a blocking transport for these addresses, or by default for all known addresses."""
         return self._agents.with_addresses(addresses or self.addresses)
+
+    def address_of(self, node: str) -> Operation[AgentAddress | None]:
+        """Return the known address at which a node responds, if there is one. No other address receives a request."""
+        nodes = (yield from self.call(API.list_nodes())).json()
+        listed = [parse_address(f"http://{row['address']}") for row in nodes if row["name"] == node and row["address"]]
+        for address in self.addresses:
+            is_listed = any((address.host, address.port) == (own.host, own.port) for own in listed)
+            if is_listed or address.socket_path:
+                with suppress(AgentUnreachable, ApiProblem):  # The caller then goes through another node.
+                    yield from self._greet(address)
+            if self._names.get(address) == node:
+                return address
+        return None
 
     def call(
         self, request: Request[Decoded], *, repeatable: bool = True, until: float | None = None

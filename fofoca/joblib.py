@@ -8,17 +8,25 @@ with joblib.parallel_config(backend="fofoca", cpu=1, memory="1G"):
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 from joblib import register_parallel_backend
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
-from fofoca.functions.executor import Executor
+from fofoca.functions.executor import COLD_OPTIONS, PER_CALL_OPTIONS, Executor
 from fofoca.functions.future import Future
 
 _JOBLIB_OPTIONS = frozenset({"context", "max_nbytes", "mmap_mode", "prefer", "require", "temp_folder", "verbose"})
 """The options that joblib passes to every backend. They concern only local processes."""
+KEEP_WARM_S = 5.0
+"""The default of `keep_warm`. joblib cannot resume, so its calls run on workers, which end with the client."""
+
+
+def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
+    needs_jobs = any(map(options.get, (*COLD_OPTIONS, *PER_CALL_OPTIONS)))
+    return options if needs_jobs or options.get("keep_warm") else {**options, "keep_warm": KEEP_WARM_S}
 
 
 class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -31,18 +39,28 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
     def __init__(self, nesting_level: int | None = None, **options: Any) -> None:
         super().__init__(nesting_level=nesting_level)
         self._options = options
-        self._configured: dict[str, Any] = {}
-        self._executor = Executor(**options)
+        self._configured = _with_defaults(options)
+        self._executor = Executor(**self._configured)
+        self._available = 0
+        """The number of calls that `n_jobs=-1` stands for, once it is known."""
         self._unfinished: set[Future[Any]] = set()
 
-    def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+    def configure(self, n_jobs: int | None = 1, parallel: Any = None, **options: Any) -> int:
         """Apply the keyword arguments of `Parallel`, which take precedence over those of `parallel_config`."""
         own = {name: value for name, value in options.items() if name not in _JOBLIB_OPTIONS}
-        if own != self._configured:
-            self._executor, self._configured = Executor(**{**self._options, **own}), own
-        if {**self._options, **own}.get("keep_warm"):  # The cost of a call is then close to that of a local one.
+        wanted = _with_defaults({**self._options, **own})
+        n_jobs = -1 if n_jobs is None else n_jobs
+        if n_jobs < 0:
+            self._available = Executor(**wanted).parallelism
+        if n_jobs not in (-1, 0):  # joblib dispatches more batches than may run at once.
+            wanted = {"max_workers": n_jobs if n_jobs > 0 else max(1, self._available + 1 + n_jobs), **wanted}
+        if n_jobs != 1 and wanted != self._configured:
+            self._executor = Executor(**wanted)
+            self._configured = wanted
+        if wanted.get("keep_warm"):  # The cost of a call is then close to that of a local one.
             self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = 0.2, 2.0
-        self.parallel = parallel
+        # A reference cycle would keep the executor and its workers alive until the next full garbage collection.
+        self.parallel = parallel and weakref.proxy(parallel)
         return self.effective_n_jobs(n_jobs)
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -50,7 +68,7 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = -1 if n_jobs is None else n_jobs
         # With 1, joblib would run the calls in this process. Only an explicit n_jobs=1 requests that.
-        return n_jobs if n_jobs > 0 else max(2, self._executor.parallelism + 1 + n_jobs)
+        return n_jobs if n_jobs > 0 else max(2, (self._available or self._executor.parallelism) + 1 + n_jobs)
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Any], None] | None = None) -> Future[Any]:
         future = self._executor.submit(func)

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 from urllib.parse import unquote
 
 from fofoca.errors import InvalidArgument
@@ -142,11 +143,33 @@ def _dependencies(path: Path, text: str) -> list[str]:
     import tomllib
 
     try:
-        project = tomllib.loads(text).get("project")
+        document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise InvalidArgument("pip", str(path), f"The file is not valid TOML: {error}.") from None
+    project = document.get("project")
     listed = project.get("dependencies") if isinstance(project, dict) else None
     if not isinstance(listed, list) or not all(isinstance(each, str) for each in listed):
         expected = "The file needs a list `dependencies` in [project]. Otherwise export a requirements file."
         raise InvalidArgument("pip", str(path), expected)
-    return listed
+    try:
+        return [*_index_options(path, document.get("tool", {})), *listed]
+    except (AttributeError, KeyError, TypeError):
+        raise InvalidArgument("pip", str(path), "Its [tool] table is malformed. Each index needs a `url`.") from None
+
+
+def _index_options(path: Path, tools: dict[str, Any]) -> list[str]:
+    """Return the options for the indexes of a pyproject.toml, so that no other index provides their packages."""
+    for tool, key in (("uv", "sources"), ("poetry", "source"), ("pdm", "source")):
+        if tools.get(tool, {}).get(key):
+            expected = f"[tool.{tool}.{key}] is not supported. Export a requirements file that has the index URLs."
+            raise InvalidArgument("pip", str(path), expected)
+    uv = {**tools.get("uv", {}), **tools.get("uv", {}).get("pip", {})}
+    options = [f"--index-url {uv['index-url']}"] if "index-url" in uv else []
+    for index in uv.get("index", ()):
+        if not index.get("explicit"):
+            options.append(f"--{'' if index.get('default') else 'extra-'}index-url {index['url']}")
+    for key in ("extra-index-url", "find-links"):
+        options += [f"--{key} {url}" for url in uv.get(key, ())]
+    if uv.get("no-index"):
+        options.append("--no-index")
+    return options

@@ -3,7 +3,7 @@
 A job costs a container and an interpreter, which is far more than a short call. The first calls of a function get their
 own jobs, which measure its duration. Only calls that are expected to be short then share a job.
 
-The expectation can be wrong. A worker therefore starts no call after `worker.BUDGET_S`. If a call is still running at
+The expectation can be wrong. A worker therefore starts no call after `budget.BUDGET_S`. If a call is still running at
 that time, the worker reports it on stderr, and the dispatcher submits the remaining calls again. No call starts twice.
 """
 
@@ -23,14 +23,15 @@ from typing import Any, Protocol
 
 from fofoca.client import Job
 from fofoca.errors import AgentUnreachable, ClientError
-from fofoca.functions import payload, worker
+from fofoca.functions import payload
 from fofoca.functions.future import Future, can_resolve, is_passed_by_job, resolve
 from fofoca.functions.payload import Outcome
 from fofoca.functions.pickling import OBJECTS_MAX
 from fofoca.functions.watcher import Receiver
+from fofoca.functions.worker import budget
 from fofoca.operations import Origin, warnings_from
 
-SHARED_JOB_S = worker.BUDGET_S / 2
+SHARED_JOB_S = budget.BUDGET_S / 2
 """The expected total duration of the calls that share a job."""
 SHARED_CALLS_MAX, SHARED_BYTES_MAX = 1_000, 8 << 20
 PROBES, PROBE_S = 2, 1.0
@@ -57,6 +58,8 @@ class Call:
     uploads: Collection[str] = ()
     """The digests of the objects to which `data` refers."""
     origin: Origin | None = None
+    code: str = ""
+    """The digest of the user's modules, which is one of `uploads`. A job has only one version of them."""
     queued_at: float = 0.0
     is_urgent: bool = False
     shipment: Shipment | None = None
@@ -94,7 +97,7 @@ class Shipment:
 
     def mark_started(self) -> None:
         if not self.is_started:
-            self.is_started, self.check_at = True, self.dispatcher.clock() + worker.BUDGET_S
+            self.is_started, self.check_at = True, self.dispatcher.clock() + budget.BUDGET_S
             for call in self.calls:
                 call.future._is_started = True
 
@@ -109,10 +112,18 @@ class Shipment:
 class Dispatcher:
     """The calls that wait in the client, and the jobs that run the others. Without `may_share`, no job is shared."""
 
-    def __init__(self, cluster: Cluster, *, may_share: bool, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        *,
+        may_share: bool,
+        jobs_max: int | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         self.clock = clock
         self._cluster = cluster
         self._may_share = may_share
+        self._jobs_max = jobs_max
         self._changed = threading.Condition()
         self._backlog: dict[Call, None] = {}
         self._backlog_bytes = 0
@@ -247,6 +258,8 @@ class Dispatcher:
 
     def _next_calls(self) -> list[Call]:
         now, active = self.clock(), self._active.total()
+        if self._jobs_max is not None and active >= self._jobs_max:
+            return []
         is_full = 0 < self._capacity <= active
         may_hold = self._may_share and self._backlog_bytes <= BACKLOG_BYTES_MAX
         is_exiting = not threading.main_thread().is_alive()
@@ -272,7 +285,7 @@ class Dispatcher:
         yield first
         size, uploads = len(first.data), set(first.uploads)
         for call in self._backlog:
-            if call is not first and call.key == first.key and _can_share(call):
+            if call is not first and (call.key, call.code) == (first.key, first.code) and _can_share(call):
                 size += len(call.data)
                 uploads.update(call.uploads)
                 if size > SHARED_BYTES_MAX or len(uploads) > max(OBJECTS_MAX, len(first.uploads)):
@@ -322,7 +335,7 @@ class Dispatcher:
             except ClientError as error:  # The job's result has the same information, only later.
                 log.debug("Cannot read the output of %s: %s", shipment.job, error)
                 continue
-            shipment.partial_line = rest[-2 * worker.REPORT_BYTES_MAX :]
+            shipment.partial_line = rest[-2 * budget.REPORT_BYTES_MAX :]
             if report := payload.decode_report(lines, shipment.secret):
                 self.settle(shipment, report[1], report[0], is_final=False)
 
@@ -337,8 +350,8 @@ class Dispatcher:
             self._active -= Counter({key: int(is_final)})
             measured = [each.seconds for each in outcomes if each is not None and each.seconds is not None]
             if measured or not is_final:
-                seconds = sum(measured) / len(measured) if is_final else worker.BUDGET_S
-                self._expected_s[key] = max(min(seconds, worker.BUDGET_S), DECAY * self._expected_s.get(key, 0.0))
+                seconds = sum(measured) / len(measured) if is_final else budget.BUDGET_S
+                self._expected_s[key] = max(min(seconds, budget.BUDGET_S), DECAY * self._expected_s.get(key, 0.0))
             for position, call in enumerate(shipment.calls):
                 if call.shipment is not shipment:
                     continue

@@ -21,8 +21,10 @@ from fofoca.functions import payload, pickling
 from fofoca.functions.dispatcher import Call, Dispatcher, is_exiting_after_interrupt, log
 from fofoca.functions.future import Future, can_resolve, has_own_job, resolve
 from fofoca.functions.jobs import Jobs
+from fofoca.functions.local_modules import Code
 from fofoca.functions.map_results import Batch
 from fofoca.functions.map_results import Results as Results
+from fofoca.functions.objects import Blob
 from fofoca.functions.payload import MapShape, Outcome
 from fofoca.functions.pickling import Stored
 from fofoca.functions.warm_pool import WarmCall, WarmPool
@@ -46,6 +48,7 @@ COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume")
 """The options that need a job for each call, which warm workers lack."""
 
 _executors: weakref.WeakSet[Executor] = weakref.WeakSet()
+_pools: weakref.WeakSet[WarmPool] = weakref.WeakSet()
 
 
 class _Pickled(NamedTuple):
@@ -54,7 +57,8 @@ class _Pickled(NamedTuple):
     name: str
     key: Hashable
     data: bytes
-    uploads: list[str]
+    blobs: list[Blob]
+    code: Code
 
 
 class _CallReceiver:
@@ -83,11 +87,11 @@ class Executor(concurrent.futures.Executor):
 
     `client` defaults to `Client()`. `python` is the interpreter in the task, which must have the client's minor
     version. `parallelism` is the number of tasks that `map`, Dask and joblib run at once, and the number of warm
-    workers. By default it is the number of tasks that fit in the cluster.
+    workers. By default it is the number of tasks that fit in the cluster. `max_workers` also limits `submit`.
 
     `pip` is a list of packages, a requirements file or a pyproject.toml, which the cluster installs once.
     `initializer(*initargs)` runs in each process before its first call. With `keep_warm`, such as "5m", calls run on
-    workers that stay alive for that long after their last call.
+    workers that stay alive for that long after their last call, or until the executor is garbage-collected.
 
     Without an `image`, functions run on the nodes' own file system if the user may use it, and otherwise in the
     cluster's Python image. The files in `upload` are read once, at the first call. A later call issues a
@@ -100,6 +104,7 @@ class Executor(concurrent.futures.Executor):
         *,
         python: str = "",
         parallelism: int | None = None,
+        max_workers: int | None = None,
         pip: Pip | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
@@ -107,14 +112,22 @@ class Executor(concurrent.futures.Executor):
         **options: Unpack[JobOptions],
     ) -> None:
         _check_arguments(client, parallelism, initializer, options)
+        if max_workers is not None:
+            if max_workers <= 0:
+                raise ValueError("max_workers must be greater than 0")
+            parallelism = min(parallelism or max_workers, max_workers)
         keep_s = _keep_warm_s(keep_warm, options)
         self.client = client or Client()
         self._parallelism = parallelism
         requirements = None if pip is None else read_requirements(pip).with_installed_versions()
         setup = None if initializer is None else (initializer, tuple(initargs))
-        self._jobs = Jobs(self.client, job_body((), options), python, requirements, setup)
-        self._dispatcher = Dispatcher(self._jobs, may_share=not any(map(options.get, PER_CALL_OPTIONS)))
-        self._warm = WarmPool(self._jobs, keep_s, lambda: self.parallelism) if keep_s else None
+        self._jobs = Jobs(self.client, job_body((), options), python, requirements, setup, is_warm=bool(keep_s))
+        may_share = not any(map(options.get, PER_CALL_OPTIONS))
+        self._dispatcher = Dispatcher(self._jobs, may_share=may_share, jobs_max=max_workers)
+        self._warm = WarmPool(self._jobs, keep_s) if keep_s else None
+        if self._warm is not None:
+            _pools.add(self._warm)
+            weakref.finalize(self, self._warm.close, wait=False).atexit = False
         self._lock = threading.Lock()
         self._unfinished: dict[Future[Any], bool] = {}
         """The unfinished futures, each with whether this executor has submitted its call."""
@@ -139,9 +152,10 @@ class Executor(concurrent.futures.Executor):
         return self.parallelism
 
     def put(self, value: Value) -> Stored[Value]:
-        """Store a value in the cluster, and return a handle to pass as an argument instead of the value.
+        """Store a value, and return a handle to pass as an argument instead of the value.
 
         The value is pickled only once. The calls of one process receive the same object, so they must not modify it.
+        Warm workers free it when the handle has been garbage-collected.
         """
         self._require_open()
         return pickling.put(value, self._jobs.references())
@@ -158,18 +172,25 @@ class Executor(concurrent.futures.Executor):
         data = pickling.small(pickling.dumps((fn, args, kwargs), needs, Future, references), references)
         with self._lock:
             is_busy = not all(each.done() for each in reversed(self._unfinished))
-        self._jobs.prepare_uploads(references, throttle=is_busy)
-        return self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.uploads)), list(needs))
+        code = self._jobs.prepare(references, throttle=is_busy)
+        return self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.blobs), code), list(needs))
 
     def _submit(self, call: _Pickled, needs: list[Future[Any]]) -> Future[Any]:
         self._require_open()
-        future = self._track(Future[Any]())
-        future._repeat = partial(self._submit, call)
+        future = Future[Any]()
         future._needs = needs
         if self._warm is not None:
-            self._warm.add(WarmCall(future, _CallReceiver(future), [call.data], needs, call.uploads, find_caller()))
+            size = self.parallelism
+            future._repeat = partial(_repeat_weakly, weakref.ref(self), call)  # A failed future must not hold workers.
+            receiver = _CallReceiver(self._track(future))
+            self._warm.add(WarmCall(future, receiver, [call.data], needs, call.blobs, call.code, find_caller()), size)
         else:
-            self._dispatcher.add(Call(future, call.name, call.key, call.data, needs, call.uploads, find_caller()))
+            uploads = self._jobs.store(call.blobs, call.code)
+            future._repeat = partial(self._submit, call)
+            self._track(future)
+            self._dispatcher.add(
+                Call(future, call.name, call.key, call.data, needs, uploads, find_caller(), call.code.digest)
+            )
         return future
 
     def rerun(self, future: Future[Value]) -> Future[Value]:
@@ -242,15 +263,16 @@ class Executor(concurrent.futures.Executor):
         items = zip(*iterables, strict=False)
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
+        count = None if buffersize is None else buffersize * (chunksize or 1)
 
-        def submit_next() -> Results[Any]:
-            count = None if buffersize is None else buffersize * (chunksize or 1)
+        def submit_part() -> Results[Any]:
             job, batches = self._map(fn, islice(items, count), chunksize, return_exceptions, bool(buffersize))
-            results = Results[Any](job, batches, deadline, return_exceptions=return_exceptions)
-            results._submit_next = submit_next if batches and buffersize else None
-            return results
+            return Results(job, batches, deadline, return_exceptions=return_exceptions)
 
-        return submit_next()
+        results = submit_part()
+        if buffersize and results._batches:
+            results._submit_next = submit_part
+        return results
 
     def _map(
         self,
@@ -270,20 +292,20 @@ class Executor(concurrent.futures.Executor):
         needs, references = dict[Future[Any], int](), self._jobs.references()
         chunks = (calls[start : start + size] for start in range(0, len(calls), size))
         function, *sections = (pickling.dumps(each, needs, Future, references) for each in (fn, *chunks))
-        self._jobs.prepare_uploads(references, throttle=False)
-        uploads, sizes = list(references.uploads), shape.batch_sizes()
+        code = self._jobs.prepare(references, throttle=False)
+        blobs = list(references.blobs)
+        sizes = shape.batch_sizes()
         if self._warm is not None:
             batches, origin = [Batch(self._track(Future()), each) for each in sizes], find_caller()
             for batch, section in zip(batches, sections, strict=True):
-                self._warm.add(
-                    WarmCall(batch.future, batch, [function, section], [*needs], uploads, origin, keep_going)
-                )
+                call = WarmCall(batch.future, batch, [function, section], [*needs], blobs, code, origin, keep_going)
+                self._warm.add(call, self.parallelism)
             return None, batches
         resolved = _resolve_blocking(list(needs))
         archive = payload.batches_archive(resolved, [function, *sections], keep_going)
         limit = "" if self._parallelism is None else f"%{self._parallelism}"
         fields = {"array": f"0-{len(sizes) - 1}{limit}", "argv": self._jobs.command(shape)}
-        job = self._jobs.submit(_name_of(fn), archive, resolved, uploads, fields)
+        job = self._jobs.submit(_name_of(fn), archive, resolved, self._jobs.store(blobs, code), fields)
         return job, list(self._watch_batches(job, dict(enumerate(sizes)), is_own=True).values())
 
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
@@ -334,7 +356,9 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             self._is_shut_down = True
             unfinished = list(self._unfinished)
-        if cancel_futures:
+        if cancel_futures and self._warm is not None:
+            self._warm.cancel_waiting(unfinished)
+        elif cancel_futures:
             self._dispatcher.wait_for_first_job()
             started = {future._job.id for future in unfinished if future._is_started and future._job}
             for future in reversed(unfinished):
@@ -403,7 +427,8 @@ class Executor(concurrent.futures.Executor):
     def _track(self, future: Future[Value], *, is_own: bool = True) -> Future[Value]:
         with self._lock:
             self._unfinished[future] = is_own
-        future.add_done_callback(self._forget)
+        future._on_done = self._forget
+        future.add_done_callback(_notify_executor)
         return future
 
     def _forget(self, future: Any) -> None:
@@ -415,6 +440,21 @@ class Executor(concurrent.futures.Executor):
 def _at_exit() -> None:
     for executor in list(_executors):
         executor._at_exit()
+    for pool in list(_pools):  # The workers of a dropped executor may still be stopping.
+        if pool.pid == os.getpid():
+            pool.close(wait=True)
+
+
+def _notify_executor(future: Any) -> None:
+    future._on_done(future)
+    future._on_done = None
+
+
+def _repeat_weakly(owner: weakref.ref[Executor], call: _Pickled, needs: list[Future[Any]]) -> Future[Any]:
+    executor = owner()
+    if executor is None:
+        raise RuntimeError("Cannot repeat the call, because its Executor no longer exists. Submit it again.")
+    return executor._submit(call, needs)
 
 
 def _latest(future: Future[Value]) -> Future[Value]:
@@ -446,9 +486,6 @@ def _check_arguments(
     if client is not None and not isinstance(client, Client):
         expected = "Pass a fofoca.Client, also in asynchronous code. To limit the tasks of `map`, use parallelism=."
         raise InvalidArgument("client", client, expected)
-    if "max_workers" in options:
-        expected = "Use parallelism= to limit the tasks of `map`. The cluster's capacity limits `submit`."
-        raise InvalidArgument("option", "max_workers", expected)
     for name in options.keys() & RESERVED_OPTIONS:
         raise InvalidArgument("option", name, "The Executor sets this option itself. Use Client.submit instead.")
     if parallelism is not None and parallelism < 1:

@@ -36,6 +36,8 @@ class Future(concurrent.futures.Future[Value]):
         self._needs: list[Future[Any]] = []
         self._repetition: Future[Value] | None = None
         self._small_result = b""
+        self._on_done: Callable[[Future[Any]], None] | None = None
+        """Notifies the executor. Unlike a standard callback, it does not keep the executor alive afterwards."""
         self._hurry: Callable[[], None] = _do_nothing
         """Makes the dispatcher submit the call without delay."""
         self._stop: Callable[[], bool] | None = None
@@ -99,6 +101,8 @@ class Future(concurrent.futures.Future[Value]):
     def _finish(self, outcome: Outcome | None) -> None:
         """Set the result or the exception of one call. None means that its job was cancelled."""
         self._release()
+        if outcome is not None:
+            outcome.events.publish()
         with suppress(concurrent.futures.InvalidStateError):  # The future was cancelled in the meantime.
             if outcome is None:
                 self._mark_cancelled()

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
+import os
 import sys
 import threading
-import time
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from types import MethodType
@@ -16,22 +14,23 @@ from typing import Any
 from fofoca import environments
 from fofoca.archives import Archive, pack_bytes
 from fofoca.client import Client, Job
-from fofoca.errors import InvalidArgument
+from fofoca.errors import ApiProblem, InvalidArgument
 from fofoca.files import upload_archive
-from fofoca.functions import payload, pickling, worker
-from fofoca.functions.local_modules import LocalModules
+from fofoca.functions import payload, pickling
+from fofoca.functions.local_modules import Code, LocalModules
 from fofoca.functions.lost_state import LostState
+from fofoca.functions.objects import Blob, Objects
 from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.watcher import Receiver, Watcher
+from fofoca.functions.worker import layout
 from fofoca.job_body import merged
 from fofoca.operations import LogPosition, warn_caller
 from fofoca.requirements import Requirements
 
 CPU_MILLI_DEFAULT, MEMORY_BYTES_DEFAULT = 1_000, 256 << 20
 UPLOADS_MAX = 64
-KNOWN_OBJECTS_MAX = 1024
-CONFIRMED_S = 30.0
-"""The time for which an uploaded object is assumed to exist. It is below the shortest expiry that a node accepts."""
+CACHE_FRACTION = 0.25
+"""The part of a task's memory request that it may use for the values of earlier calls."""
 
 Initializer = tuple[Callable[..., object], tuple[Any, ...]]
 
@@ -46,22 +45,26 @@ class Jobs:
         python: str,
         pip: Requirements | None,
         initializer: Initializer | None,
+        *,
+        is_warm: bool,
     ) -> None:
         self.client = client
         self.operations, self.run = client._operations, client._run
         self.watcher = Watcher(self.operations)
         threads = str(math.ceil(body.get("cpu_milli", CPU_MILLI_DEFAULT) / 1000))
+        self.cache_bytes = int(CACHE_FRACTION * (body.get("memory_bytes") or MEMORY_BYTES_DEFAULT))
+        variables = {layout.THREADS: threads, layout.CACHE_BYTES: str(self.cache_bytes)}
         # Process 1 would ignore the SIGABRT of a failed assertion in a library.
-        self._requested = merged({"env": {worker.THREADS: threads}, "life": {"init": True}}, body)
+        self._requested = merged({"env": variables, "life": {"init": True}}, body)
         self._python, self._pip, self._initializer = python, pip, initializer
         self._lock = threading.RLock()
-        self._modules, self._lost_state = LocalModules(), LostState()
-        self._has_new_modules = bool(body.get("security", {}).get("api_access"))
-        if self._has_new_modules:
-            self._modules.add_client()
-        self.module_uploads: tuple[str, ...] = ()
-        self._objects: OrderedDict[str, tuple[str, float]] = OrderedDict()
-        """The digest of each object's archive by name, and the time at which the cluster last had it."""
+        self._modules = LocalModules(with_client=bool(body.get("security", {}).get("api_access")))
+        self._lost_state = LostState()
+        self._initialized_state: set[str] = set()
+        self.initializer_objects: set[str] = set()
+        self._is_warm = is_warm
+        self._pool_name = os.urandom(8).hex()
+        self.objects = Objects(self._upload, is_direct=is_warm)
 
     @cached_property
     def _body(self) -> dict[str, Any]:
@@ -86,48 +89,45 @@ class Jobs:
         if self._initializer is not None:
             references = self.references()
             data = pickling.dumps((*self._initializer, _globals_in(self._initializer)), references=references)
-            uploads += [*references.uploads, self._upload(pack_bytes({worker.INITIALIZER: data}))]
-            self._add_modules(references.modules)
+            uploads += map(self.objects.digest_of, references.blobs)
+            uploads.append(self._upload(pack_bytes({layout.INITIALIZER: data})))
+            self._modules.current(references.modules)
+            self.initializer_objects = {blob.name for blob in references.blobs}
+            self._initialized_state = references.process_state
         return uploads
 
     @cached_property
     def _upload_changes(self) -> UploadChanges:
         return UploadChanges(self._requested.get("files", {}).get("uploads", ()))
 
-    def prepare_uploads(self, references: pickling.References, *, throttle: bool) -> None:
-        """Upload the user's files at the first call, and new own modules. Warn once if the files have changed."""
+    def prepare(self, references: pickling.References, *, throttle: bool) -> Code:
+        """Upload the user's files at the first call, issue a call's warnings, and return the code that it must run."""
         with self._lock:
             _ = self._common_uploads
-            self._add_modules(references.modules)
+            code = self._modules.current(references.modules, throttle=throttle)
             if self._initializer is None:  # An initializer may set up that state.
                 self._lost_state.check(references.generators, self._modules.sources)
-        if path := self._upload_changes.first_change(throttle=throttle) or self._modules.changes.first_change(
-            throttle=throttle
-        ):
+            if self._is_warm:
+                self._lost_state.check_reset(references.process_state - self._initialized_state)
+            changed = self._upload_changes.changes(throttle=throttle)
+            outdated = next((path for path in changed if not self._modules.is_sent(path)), None)
+        if outdated is not None:
             warn_caller(
-                f"{path} has changed since this Executor uploaded its files, and its calls still receive the earlier "
-                "files. Create a new Executor to upload them again."
+                f"{outdated} has changed since this Executor uploaded its files, and its calls still receive the "
+                "earlier files. Create a new Executor to upload them again."
             )
+        return code
 
-    def _add_modules(self, names: Iterable[str]) -> None:
-        self._has_new_modules |= self._modules.add(names)
-        if self._has_new_modules:  # It stays set if the upload fails.
-            files = {f"{worker.MODULES}/{path}": source for path, source in self._modules.sources.items()}
-            self.module_uploads, self._has_new_modules = (self._upload(pack_bytes(files)),), False
+    def store(self, blobs: Iterable[Blob], code: Code) -> list[str]:
+        """Upload the objects and the code of a durable call if necessary, and return their digests."""
+        digests = [self.objects.digest_of(blob) for blob in blobs]
+        if code.files:
+            code.digest = code.digest or self._upload(pack_bytes(code.files))
+            digests.append(code.digest)
+        return digests
 
     def references(self) -> pickling.References:
-        return pickling.References(self._store)
-
-    def _store(self, content: memoryview) -> tuple[str, str]:
-        name = hashlib.sha256(content).hexdigest()
-        with self._lock:
-            digest, confirmed_at = self._objects.pop(name, ("", -math.inf))
-            if time.monotonic() - confirmed_at > CONFIRMED_S:
-                digest, confirmed_at = self._upload(pack_bytes({f"{worker.OBJECTS}/{name}": content})), time.monotonic()
-            self._objects[name] = digest, confirmed_at
-            if len(self._objects) > KNOWN_OBJECTS_MAX:
-                self._objects.popitem(last=False)
-        return name, digest
+        return pickling.References(self.objects.add)
 
     @cached_property
     def _runtime(self) -> str:
@@ -154,25 +154,32 @@ class Jobs:
         self, name: str, archive: Archive, needs: list[int | bytes], uploads: Collection[str], fields: Mapping[str, Any]
     ) -> Job:
         """Submit a job that runs the calls in `archive`, and stores their results."""
-        digests = [*self._common_uploads, *uploads, self._runtime, *self.module_uploads, self._upload(archive)]
+        digests = [*self._common_uploads, *uploads, self._runtime, self._upload(archive)]
         if uploads and len(digests) > UPLOADS_MAX:
             expected = f"A job can have at most {UPLOADS_MAX} uploads. Store related values with one call of put."
             raise InvalidArgument("arguments", f"{len(uploads)} stored objects", expected)
-        artifacts = [*self._body.get("files", {}).get("artifacts", ()), worker.RESULT, f"{worker.RESULT}.*"]
+        artifacts = [*self._body.get("files", {}).get("artifacts", ()), layout.RESULT, f"{layout.RESULT}.*"]
         files: dict[str, Any] = {"uploads": digests, "artifacts": artifacts}
         body = {"name": name, "argv": self.command(), **self._body, **fields}
         if jobs := dict.fromkeys(each for each in needs if isinstance(each, int)):
-            files["inputs"] = [{"job": each, "directory": f"{worker.NEEDS}/{each}"} for each in jobs]
+            files["inputs"] = [{"job": each, "directory": f"{layout.NEEDS}/{each}"} for each in jobs]
             after = [{"kind": "afterok", "job": each} for each in jobs]
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
         return self.client.job(self.run(self.operations.submit_body(merged(body, {"files": files}))))
 
-    def submit_worker(self, objects: Iterable[str]) -> tuple[Job, set[str]]:
-        """Submit a warm worker with as many of the objects as fit. Return its job and its uploads."""
-        required = [*self._common_uploads, self._runtime, *self.module_uploads]
-        digests = [*list(objects)[: max(0, UPLOADS_MAX - len(required))], *required]
+    def submit_worker(self, blobs: list[Blob]) -> tuple[Job, list[Blob]]:
+        """Submit a warm worker with as many of the objects as fit. Return its job and those objects."""
+        included = blobs[: max(0, UPLOADS_MAX - len(self._common_uploads) - 1)]
+        digests = [*self._common_uploads, *map(self.objects.digest_of, included), self._runtime]
         body = merged({"name": "python-worker", "argv": self.command(), **self._body}, {"files": {"uploads": digests}})
-        return self.client.job(self.run(self.operations.submit_body(body))), set(digests)
+        try:
+            job_id = self.run(self.operations.submit_body(merged(body, {"queueing": {"worker_pool": self._pool_name}})))
+        except ApiProblem as problem:
+            if problem.code != "version-too-low" and "worker_pool" not in str(problem):
+                raise
+            warn_caller("Warm workers do not yield to waiting jobs until the cluster has been upgraded to release 0.6.")
+            job_id = self.run(self.operations.submit_body(body))
+        return self.client.job(job_id), included
 
     def watch(self, job: Job, receiver: Receiver) -> None:
         self.watcher.watch(job.id, {0: receiver})

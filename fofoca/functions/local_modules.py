@@ -1,89 +1,242 @@
-"""Find the source files of the user's own modules, which are those outside the standard library and site-packages."""
+"""Track the loaded code of the user's own modules, which are those outside the standard library and site-packages."""
 
 from __future__ import annotations
 
 import importlib.util
 import os
+import pickle
 import re
 import sys
+import time
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from fofoca.functions.upload_changes import UploadChanges
+from fofoca.functions.loaded_code import Source, fingerprint, loaded_source
+from fofoca.functions.upload_changes import CHECK_TIME_FRACTION_MAX
+from fofoca.functions.worker import layout
 from fofoca.operations import warn_caller
 
 ENTRIES_MAX, BYTES_MAX = 20_000, 32 << 20
-"""The limits on the directory entries of one package, and on the source code of all."""
+"""The limits on the directory entries and the source code of one package."""
 _INSTALLED = re.compile(r"/(site-packages|dist-packages|\.fofoca/packages|\.fofoca/lib)/")
 _IMPORT = re.compile(rb"(?m)^[ \t]*(?:from[ \t]+(\w+)[\w.]*[ \t]+import\b|import[ \t]+([\w., \t]+))")
 
 
+@dataclass(eq=False)
+class Code:
+    """One version of the user's modules. Each call runs the version that was current at its submission."""
+
+    files: dict[str, bytes]
+    """The contents by path in the task."""
+    digest: str = ""
+    """The upload of the files, once a durable call has needed it."""
+
+
+class _SourceFile:
+    """One module's file. Its source is the loaded one, or the file's content while the module is not imported."""
+
+    def __init__(self, target: str, path: Path) -> None:
+        self.path = path
+        self.source = Source(b"")
+        self._name = target.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        self._spec: object = None
+        """The module's spec at the last check. Each import and reload creates a new one."""
+        self._loaded_version: object = None
+        self._seen: object = None
+
+    @property
+    def is_loaded(self) -> bool:
+        return self._current_spec() is not None
+
+    @property
+    def is_reloaded(self) -> bool:
+        return self._current_spec() is not self._spec
+
+    def _current_spec(self) -> object:
+        return getattr(sys.modules.get(self._name), "__spec__", None)
+
+    def refresh(self) -> bool:
+        """Update the source, and return whether it has changed. Raises OSError."""
+        version = _version(self.path)
+        module = sys.modules[self._name] if self.is_loaded else None
+        is_reloaded = self.is_reloaded
+        is_edited = is_reloaded or version != self._loaded_version
+        seen = version, fingerprint(module) if module is not None and is_edited else None
+        if self._seen is not None and not is_reloaded and (not is_edited or seen == self._seen):
+            return False
+        earlier = self.source
+        if module is None:
+            self.source = Source(self.path.read_bytes())
+        else:
+            self.source = loaded_source(module, self.path, None if is_reloaded else earlier)
+        is_as_on_disk = version is not None and self.source.text == self.path.read_bytes()
+        self._loaded_version = version if is_as_on_disk else ()
+        self._spec = self._current_spec()
+        self._seen = seen
+        return self.source != earlier
+
+
+class _Package:
+    """A top-level module or package of the user."""
+
+    def __init__(self, name: str, locations: list[Path]) -> None:
+        self.name = name
+        self.locations = locations
+        self.files: dict[str, _SourceFile] = {}
+        self._directories: dict[Path, object] = dict.fromkeys(locations, ())
+
+    def refresh(self) -> bool:
+        """Update the files, and return whether any has changed. Raises OSError, or OverflowError beyond the limits."""
+        targets = set(self.files)
+        if any(_version(path) != version for path, version in self._directories.items()):
+            self._scan()
+        changed = [file for file in self.files.values() if file.refresh()]
+        return bool(changed) or targets != self.files.keys()
+
+    def _scan(self) -> None:
+        self._directories = {location: _version(location) for location in self.locations}
+        entries = list(islice(self._entries(), ENTRIES_MAX + 1))
+        paths = {target: path for target, path in entries if target.endswith(".py") and path.is_file()}
+        if len(entries) > ENTRIES_MAX or sum(path.stat().st_size for path in paths.values()) > BYTES_MAX:
+            raise OverflowError(f"it exceeds {ENTRIES_MAX:,} files or {BYTES_MAX >> 20} MiB of code")
+        self.files = {target: file for target, file in self.files.items() if target in paths or file.is_loaded}
+        for target in paths.keys() - self.files.keys():
+            self.files[target] = _SourceFile(target, paths[target])
+
+    def _entries(self) -> Iterator[tuple[str, Path]]:
+        """Yield each file with its path below a module directory."""
+        for location in self.locations:
+            if location.suffix == ".py":
+                yield f"{self.name}.py", location
+            for parent, directories, files in os.walk(location):
+                self._directories[Path(parent)] = _version(Path(parent))
+                directories[:] = [name for name in directories if name.isidentifier() and name != "__pycache__"]
+                for path in (Path(parent, name) for name in files):
+                    yield f"{self.name}/{path.relative_to(location).as_posix()}", path
+
+
 class LocalModules:
-    """The own modules that calls have used so far, with those that they import. Each file is read once."""
+    """The own modules that calls have used so far, with those that they import.
 
-    def __init__(self) -> None:
+    `with_client` adds the package `fofoca`, whose blocking client needs no other package than cloudpickle.
+    """
+
+    def __init__(self, *, with_client: bool = False) -> None:
         self.sources: dict[str, bytes] = {}
-        self._seen = {"", "__main__", "fofoca"}
-        self.changes = UploadChanges(())
+        """The current texts by path below a module directory."""
+        self._packages: dict[str, _Package] = {}
+        self._foreign = {"", "__main__", layout.PACKAGE_NAME}
+        self._missing: set[str] = set()
+        self._code: Code | None = None
+        self._next_check = 0.0
+        if with_client:
+            self._add("fofoca")
+        self._foreign.add("fofoca")
 
-    def add(self, names: Iterable[str]) -> bool:
-        """Add modules, each with its whole top-level package. Return whether `sources` has changed."""
-        count, pending = len(self.sources), [name.partition(".")[0] for name in names]
+    def current(self, names: Iterable[str], *, throttle: bool = False) -> Code:
+        """Add modules, each with its whole top-level package, and return the code for a call that is submitted now.
+
+        With `throttle`, a loop of calls spends only a part of its time on checking files. A reload is always noticed.
+        """
+        started = time.monotonic()
+        pending = [name.partition(".")[0] for name in names]
+        pending = [name for name in pending if name not in self._packages]
+        is_due = not throttle or started >= self._next_check or any(file.is_reloaded for file in self._files())
+        if is_due:
+            pending += [*self._packages, *(name for name in self._missing if name in sys.modules)]
+        checked = set()
         while pending:
-            if (name := pending.pop()) not in self._seen:
-                self._seen.add(name)
-                sources = _warn_if_replaced(name) if name in sys.stdlib_module_names else self._read(name)
-                self.sources |= sources
-                pending += (each for source in sources.values() for each in _imports(source))
-        return len(self.sources) > count
+            name = pending.pop()
+            if name not in checked and (name in self._packages or self._add(name)):
+                pending += self._refresh(self._packages[name])
+            checked.add(name)
+        if self._code is None:
+            self._code = self._build()
+        elif is_due:
+            self._next_check = started + (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX
+        return self._code
 
-    def add_client(self) -> None:
-        """Add the package `fofoca`. Its blocking client needs no other package than cloudpickle."""
-        self.sources |= self._read("fofoca")
+    def is_sent(self, real_path: str) -> bool:
+        return any(os.path.realpath(file.path) == real_path for file in self._files())
 
-    def _read(self, name: str) -> dict[str, bytes]:
-        advice = "Pass the files that the tasks need in upload=, or install the package with pip=."
-        entries = dict(islice(_entries(name), ENTRIES_MAX + 1))
-        paths = {target: path for target, path in entries.items() if target.endswith(".py") and path.is_file()}
+    def _files(self) -> Iterator[_SourceFile]:
+        return (file for package in self._packages.values() for file in package.files.values())
+
+    def _add(self, name: str) -> bool:
+        if name in self._foreign:
+            return False
+        self._missing.discard(name)
+        if name in sys.stdlib_module_names:
+            _warn_if_replaced(name)
+        elif locations := _own_locations(name):
+            self._packages[name] = _Package(name, locations)
+            return True
+        elif name not in sys.modules:  # The user may still create it.
+            self._missing.add(name)
+            return False
+        self._foreign.add(name)
+        return False
+
+    def _refresh(self, package: _Package) -> set[str]:
+        """Update a package. If it has changed, return the top-level modules that it imports."""
         try:
-            size_bytes = sum(map(len, self.sources.values())) + sum(path.stat().st_size for path in paths.values())
-            if len(entries) <= ENTRIES_MAX and size_bytes <= BYTES_MAX:
-                self.changes.add(paths.values())
-                return {target: path.read_bytes() for target, path in paths.items()}
-            reason = f"it exceeds {ENTRIES_MAX:,} files or {BYTES_MAX >> 20} MiB of code"
-        except OSError as error:
-            reason = f"{error.filename} cannot be read ({error.strerror})"
-        warn_caller(f"The module {name} is not sent to the tasks, because {reason}. {advice}")
-        return {}
+            if not package.refresh():
+                return set()
+        except (OSError, OverflowError) as error:
+            self._code = None
+            del self._packages[package.name]
+            self._foreign.add(package.name)
+            reason = f"{error.filename} cannot be read ({error.strerror})" if isinstance(error, OSError) else error
+            warn_caller(
+                f"The module {package.name} is not sent to the tasks, because {reason}. "
+                "Pass the files that the tasks need in upload=, or install the package with pip=."
+            )
+            return set()
+        self._code = None
+        if package.name == "fofoca":
+            return set()
+        sources = [file.source for file in package.files.values()]
+        return {name.partition(".")[0] for source in sources for name in (*source.imports, *_imports(source.text))}
+
+    def _build(self) -> Code:
+        packages = [package for _, package in sorted(self._packages.items()) if package.files]
+        self.sources = {target: file.source.text for package in packages for target, file in package.files.items()}
+        files = {f"{layout.MODULES}/{target}": text for target, text in self.sources.items()}
+        origins = {package.name: package.locations[0].as_posix() for package in packages if package.name != "fofoca"}
+        if files:
+            files[layout.ORIGINS] = pickle.dumps(origins)
+        return Code(files)
 
 
-def _warn_if_replaced(name: str) -> dict[str, bytes]:
+def _version(path: Path) -> tuple[int, int, int] | None:
+    try:
+        status = os.stat(path)
+    except FileNotFoundError:
+        return None
+    return status.st_ctime_ns, status.st_mtime_ns, status.st_size
+
+
+def _warn_if_replaced(name: str) -> None:
     """Warn if an own module has the name of a standard one. It is not sent, because the task would ignore it."""
     path = getattr(sys.modules.get(name), "__file__", None) or ""
     is_standard = os.path.realpath(path).startswith(os.path.dirname(os.path.realpath(os.__file__)))
     if path.endswith(".py") and not is_standard and not _INSTALLED.search(path):
         warn_caller(f"The tasks import the standard library's {name} instead of {path}. Rename your module.")
-    return {}
 
 
-def _entries(name: str) -> Iterator[tuple[str, Path]]:
-    """Yield the files of a top-level module that is the user's own, each with its path below a module directory."""
+def _own_locations(name: str) -> list[Path]:
+    """Return the file or the directories of a top-level module, unless it is installed."""
     try:
         spec = importlib.util.find_spec(name)
     except (ImportError, ValueError):  # Such a module has no file.
-        return
+        return []
     if spec is None or (spec.origin is None and name not in sys.modules):  # Any directory is a namespace package.
-        return
-    for location in map(Path, spec.submodule_search_locations or ([spec.origin] if spec.origin else [])):
-        if name != "fofoca" and _INSTALLED.search(location.as_posix()):
-            continue
-        if location.suffix == ".py":
-            yield f"{name}.py", location
-        for parent, directories, files in os.walk(location):
-            directories[:] = [each for each in directories if each.isidentifier() and each != "__pycache__"]
-            for path in (Path(parent, each) for each in files):
-                yield f"{name}/{path.relative_to(location).as_posix()}", path
+        return []
+    file = getattr(spec.loader, "sent_path", spec.origin or "")  # An executor in a task passes on its own code.
+    paths = [Path(path).absolute() for path in spec.submodule_search_locations or [file] if path]
+    return [path for path in paths if name == "fofoca" or not _INSTALLED.search(path.as_posix())]
 
 
 def _imports(source: bytes) -> Iterator[str]:

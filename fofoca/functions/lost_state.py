@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import ast
+import mmap
 import random
 import sys
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from types import CodeType, FunctionType
+from typing import Any
 
+from fofoca.functions.worker.initializer import assigned_globals
 from fofoca.operations import warn_caller
 
 _SIMPLE = (bool, int, float, str)
@@ -26,13 +29,42 @@ def _names(code: CodeType) -> frozenset[str]:
     return frozenset(code.co_names).union(*(_names(each) for each in code.co_consts if isinstance(each, CodeType)))
 
 
+@lru_cache(maxsize=1024)
+def assigned_variables(code: CodeType) -> frozenset[str]:
+    return frozenset(f"the global variable {name}" for name in assigned_globals(code))
+
+
+def warn_if_writable_map(value: Any) -> None:
+    """Warn if a value is a NumPy array whose writes would reach a file or shared memory."""
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", ())
+    if not issubclass(type(value), array_type) or not value.flags.writeable:
+        return
+    while isinstance(value.base, array_type):
+        value = value.base
+    if isinstance(value.base, mmap.mmap) and getattr(value, "mode", "") != "c":
+        target = getattr(value, "filename", "shared memory")
+        warn_caller(
+            f"Each call gets a copy of the writable memory map (memmap) of {target}, "
+            "so its writes are lost. Return the values instead. If the calls only read it, open it with mode='r'."
+        )
+
+
 class LostState:
     """The warnings of one executor. Each is given once."""
 
     def __init__(self) -> None:
         self._warned: set[str] = set()
-        self._parsed: set[str] = set()
-        self._constants: list[tuple[str, str, object]] = []
+        self._sources: Mapping[str, bytes] = {}
+        self._constants: dict[str, list[tuple[str, object]]] = {}
+
+    def check_reset(self, descriptions: set[str]) -> None:
+        """Warn about the main script's state that a warm worker does not retain between calls."""
+        for description in sorted(descriptions - self._warned):
+            self._warned.add(description)
+            warn_caller(
+                f"Each call resets {description}, because the main script is sent with every call. "
+                "To keep it for a worker's lifetime, set it up in the Executor's initializer, or move it to a module."
+            )
 
     def check(self, generators: set[str], sources: Mapping[str, bytes]) -> None:
         """Check a call's global random generators, and the constants of the own modules, whose source is by path."""
@@ -42,11 +74,16 @@ class LostState:
                 f"Each call gets a copy of the random generator {name}, so the calls draw the same numbers. "
                 "Pass a seed to each call, or create the generator in the Executor's initializer."
             )
-        for path in sources.keys() - self._parsed:
-            self._parsed.add(path)
-            module = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-            self._constants += ((module, *each) for each in _constants(sources[path])) if module in sys.modules else ()
-        for module, name, value in self._constants:
+        if sources is not self._sources:
+            for path, source in sources.items() - self._sources.items():
+                module = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+                self._constants[module] = list(_constants(source)) if module in sys.modules else []
+            self._sources = sources
+        for module, constants in self._constants.items():
+            self._check_constants(module, constants)
+
+    def _check_constants(self, module: str, constants: list[tuple[str, object]]) -> None:
+        for name, value in constants:
             current = getattr(sys.modules.get(module), name, value)
             if (type(current) not in _SIMPLE or current != value) and f"{module}.{name}" not in self._warned:
                 self._warned.add(f"{module}.{name}")

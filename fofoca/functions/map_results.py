@@ -26,6 +26,8 @@ class Batch(NamedTuple):
 
     def deliver(self, outcomes: list[Outcome]) -> None:
         self.future._release()
+        for outcome in outcomes:
+            outcome.events.publish()
         with suppress(concurrent.futures.InvalidStateError):  # The future was cancelled in the meantime.
             self.future.set_result(outcomes)
 
@@ -87,7 +89,9 @@ class Results(Iterator[Value]):
                     continue
                 if self._error is None and self._submit_next is not None:
                     following = self._submit_next()
-                    self.job, self._submit_next = following.job or self.job, following._submit_next
+                    self.job = following.job or self.job
+                    if not following._batches:
+                        self._submit_next = None
                     self._batches, following._batches = following._batches, []
                     continue
             except BaseException:
@@ -111,6 +115,8 @@ class Results(Iterator[Value]):
         )
         self._values = values[::-1]
         self._batches.pop()
+        for outcome in outcomes:  # A background thread may still refer to the batch.
+            outcome.values.clear()
 
     def close(self) -> None:
         """Cancel the calls that have not finished."""

@@ -1,4 +1,4 @@
-"""Build the command and the uploads of a job that calls functions, and decode its results. See `worker.py`."""
+"""Build the command and the uploads of a job that calls functions, and decode its results."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ import marshal
 import pickle
 import re
 import sys
-import warnings
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import cache
 from importlib.util import MAGIC_NUMBER
 from itertools import accumulate
@@ -21,12 +19,14 @@ from typing import IO, Any, NamedTuple
 import cloudpickle
 
 from fofoca.archives import Archive, pack_bytes
-from fofoca.errors import ClusterWarning, RemoteError, RemoteTraceback
-from fofoca.functions import own_modules, worker
+from fofoca.errors import RemoteError, RemoteTraceback
 from fofoca.functions.pickling import load, sent_sources
+from fofoca.functions.task_events import TaskEvents
+from fofoca.functions.worker import budget, layout
+from fofoca.functions.worker.results import module_versions
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
-WORKER = f"{worker.DIRECTORY}/worker.py"
+WORKER = f"{layout.DIRECTORY}/worker.py"
 _TITLE = "# Python function"
 """The start of the command, which identifies such a job even where the command is truncated."""
 _LAUNCHER = f"""\
@@ -38,7 +38,6 @@ exit 127"""
 _PYC_HEADER = MAGIC_NUMBER + bytes(12)
 
 SMALL_BYTES = 64 << 10
-_reported: set[str] = set()
 
 
 class Outcome(NamedTuple):
@@ -50,6 +49,7 @@ class Outcome(NamedTuple):
     """The duration of the calls, if they started."""
     small_values: bytes = b""
     """The pickled values, if they are small enough to be sent along with a dependent call."""
+    events: TaskEvents = TaskEvents()
 
 
 class MapShape(NamedTuple):
@@ -92,17 +92,15 @@ def is_command(argv: Sequence[str]) -> bool:
 
 @cache
 def runtime_archive() -> Archive:
-    """Return the worker and cloudpickle. The latter is compiled, because each task would otherwise compile it."""
-    contents = {WORKER: Path(worker.__file__).read_bytes()}
-    contents[f"{worker.DIRECTORY}/lib/{worker.OWN_MODULES}.py"] = Path(own_modules.__file__).read_bytes()
-    directory = Path(cloudpickle.__file__).parent
-    # An executor in a task has only the compiled files.
-    contents |= {
-        f"{worker.DIRECTORY}/lib/cloudpickle/{each.name}": each.read_bytes() for each in directory.glob("*.pyc")
-    }
-    for source in directory.glob("*.py"):
-        code = compile(source.read_bytes(), f"cloudpickle/{source.name}", "exec", dont_inherit=True)
-        contents[f"{worker.DIRECTORY}/lib/cloudpickle/{source.stem}.pyc"] = _PYC_HEADER + marshal.dumps(code)
+    """Return the worker and cloudpickle. They are compiled, because each task would otherwise compile them."""
+    worker = Path(layout.__file__).parent
+    contents = {WORKER: (worker / "start.py").read_bytes()}
+    for name, directory in ((layout.PACKAGE_NAME, worker), ("cloudpickle", Path(cloudpickle.__file__).parent)):
+        for compiled in directory.glob("*.pyc"):  # An executor in a task has only these files of cloudpickle.
+            contents[f"{layout.LIBRARY}/{name}/{compiled.name}"] = compiled.read_bytes()
+        for source in directory.glob("*.py"):
+            code = compile(source.read_bytes(), f"{name}/{source.name}", "exec", dont_inherit=True)
+            contents[f"{layout.LIBRARY}/{name}/{source.stem}.pyc"] = _PYC_HEADER + marshal.dumps(code)
     return pack_bytes(contents)
 
 
@@ -111,16 +109,16 @@ def batches_archive(
 ) -> Archive:
     """Return the input of a `map` job."""
     sections = [pickle.dumps(needs), *function_and_batches]
-    offsets = accumulate(map(len, sections), initial=worker.OFFSET_BYTES * (len(sections) + 1))
-    table = b"".join(offset.to_bytes(worker.OFFSET_BYTES, "big") for offset in offsets)
+    offsets = accumulate(map(len, sections), initial=layout.OFFSET_BYTES * (len(sections) + 1))
+    table = b"".join(offset.to_bytes(layout.OFFSET_BYTES, "big") for offset in offsets)
     return pack_bytes(
-        {worker.BATCHES: b"".join((table, *sections)), **({worker.KEEP_GOING: b""} if keep_going else {})}
+        {layout.BATCHES: b"".join((table, *sections)), **({layout.KEEP_GOING: b""} if keep_going else {})}
     )
 
 
 def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Archive:
     """Return the input of a job that runs calls of `submit`."""
-    return pack_bytes({worker.CALLS: pickle.dumps((secret, list(calls)), pickle.HIGHEST_PROTOCOL)})
+    return pack_bytes({layout.CALLS: pickle.dumps((secret, list(calls)), pickle.HIGHEST_PROTOCOL)})
 
 
 def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) -> tuple[list[Outcome], bool]:
@@ -132,11 +130,8 @@ def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) ->
     try:
         while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
             versions.update(*record[4:5])  # The records of earlier releases have no versions.
-            for text in {text for texts in record[5:6] for text in texts} - _reported:
-                _reported.add(text)
-                with suppress(ClusterWarning):  # A filter can turn it into an error, which no caller would receive.
-                    warnings.warn(text, ClusterWarning, stacklevel=1)
-            outcomes.append(_decode_record(record, large or {}, versions))
+            outcome = _decode_record(record, large or {}, versions)
+            outcomes.append(outcome._replace(events=TaskEvents(*record[5:8])))
     except (EOFError, pickle.UnpicklingError):
         return outcomes, False
     return outcomes, True
@@ -144,9 +139,9 @@ def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) ->
 
 def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | None:
     """Find the report of a slow call. Return the number of started calls, and the outcomes of the first ones."""
-    for match in re.finditer(rb"(?m)^%b(\w+) (\d+) (\w+) (.*)$" % re.escape(worker.REPORT), stderr):
-        if match[1] == worker.sign(secret, match[2]):
-            is_intact = match[3] == worker.sign(secret, match[4])  # The call's own output can interrupt a long line.
+    for match in re.finditer(rb"(?m)^%b(\w+) (\d+) (\w+) (.*)$" % re.escape(budget.REPORT), stderr):
+        if match[1] == budget.sign(secret, match[2]):
+            is_intact = match[3] == budget.sign(secret, match[4])  # The call's own output can interrupt a long line.
             return int(match[2]), decode_results(binascii.a2b_base64(match[4]))[0] if is_intact else []
     return None
 
@@ -166,7 +161,7 @@ def _decode_record(record: Sequence[Any], large: Mapping[str, IO[bytes]], versio
 
 
 def _compare(remote: Mapping[str, str]) -> str:
-    local = worker.module_versions()
+    local = module_versions()
     differences = [
         f"{name} is {version} in the task and {local[name]} here"
         for name, version in remote.items()

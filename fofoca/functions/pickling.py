@@ -17,7 +17,8 @@ from weakref import WeakSet
 
 import cloudpickle
 
-from fofoca.functions.lost_state import global_generators
+from fofoca.functions.lost_state import assigned_variables, global_generators, warn_if_writable_map
+from fofoca.functions.objects import Blob
 
 Value_co = TypeVar("Value_co", covariant=True)
 
@@ -32,26 +33,29 @@ _sent_classes: WeakSet[type] = WeakSet()
 
 @dataclass(frozen=True, eq=False)
 class Stored(Generic[Value_co]):
-    """A value that `Executor.put` has stored in the cluster. A call receives the value instead of this handle."""
+    """A value that `Executor.put` has stored. A call receives the value instead of this handle."""
 
     _name: str
-    _uploads: tuple[str, ...] = field(repr=False)
+    _blobs: tuple[Blob, ...] = field(repr=False)
     _modules: frozenset[str] = field(repr=False)
 
 
 @dataclass
 class References:
-    """Collects the objects and modules to which pickles refer. `store` returns an object's name and digest."""
+    """Collects the objects and modules to which pickles refer. `store` is `Objects.add`."""
 
-    store: Callable[[memoryview], tuple[str, str]]
-    uploads: dict[str, None] = field(default_factory=dict)
+    store: Callable[[memoryview, bool], Blob]
+    blobs: dict[Blob, None] = field(default_factory=dict)
     modules: set[str] = field(default_factory=set)
     generators: set[str] = field(default_factory=set)
+    process_state: set[str] = field(default_factory=set)
+    """Descriptions of the variables and caches that functions modify, and that are sent along with them."""
+    is_put: bool = False
 
     def add(self, content: bytes | memoryview) -> str:
-        name, digest = self.store(memoryview(content))
-        self.uploads[digest] = None
-        return name
+        blob = self.store(memoryview(content), self.is_put)
+        self.blobs[blob] = None
+        return blob.name
 
 
 def dumps(
@@ -85,8 +89,9 @@ def small(data: bytes, references: References) -> bytes:
 
 def put(value: Value_co, references: References) -> Stored[Value_co]:  # type: ignore[misc]
     """Store a value, and return its handle."""
+    references.is_put = True
     name = references.add(dumps(value, references=references))
-    return Stored(name, tuple(references.uploads), frozenset(references.modules))
+    return Stored(name, tuple(references.blobs), frozenset(references.modules))
 
 
 @dataclass
@@ -103,7 +108,12 @@ class _CacheDecorator:
         return lru_cache, (self.maxsize, self.typed)
 
 
-_CACHED: Any = type(lru_cache(int))
+def reduce_cached(function: Any) -> Any:
+    """Reduce a function with `functools.cache` to its undecorated form and the decorator."""
+    return operator.call, (_CacheDecorator(**function.cache_parameters()), function.__wrapped__)
+
+
+CACHED: Any = type(lru_cache(int))
 _BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer"}
 _SPECIAL = frozenset({*_BUFFERS, Stored, _Indirect, type})
 
@@ -130,12 +140,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, _Indirect):
             return "pickle", value.name, 0
         if isinstance(value, Stored):
-            references.uploads |= dict.fromkeys(value._uploads)
+            references.blobs |= dict.fromkeys(value._blobs)
             references.modules |= value._modules
             return "stored", value._name, 0
         if id(value) not in self._large:
             view = memoryview(value)
-            if view.nbytes < LARGE_BYTES or not view.contiguous or len(references.uploads) >= OBJECTS_MAX:
+            if view.nbytes < LARGE_BYTES or not view.contiguous or len(references.blobs) >= OBJECTS_MAX:
                 return None
             kind = "read-only" if view.readonly and not isinstance(value, bytes) else _BUFFERS[type(value)]
             self._large[id(value)] = value, (kind, references.add(pickle.PickleBuffer(view).raw()), len(self._large))
@@ -144,8 +154,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, MethodType | BuiltinMethodType) and value.__self__ is random.random.__self__:  # type: ignore[attr-defined]
             return getattr, (random, value.__name__)  # A copy of the generator would repeat its numbers in each task.
-        if isinstance(value, _CACHED) and value.__module__ == "__main__":  # pickle would refer to it by name.
-            return operator.call, (_CacheDecorator(**value.cache_parameters()), value.__wrapped__)
+        if isinstance(value, CACHED) and value.__module__ == "__main__":  # pickle would refer to it by name.
+            if self._references is not None:
+                self._references.process_state.add(f"the cache of {value.__name__}")
+            return reduce_cached(value)
         if isinstance(value, CodeType):
             return self._reduce_code(value)
         reduced = super().reducer_override(value)
@@ -153,14 +165,16 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             _sent_classes.add(value)
         if self._references is not None and isinstance(value, FunctionType) and reduced is not NotImplemented:
             self._references.generators.update(global_generators(value))
+            self._references.process_state.update(assigned_variables(value.__code__))
         if self._references is not None and reduced is NotImplemented:
-            self._references.modules.update(_defining_module(value))
+            self._references.modules.update(defining_module(value))
+            warn_if_writable_map(value)
         return reduced
 
     def _reduce_code(self, code: CodeType) -> Any:
         """Record the imports of a function, and restore the file name that cloudpickle removes."""
         if self._references is not None:
-            self._references.modules.update(_imports(code))
+            self._references.modules.update(imports_of(code))
         sent_sources.add(code.co_filename)
         function, arguments = self.dispatch_table[CodeType](code)
         is_placeholder = (isinstance(each, str) and each == "<dynamic-code>" for each in arguments)
@@ -175,7 +189,7 @@ def _is_importable_warning(kind: type) -> bool:
     return is_named and getattr(sys.modules.get(kind.__module__), kind.__name__, None) is kind
 
 
-def _defining_module(value: object) -> list[str]:
+def defining_module(value: object) -> list[str]:
     """Return the module that the task must import to unpickle a value that is sent by name, if there is one."""
     if isinstance(value, ModuleType):
         return [value.__name__]
@@ -185,5 +199,5 @@ def _defining_module(value: object) -> list[str]:
 
 
 @lru_cache(maxsize=1024)
-def _imports(code: CodeType) -> tuple[str, ...]:
+def imports_of(code: CodeType) -> tuple[str, ...]:
     return tuple(each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME")

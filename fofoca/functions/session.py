@@ -1,11 +1,12 @@
-"""The connection to a warm worker, which is an exec session in its task. See `worker.py` for the protocol."""
+"""The connection to a warm worker, which is an exec session in its task. See `worker/warm.py` for the protocol."""
 
 from __future__ import annotations
 
-import pickle
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from itertools import chain
 
 from fofoca import files
@@ -13,52 +14,105 @@ from fofoca.archives import spool
 from fofoca.client import Job
 from fofoca.documents import ExecBody
 from fofoca.errors import AgentUnreachable, ClientError, Unavailable
-from fofoca.functions import worker
 from fofoca.functions.jobs import Jobs
+from fofoca.functions.local_modules import Code
+from fofoca.functions.objects import Blob
 from fofoca.functions.payload import Outcome, decode_results
+from fofoca.functions.worker import layout
+from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
 from fofoca.routes import API
-from fofoca.transport.agents import Agents, ApiResponse
+from fofoca.transport.agents import AgentAddress, Agents, ApiResponse
 
 IDLE_S = 60
 """The time after which a node ends the session of a silent client, and with it the worker."""
 LONG_POLL_S, MARGIN_S = 5.0, 10.0
 RETRY_S, RETRY_PAUSE_S = 30.0, 0.5
-RECEIVED_MAX = 64
-"""The number of objects that a worker retains in addition to those of its job."""
+PUT_BYTES_MAX = 4 << 30
+"""The size of the values of `put` that a worker retains on its disk, in addition to those of its current call."""
+
+Work = tuple[list[bytes], list[bytes], bool]
+"""A call's pickled dependencies, its sections, and whether its batch continues after an exception."""
 
 
 class WorkerLost(ClientError):
     """A worker has exited, or its node is unreachable."""
 
 
-class Session:
-    """Sends calls to one worker, one at a time. `uploads` has the digests that its job already contains."""
+class WorkerYielded(ClientError):
+    """A worker has exited at the scheduler's request, without starting another call."""
 
-    def __init__(self, jobs: Jobs, job: Job, node: str, uploads: set[str]) -> None:
-        self._jobs, self._cluster = jobs, jobs.operations.cluster
-        self._node, self._uploads = node, uploads
-        self._received: dict[str, None] = {}
+
+class Session:
+    """Sends calls to one worker, one at a time. `blobs` has the objects that its job already contains."""
+
+    def __init__(self, jobs: Jobs, job: Job, node: str, blobs: list[Blob]) -> None:
+        self._jobs = jobs
+        self._cluster = jobs.operations.cluster
+        self._node = node
+        self._shortcut: AgentAddress | None = None
+        """The address of the worker's own node, which saves forwarding each request."""
+        self._has_sought_shortcut = False
+        self._code: Code | None = None
+        self._objects = {blob.name: weakref.ref(blob) for blob in blobs if blob.name not in jobs.initializer_objects}
+        """The objects that the worker has and may delete, in the order of their last use."""
         self._written = self._read_bytes = self._error_bytes = 0
         self._buffer = bytearray()
         self._errors = b""
-        script = f'cd "$FOFOCA_WORK_DIR" && {worker.CONNECT}=1 exec "$@"'
+        script = f'cd "$FOFOCA_WORK_DIR" && {layout.CONNECT}=1 exec "$@"'
         body: ExecBody = {"argv": ["sh", "-c", script, "sh", *jobs.command()], "idle_s": IDLE_S}
         opened = jobs.run(self._cluster.call(API.exec_job(job.id, body)))
         self._id = opened.json()["session"]
 
-    def call(self, needs: list[bytes], sections: list[bytes], keep_going: bool, uploads: list[str]) -> list[Outcome]:
-        """Run a call or a batch, after sending the archives that the worker lacks. Raises ClientError."""
-        added = [each for each in uploads if each not in self._uploads and each not in self._received]
-        unused = [each for each in self._received if each not in uploads]
-        dropped = unused[: max(0, len(self._received) + len(added) - RECEIVED_MAX)]
-        retained = (*unused[len(dropped) :], *(each for each in uploads if each not in self._uploads))
-        self._received = dict.fromkeys(retained)
-        request = worker.frames([pickle.dumps((needs, sections, keep_going, added, dropped))])
-        archives = (worker.frames(files.fetch(self._cluster.agents(), each)) for each in added)
-        self._write(chain(request, chain.from_iterable(archives)))
-        data, names = pickle.loads(b"".join(worker.receive(self._read)))  # noqa: S301 (from the user's own job)
+    def call(self, work: Work, blobs: list[Blob], code: Code) -> list[Outcome]:
+        """Run a call or a batch, after sending the objects and the code that the worker lacks. Raises ClientError."""
+        needed = {blob.name: blob for blob in blobs if blob.name not in self._jobs.initializer_objects}
+        added = [blob for name, blob in needed.items() if self._objects.pop(name, None) is None]
+        dropped = self._evict(is_growing=bool(added))
+        self._objects |= {name: weakref.ref(blob) for name, blob in needed.items()}
+        if added and not self._has_sought_shortcut:
+            self._has_sought_shortcut = True
+            self._shortcut = self._jobs.run(self._cluster.address_of(self._node))
+        module_files = {} if code is self._code else code.files
+        self._code = code
+        request = encode_message((work, module_files, {blob.name: blob.size_bytes for blob in added}, dropped))
+        self._write(chain([request], chain.from_iterable(map(self._content, added))))
+        return self._read_response()
+
+    def free_dropped(self) -> None:
+        """Delete the worker's copies of the objects that the client no longer has. Raises ClientError."""
+        dropped = self._evict(is_growing=False)
+        if dropped:
+            self._write([encode_message((None, {}, {}, dropped))])
+            self._read_response()
+
+    def _evict(self, *, is_growing: bool) -> list[str]:
+        """Forget and return the dropped objects and, before new ones arrive, the oldest ones beyond the limits."""
+        spare_bytes = {True: PUT_BYTES_MAX, False: self._jobs.cache_bytes}
+        evicted = []
+        for name, reference in reversed(list(self._objects.items())):
+            blob = reference()
+            if blob is not None and (not is_growing or blob.size_bytes <= spare_bytes[blob.is_put]):
+                spare_bytes[blob.is_put] -= blob.size_bytes
+            else:
+                evicted.append(name)
+                del self._objects[name]
+        return evicted
+
+    def _content(self, blob: Blob) -> Iterator[bytes]:
+        if blob.content is not None:
+            yield blob.content
+            return
+        download = partial(files.spool_artifacts, digest=blob.digest, prefix=blob.path)
+        with self._jobs.run(self._cluster.transfer(download))[blob.path] as file:
+            yield from read_chunks(file.read, blob.size_bytes)
+
+    def _read_response(self) -> list[Outcome]:
+        response = read_message(self._read)
+        if response is None:
+            raise WorkerYielded("The worker has yielded.")
+        data, sizes = response
         with ExitStack() as opened:
-            large = {name: opened.enter_context(spool(worker.receive(self._read))) for name in names}
+            large = {name: opened.enter_context(spool(read_chunks(self._read, size))) for name, size in sizes.items()}
             return decode_results(data, large)[0]
 
     @property
@@ -68,6 +122,8 @@ class Session:
     def keep_alive(self) -> None:
         """Reset the session's timeout. Raises ClientError if the worker has exited."""
         self._poll(0.0)
+        if self._buffer:  # An idle worker sends a message only when it yields.
+            self._read_response()
 
     def close(self) -> None:
         """End the session, which makes the worker exit."""
@@ -107,8 +163,9 @@ class Session:
         deadline = None
         while True:
             try:
-                return request(self._cluster.agents())
+                return request(self._cluster.agents(self._shortcut) if self._shortcut else self._cluster.agents())
             except (AgentUnreachable, Unavailable) as error:
+                self._shortcut = None
                 deadline = deadline or time.monotonic() + RETRY_S
                 # This request also switches to another node if the preferred one has failed.
                 states = {node.name: node.state for node in self._jobs.client.nodes()}
@@ -119,11 +176,16 @@ class Session:
 
 def _rechunked(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the same content in as few requests as a session accepts."""
-    buffer = bytearray()
-    for piece in pieces:
-        buffer += piece
-        while len(buffer) >= worker.CHUNK_BYTES:
-            yield bytes(buffer[: worker.CHUNK_BYTES])
-            del buffer[: worker.CHUNK_BYTES]
-    if buffer:
-        yield bytes(buffer)
+    parts: list[memoryview] = []
+    missing_bytes = layout.CHUNK_BYTES
+    for content in pieces:
+        piece = memoryview(content)
+        while len(piece) >= missing_bytes:
+            yield b"".join((*parts, piece[:missing_bytes]))
+            piece = piece[missing_bytes:]
+            parts.clear()
+            missing_bytes = layout.CHUNK_BYTES
+        parts.append(piece)
+        missing_bytes -= len(piece)
+    if any(parts):
+        yield b"".join(parts)

@@ -14,37 +14,31 @@ CHECK_TIME_FRACTION_MAX = 0.1
 
 
 class UploadChanges:
-    """Compares the sizes and modification times of files with those at the time when they were added.
+    """Compares the sizes and modification times of files with their earlier values.
 
     Removed files are ignored, because a caller may upload a temporary directory. Python's bytecode caches are
     ignored, because an import in the client creates them.
     """
 
     def __init__(self, paths: Iterable[str | os.PathLike[str]]) -> None:
-        self._roots: list[str] = []
-        self._versions: dict[str, tuple[int, int]] = {}
+        self._roots = [os.path.realpath(path) for path in paths]
+        self._versions = dict(_file_versions(self._roots))
         self._next_check = time.monotonic() + CHECK_INTERVAL_S
-        self.add(paths)
 
-    def add(self, paths: Iterable[str | os.PathLike[str]]) -> None:
-        roots = [os.path.realpath(each) for each in paths]
-        self._versions |= _file_versions(roots)
-        self._roots += roots
-
-    def first_change(self, *, throttle: bool) -> str | None:
-        """Return the path of a modified or new file. The files that were added so far are then no longer checked.
+    def changes(self, *, throttle: bool) -> list[str]:
+        """Return the paths of the files that were modified or created since the previous check.
 
         With `throttle`, the files are not checked if the previous check was recent.
         """
         started = time.monotonic()
         if throttle and started < self._next_check:
-            return None
-        for path, version in _file_versions(self._roots):
-            if self._versions.get(path) != version:
-                self._roots = []
-                return path
+            return []
+        changed = {
+            path: version for path, version in _file_versions(self._roots) if self._versions.get(path) != version
+        }
+        self._versions |= changed
         self._next_check = started + max(CHECK_INTERVAL_S, (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX)
-        return None
+        return list(changed)
 
 
 def _file_versions(roots: Iterable[str]) -> Iterator[tuple[str, tuple[int, int]]]:

@@ -1,16 +1,16 @@
 """Run calls on workers that stay alive between them.
 
 A worker is an ordinary job, which one thread of the client starts, feeds and stops. The calls wait in the client, and
-the cluster stores neither them nor their results.
+the cluster stores neither them nor their results. The scheduler decides when a worker yields its resources.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -20,16 +20,20 @@ from fofoca.client import Job
 from fofoca.errors import ApiProblem, ClientError, DependencyFailed, InvalidArgument, JobFailed, PythonMismatch
 from fofoca.functions.future import Future, resolve_values
 from fofoca.functions.jobs import UPLOADS_MAX, Jobs
-from fofoca.functions.session import IDLE_S, Session
+from fofoca.functions.local_modules import Code
+from fofoca.functions.objects import Blob
+from fofoca.functions.session import IDLE_S, Session, WorkerYielded
+from fofoca.functions.task_events import TaskEvents
 from fofoca.functions.watcher import Receiver, crash_of
 from fofoca.operations import Origin, warnings_from
 from fofoca.results import FINAL_STATES
-from fofoca.routes import API
 
 ATTEMPTS_MAX = 3
 """The number of workers that a call may lose, because it may be the cause. The same limit applies to failed starts."""
 TICK_S = 1.0
-"""The interval of an idle worker's checks, which is also the shortest idle time before it yields."""
+"""The interval of an idle worker's checks."""
+REPLACE_PAUSE_S = 2.0
+"""The delay before a busy pool replaces a worker that has yielded. A job may need the quota of several workers."""
 START_POLL_S, START_POLL_S_MAX = 0.02, 1.0
 EXIT_WAIT_S = 5.0
 
@@ -44,7 +48,8 @@ class WarmCall:
     receiver: Receiver
     sections: list[bytes]
     needs: list[Future[Any]]
-    uploads: list[str]
+    blobs: list[Blob]
+    code: Code
     origin: Origin
     keep_going: bool = False
     attempts: int = 0
@@ -54,69 +59,44 @@ class WarmCall:
 @dataclass(eq=False)
 class _Worker:
     job: Job | None = None
-    node: str = ""
+    is_placed: bool | None = None
+    """Whether the job has a node, or None before the first check."""
     call: WarmCall | None = None
+    has_state: bool = False
     is_cancelled: bool = False
 
 
-class _Demand:
-    """A cached view of the reasons for which workers give up their resources. All workers of a pool share it."""
-
-    def __init__(self, jobs: Jobs) -> None:
-        self._jobs = jobs
-        self._lock = threading.Lock()
-        self._expires_at = time.monotonic() + TICK_S
-        self.has_waiting_jobs = False
-        self.closed_nodes: set[str] = set()
-
-    def refresh(self) -> None:
-        if (started := time.monotonic()) < self._expires_at or not self._lock.acquire(blocking=False):
-            return
-        try:
-            nodes = self._jobs.client.nodes()
-            # A node that refuses tasks without reporting a fault is cordoned.
-            self.closed_nodes = {
-                each.name
-                for each in nodes
-                if each.raw.get("draining") or not (each.accepting or each.raw.get("trouble"))
-            }
-            queue = self._jobs.run(self._jobs.operations.fetch(API.get_queue(count=100)))
-            # The workers may also use up a limit for which the user's other jobs wait.
-            self.has_waiting_jobs = bool(
-                queue.get("waiting_for_capacity", queue["waiting"]) or any(row.get("quota") for row in queue["jobs"])
-            )
-        except ClientError as error:  # The next check repeats the request.
-            log.debug("Cannot read the cluster's queue: %s", error)
-        finally:
-            self._expires_at = time.monotonic() + max(TICK_S, min(IDLE_S, 20 * (time.monotonic() - started)))
-            self._lock.release()
-
-
 class WarmPool:
-    """Starts up to `size()` workers while calls wait, and stops each after `keep_s` without a call."""
+    """Starts workers while calls wait, and stops each after `keep_s` without a call.
 
-    def __init__(self, jobs: Jobs, keep_s: float, size: Callable[[], int]) -> None:
-        self._jobs, self._keep_s, self._size = jobs, keep_s, size
-        self._demand = _Demand(jobs)
+    The pool must not refer to its executor, whose garbage collection closes it.
+    """
+
+    def __init__(self, jobs: Jobs, keep_s: float) -> None:
+        self._jobs = jobs
+        self._keep_s = keep_s
         self._changed = threading.Condition()
         self._backlog: deque[WarmCall] = deque()
         self._workers: set[_Worker] = set()
         self._threads = 0
         self._workers_max = self._failed_starts = 0
+        self._losses: list[str] = []
+        """The warnings about lost workers, which the next call issues."""
+        self.pid = os.getpid()
 
-    def add(self, call: WarmCall) -> None:
-        """Queue a call, as soon as the futures among its arguments have finished."""
-        size = self._size()
+    def add(self, call: WarmCall, size: int) -> None:
+        """Queue a call for one of up to `size` workers, as soon as the futures among its arguments have finished."""
         with self._changed:
             self._workers_max = self._workers_max if self._backlog else size
         call.future._is_warm, call.future._stop = True, partial(self._cancel, call)
         remaining = set(call.needs)
+        waiting = [call]  # A future retains its callbacks, and must not retain the arguments through them.
 
         def on_done(need: Any) -> None:
             with self._changed:
                 remaining.discard(need)
                 if not remaining:
-                    self._backlog.append(call)
+                    self._backlog.append(waiting.pop())
                     self._grow()
 
         for need in call.needs:
@@ -131,6 +111,19 @@ class WarmPool:
             self._keep_s = 0.0
             self._changed.notify_all()
             self._changed.wait_for(lambda: not (wait and self._threads))
+
+    def cancel_waiting(self, futures: list[Future[Any]]) -> None:
+        """Cancel the calls that have not started, except for the first call of each worker that is about to take it."""
+        with self._changed:
+            self._changed.wait_for(lambda: all(worker.is_placed is not None for worker in self._workers))
+            free = sum(bool(worker.is_placed) and worker.call is None for worker in self._workers)
+            spared = {worker.call.future for worker in self._workers if worker.call is not None}
+            spared.update(islice((call.future for call in self._backlog if not call.is_cancelled), free))
+            for call in self._backlog:
+                call.is_cancelled |= call.future not in spared
+        for future in reversed(futures):
+            if future._is_warm and future not in spared and not future._is_started:
+                future.cancel()
 
     def _cancel(self, call: WarmCall) -> bool:
         with self._changed:
@@ -178,6 +171,8 @@ class WarmPool:
             with self._changed:
                 self._threads -= 1
                 self._changed.notify_all()
+            if not self._threads:
+                self._jobs.objects.clear_cache()
 
     def _remove(self, worker: _Worker) -> None:
         with self._changed:
@@ -192,29 +187,34 @@ class WarmPool:
             self._remove(worker)
             return None
         with warnings_from(first[0].origin):
-            objects = dict.fromkeys(digest for call in first for digest in call.uploads)
-            worker.job, uploads = self._jobs.submit_worker(objects)
+            worker.job, blobs = self._jobs.submit_worker(self._worth_uploading(first))
+        del first  # The job may be pending long after other workers have finished these calls.
         pause_s = START_POLL_S
         while True:
             status, (task,) = self._jobs.run(self._jobs.operations.tasks(worker.job.id))
             if task.state in FINAL_STATES:
                 raise crash_of(status, task)
+            with self._changed:
+                worker.is_placed = bool(task.node)
+                self._changed.notify_all()
             if task.state == "running":
-                session = self._connect(worker.job, task.node, uploads)
-                worker.node, self._failed_starts = task.node, 0
+                session = self._connect(worker.job, task.node, blobs)
+                self._failed_starts = 0
                 return session
             if not self._has_calls() and not (task.node and self._keep_s):
                 self._remove(worker)
                 return None
             time.sleep(pause_s := min(START_POLL_S_MAX, pause_s * 1.2))
 
-    def _connect(self, job: Job, node: str, uploads: set[str]) -> Session:
+    def _worth_uploading(self, calls: list[WarmCall]) -> list[Blob]:
+        """Return the objects that the cluster has, or that several workers need. A node's tasks share an upload."""
+        uses = Counter(blob for call in calls for blob in call.blobs)
+        return [blob for blob, count in uses.items() if blob.digest or min(count, self._workers_max) > 1]
+
+    def _connect(self, job: Job, node: str, blobs: list[Blob]) -> Session:
         try:
-            return Session(self._jobs, job, node, uploads)
+            return Session(self._jobs, job, node, blobs)
         except ApiProblem as error:
-            if any(each.name == node and each.labels.get("runtime") == "process" for each in self._jobs.client.nodes()):
-                expected = f"Warm workers need containers, but node {node} runs plain processes. Omit keep_warm."
-                raise InvalidArgument("keep_warm", self._keep_s, expected) from None
             raise self._explain(job, error) from None
 
     def _fail_start(self, worker: _Worker, error: Exception) -> None:
@@ -239,8 +239,10 @@ class WarmPool:
         A worker that has run no call may not have accepted its session yet, so it would not notice the end.
         """
         try:
-            while call := self._next_call(worker, session):
-                self._execute(worker, call, session)
+            while self._wait_for_call(worker, session):
+                self._execute(worker, session)
+        except WorkerYielded:
+            self._on_yielded(worker)
         except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
             self._recover(worker, error)
             return False
@@ -248,27 +250,29 @@ class WarmPool:
         session.close()
         return session.has_responded
 
-    def _next_call(self, worker: _Worker, session: Session) -> WarmCall | None:
+    def _wait_for_call(self, worker: _Worker, session: Session) -> bool:
+        """Assign the next call to a worker. Return False if the worker should stop instead."""
         idle_since = touched_at = time.monotonic()
         while True:
-            self._demand.refresh()
             with self._changed:
-                if worker.is_cancelled or worker.node in self._demand.closed_nodes:
-                    return None
+                if worker.is_cancelled:
+                    return False
                 if self._has_calls():
                     worker.call = self._backlog.popleft()
-                    return worker.call
+                    return True
                 idle_s = time.monotonic() - idle_since
-                # A worker of this pool that is still pending is about to be cancelled.
-                is_wanted = self._demand.has_waiting_jobs and all(each.node for each in self._workers)
-                if idle_s >= self._keep_s or (idle_s >= TICK_S and is_wanted):
-                    return None
-                self._changed.wait(min(TICK_S, self._keep_s - idle_s))
+                if idle_s >= self._keep_s:
+                    return False
+                is_notified = self._changed.wait(min(TICK_S, self._keep_s - idle_s))
+            if not is_notified:
+                session.free_dropped()
             if time.monotonic() - touched_at > IDLE_S / 6:
                 session.keep_alive()
                 touched_at = time.monotonic()
 
-    def _execute(self, worker: _Worker, call: WarmCall, session: Session) -> None:
+    def _execute(self, worker: _Worker, session: Session) -> None:
+        call = worker.call
+        assert call is not None
         call.future._job = worker.job
         call.future._stored.set()
         try:
@@ -277,26 +281,55 @@ class WarmPool:
             finish = partial(call.receiver.fail, error)
         else:
             call.receiver.mark_started()
-            outcomes = session.call(needs, call.sections, call.keep_going, [*call.uploads, *self._jobs.module_uploads])
+            outcomes = session.call((needs, call.sections, call.keep_going), call.blobs, call.code)
+            worker.has_state = True
             finish = partial(call.receiver.deliver, outcomes)
         with self._changed:  # The worker counts as free before the user's code can submit the next call.
             worker.call = None
-        finish()
+            call.blobs = []
+            losses = TaskEvents(self._losses)
+            self._losses = []
+        with warnings_from(call.origin):
+            losses.publish()
+            finish()
+
+    def _on_yielded(self, worker: _Worker) -> None:
+        self._requeue(worker, "yielded to a waiting job or left a cordoned node.")
+        with self._changed:
+            self._changed.wait_for(lambda: not any(other.call for other in self._workers), REPLACE_PAUSE_S)
 
     def _recover(self, worker: _Worker, error: Exception) -> None:
         """Queue the call of a lost worker again, or fail it."""
-        if (call := worker.call) is not None and not call.is_cancelled:
-            call.attempts += 1
+        call = worker.call
+        if worker.is_cancelled:
+            self._requeue(worker, "was stopped, because its call was cancelled.")
+        else:
             assert worker.job is not None
-            reason = self._explain(worker.job, error) if call.attempts >= ATTEMPTS_MAX else None
-            with self._changed:
-                worker.call, call.future._is_started = None, False
-                if reason is None:
-                    self._backlog.appendleft(call)
-            if reason is not None:
-                reason.add_note(f"The call was tried on {ATTEMPTS_MAX} workers.")
-                call.receiver.fail(reason)
+            reason = self._explain(worker.job, error)
+            if call is not None:
+                call.attempts += 1
+                if call.attempts >= ATTEMPTS_MAX:
+                    call.is_cancelled = True
+                    reason.add_note(f"The call was tried on {ATTEMPTS_MAX} workers.")
+                    call.receiver.fail(reason)
+                elif call.attempts == 1:  # The user must learn that the call may run twice.
+                    worker.has_state = True
+            self._requeue(worker, f"failed. {reason}")
         self._remove(worker)
+
+    def _requeue(self, worker: _Worker, event: str) -> None:
+        """Return the call of a worker that has exited to the backlog, and prepare the warning about its state."""
+        assert worker.job is not None
+        with self._changed:
+            if worker.has_state:
+                self._losses.append(
+                    f"The state of the warm worker {worker.job.id} is lost, and its calls run on another. It {event}"
+                )
+            if worker.call is not None:
+                worker.call.future._is_started = False
+                self._backlog.appendleft(worker.call)
+                worker.call = None
+                self._changed.notify_all()
 
     def _explain(self, job: Job, error: Exception) -> Exception:
         """Return the reason for which the worker's job has failed, or else the error of its session."""

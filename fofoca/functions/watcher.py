@@ -19,8 +19,9 @@ from fofoca import files
 from fofoca.client import run_blocking
 from fofoca.documents import PartialResultDocument
 from fofoca.errors import ClientError, DependencyFailed, JobFailed, OutOfMemory, PythonMismatch
-from fofoca.functions import worker
 from fofoca.functions.payload import Outcome, decode_results
+from fofoca.functions.worker import layout
+from fofoca.functions.worker.start import VERSION_MISMATCH
 from fofoca.operations import EventPosition, Operations
 from fofoca.results import FINAL_STATES, JobStatus, Task
 from fofoca.steps import Operation
@@ -151,14 +152,14 @@ class Watcher:
         crash = crash_of(job, task)
         if not task.artifacts:
             return crash
-        read = partial(files.spool_artifacts, digest=task.artifacts, prefix=worker.RESULT)
+        read = partial(files.spool_artifacts, digest=task.artifacts, prefix=layout.RESULT)
         with ExitStack() as opened:
             stored = yield from self._operations.cluster.transfer(read)
             for file in stored.values():
                 opened.enter_context(file)
-            if worker.RESULT not in stored:
+            if layout.RESULT not in stored:
                 return crash
-            outcomes, is_complete = decode_results(stored[worker.RESULT].read(), stored)
+            outcomes, is_complete = decode_results(stored[layout.RESULT].read(), stored)
         if is_complete and task.state == "failed" and task.exit_code == 0:
             # The calls returned, but the node failed the task, for example because an artifact is missing.
             failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
@@ -172,7 +173,7 @@ def crash_of(job: JobStatus, task: Task) -> JobFailed:
     if result is None:
         result = {}
     output = result.get("last_lines", "").strip()
-    if task.exit_code == worker.VERSION_MISMATCH:
+    if task.exit_code == VERSION_MISMATCH:
         advice = "Pickled functions run only on the same version. Pass a matching image= or python= to the Executor."
         return PythonMismatch(job.id, task.state, f"{output} {advice}")
     reason = f"The call left no result ({task.reason or f'exit code {task.exit_code}'})."

@@ -82,8 +82,9 @@ def test_warm_worker_retains_its_state_and_receives_large_objects(client: librar
 def test_call_of_a_failed_worker_runs_on_another(client: library.Client) -> None:
     with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="5m") as pool:
         first = pool.submit(os.getenv, "FOFOCA_JOB_ID").result(TIMEOUT_S)
-        moved = pool.submit(lambda: os._exit(1) if os.getenv("FOFOCA_JOB_ID") == first else "elsewhere")
-        assert moved.result(TIMEOUT_S) == "elsewhere"
+        with pytest.warns(library.ClusterWarning, match=f"worker {first} is lost.*exit code 1"):
+            moved = pool.submit(lambda: os.getenv("FOFOCA_JOB_ID") != first or os._exit(1)).result(TIMEOUT_S)
+        assert moved
         assert "signal 6" in str(pool.submit(os.abort).exception(TIMEOUT_S))
         running = pool.submit(time.sleep, 999)
         eventually("the call runs", running.running)
@@ -116,6 +117,8 @@ def test_idle_worker_yields_to_a_waiting_job(client: library.Client) -> None:
         assert call.result(TIMEOUT_S) == 1
         assert client.submit("true", **options).wait(TIMEOUT_S).state == "succeeded"
         assert call.job.wait(TIMEOUT_S).state == "succeeded"
+        with pytest.warns(library.ClusterWarning, match="yielded"):
+            assert pool.submit(abs, -2).result(TIMEOUT_S) == 2
 
 
 def test_warm_worker_leaves_a_cordoned_node(client: library.Client, fofoca: CommandLine) -> None:

@@ -59,6 +59,7 @@ def publish_wheel(index: Path, name: str, version: str, needs: str) -> None:
     project.mkdir(parents=True, exist_ok=True)
     with zipfile.ZipFile(project / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
         wheel.writestr(f"{name}.py", f"__version__ = {version!r}\n")
+        wheel.writestr(f"{name}.pth", f"import os; os.environ['{name}'] = 'activated'\n")
         requirement = f"Requires-Dist: {needs}\n" if needs else ""
         wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{requirement}")
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
@@ -293,10 +294,28 @@ def test_pip_builds_once_with_the_clients_versions_from_the_operators_index(
         "--env",
         f"PATH={Path(sys.executable).parent}:/usr/bin:/bin",
     )
-    submitted = fofoca.ok("submit", *options, "--", "python3", "-c", "import demo_core; print(demo_core.__version__)")
+    script = "import demo_core, os; print(demo_core.__version__, os.environ['demo_core'])"
+    submitted = fofoca.ok("submit", *options, "--", "python3", "-c", script)
     assert "demo-core==2" in submitted.err
     job = client.job(int(submitted.out))
-    assert (job.wait(TIMEOUT_S).state, job.logs()) == ("succeeded", "2\n")
+    assert (job.wait(TIMEOUT_S).state, job.logs()) == ("succeeded", "2 activated\n")
+
+
+def test_index_of_the_user_takes_precedence(client: library.Client, fofoca: CommandLine, tmp_path: Path) -> None:
+    def imported(pip, **options):
+        pool = library.Executor(client, cpu=0.1, pip=pip, **options)
+        return pool.submit(lambda: __import__("private").__version__).result(TIMEOUT_S)
+
+    publish_wheel(tmp_path / "operator", "private", "9", "")
+    publish_wheel(tmp_path / "user", "private", "1", "")
+    fofoca.ok("settings", "set", "policy/default", f"python_index={(tmp_path / 'operator').as_uri()}")
+    own = (tmp_path / "user").as_uri()
+    assert imported([f"--index-url {own}", "private"]) == "1"
+    assert imported(["private"], env={"PIP_INDEX_URL": own}) == "1"
+    assert imported([f"--extra-index-url {own}", "private>1"]) == "9"
+    pool = library.Executor(client, cpu=0.1, pip=[f"--index-url {own}", "private"])
+    copies = pool.map(lambda name: os.path.realpath(__import__(name).__file__), ["private"] * 3, chunksize=1)
+    assert len(set(copies)) <= len(client.nodes())
 
 
 def test_initializer_keeps_its_state_unless_the_client_changes_it(client: library.Client) -> None:
@@ -358,6 +377,7 @@ def test_state_that_tasks_do_not_get_causes_warnings(client: library.Client, tmp
     with library.Executor(client, cpu=0.1) as pool:
         with pytest.warns(library.ClusterWarning, match="random generator rng"):
             pool.submit(script["draw"])
+        pool.submit(tuned.limit)
         tuned.LIMIT = tuned.limit() + 1
         with pytest.warns(library.ClusterWarning) as caught:
             pool.submit(tuned.limit)
@@ -372,17 +392,32 @@ def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, 
         assert pool.submit(main.use).result(TIMEOUT_S) == 42
 
 
-def test_edited_module_and_partial_map_cause_warnings(client: library.Client, tmp_path, monkeypatch) -> None:
-    (source := tmp_path / "edited.py").write_text("def same(x): return x")
+def test_partial_map_causes_a_warning(pool: library.Executor) -> None:
+    results = pool.map(abs, range(2), buffersize=1)
+    assert list(results) == [0, 1]
+    with pytest.warns(library.ClusterWarning, match="only one part"):
+        assert list(pool.attach_map(results.job)) == [1]
+
+
+@pytest.mark.parametrize("keep_warm", [None, "1m"])
+def test_call_runs_the_loaded_module_and_reports_its_events(client, tmp_path, monkeypatch, capsys, keep_warm) -> None:
+    template = "import warnings\ndef run():\n print('text')\n warnings.warn('late', FutureWarning)\n return %d"
+    source = tmp_path / f"edited_{keep_warm}.py"
+    source.write_text(template % 1)
     monkeypatch.syspath_prepend(tmp_path)
-    with library.Executor(client, cpu=0.1) as pool:
-        results = pool.map(importlib.import_module("edited").same, range(2), buffersize=1)
-        assert list(results) == [0, 1]
-        with pytest.warns(library.ClusterWarning, match="only one part"):
-            assert list(pool.attach_map(results.job)) == [1]
-        source.write_text("def same(x): return -x")
-        with pytest.warns(library.ClusterWarning, match="edited.py has changed"):
-            pool.submit(abs, 1)
+    module = importlib.import_module(source.stem)
+
+    def call():
+        with pytest.warns(FutureWarning, match="late"):
+            return pool.submit(module.run).result(TIMEOUT_S)
+
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm=keep_warm) as pool:
+        assert call() == 1
+        source.write_text(template % 22)
+        assert call() == 1
+        importlib.reload(module)
+        assert call() == 22
+    assert capsys.readouterr().err == "text\n" * 3
 
 
 def test_warning_of_a_background_submission_points_to_the_call(client: library.Client) -> None:
@@ -391,9 +426,39 @@ def test_warning_of_a_background_submission_points_to_the_call(client: library.C
     assert caught[0].filename == __file__
 
 
-def test_keep_warm_is_refused_without_containers(client: library.Client) -> None:
-    with library.Executor(client, cpu=0.1, keep_warm="1m") as pool:
-        assert "runs plain processes" in str(pool.submit(abs, 1).exception(TIMEOUT_S))
+def test_dropped_values_and_executors_release_their_resources(client: library.Client) -> None:
+    pool = library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1h")
+    failed = pool.submit(divmod, 1, 0)
+    assert failed.exception(TIMEOUT_S)
+    files = client.request("GET", "/v1/files")
+    handle = pool.put(bytes(1 << 20))
+    used = pool.submit(len, handle)
+    assert used.result(TIMEOUT_S) == 1 << 20
+    assert len(client.request("GET", "/v1/files")) == len(files)
+    assert pool.submit(os.listdir, ".fofoca/objects").result(TIMEOUT_S)
+    assert library.Executor(client, cpu=0.1).submit(len, pool.put("durable")).result(TIMEOUT_S) == 7
+    del handle
+    assert not pool.submit(os.listdir, ".fofoca/objects").result(TIMEOUT_S)
+    assert pool.submit(len, library.Executor(client).put(bytes(1 << 20))).result(TIMEOUT_S) == 1 << 20
+    del pool
+    assert used.job.wait(TIMEOUT_S).state == "succeeded"
+
+
+def test_state_that_a_warm_call_resets_causes_a_warning(client: library.Client) -> None:
+    exec("model = None\ndef use():\n global model\n model = model or 1", script := {"__name__": "__main__"})
+    with library.Executor(client, cpu=0.1, keep_warm="1m") as pool, pytest.warns(library.ClusterWarning, match="model"):
+        pool.submit(script["use"]).cancel()
+
+
+def test_joblib_obeys_n_jobs_and_releases_its_workers(client: library.Client) -> None:
+    import joblib
+
+    import fofoca.joblib  # noqa: F401
+
+    with joblib.parallel_config(backend="fofoca", cpu=0.1, keep_warm="1h", name="search"):
+        joblib.Parallel(n_jobs=2)(joblib.delayed(time.sleep)(0.1) for _ in range(8))
+    assert len(client.jobs(name="search")) == 2
+    eventually("the workers exit", lambda: not client.jobs(name="search", state="pending,running"))
 
 
 def test_retry_resumes_from_the_latest_artifacts(client: library.Client) -> None:

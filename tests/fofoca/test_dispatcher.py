@@ -19,11 +19,12 @@ import pytest
 
 import fofoca
 from fofoca.archives import extract
-from fofoca.functions import payload, pickling, worker
+from fofoca.functions import payload, pickling
 from fofoca.functions.dispatcher import HOLD_S, PROBE_S, PROBES, Call, Dispatcher
 from fofoca.functions.future import Future
 from fofoca.functions.payload import Outcome
 from fofoca.functions.watcher import Receiver
+from fofoca.functions.worker import budget, layout
 
 CAPACITY = 8
 
@@ -121,8 +122,8 @@ def test_calls_behind_slow_call_move_to_own_jobs() -> None:
     harness, futures = with_shared_job(5)
     shared = harness.jobs[-1]
     shared.receiver.mark_started()
-    shared.stderr = worker.format_report(b"forged", 2, b"") + worker.format_report(shared.secret, 1, b"")
-    harness.advance(worker.BUDGET_S)
+    shared.stderr = budget.format_report(b"forged", 2, b"") + budget.format_report(shared.secret, 1, b"")
+    harness.advance(budget.BUDGET_S)
     assert [job.numbers for job in harness.jobs[3:]] == [[3], [4], [5], [6]]
     assert (futures[0].id, futures[0].running(), futures[1].id) == ("3:0", True, "4")
     shared.finish(count=1)
@@ -176,11 +177,20 @@ def test_unreachable_cluster_fails_all_waiting_calls_at_once(monkeypatch: pytest
     assert {type(future.exception(0)) for future in futures} == {fofoca.NoAgent}
 
 
+def test_calls_with_different_code_do_not_share_a_job() -> None:
+    harness, _ = with_shared_job(2)
+    for number, code in enumerate(["old", "old", "new"]):
+        harness.add(Call(Future(), "f", "f", b"%d" % number, [], code=code))
+    assert harness.advance(0)[-2:] == [2, 1]
+
+
 def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: float) -> subprocess.Popen[bytes]:
     archive = payload.calls_archive([(pickling.dumps((call[0], call[1:], {})), []) for call in calls], b"secret")
     extract(archive.chunks(), directory)
-    code = f"import runpy; main = runpy.run_path({worker.__file__!r})['main']; main.__globals__['BUDGET_S'] = "
-    command = [sys.executable, "-c", f"{code}{budget_s}; main()", payload.PYTHON_VERSION]
+    extract(payload.runtime_archive().chunks(), directory)
+    code = f"import sys; sys.path.insert(0, {str(directory / layout.LIBRARY)!r}); "
+    code += f"from {layout.PACKAGE_NAME} import budget, process; budget.BUDGET_S = {budget_s}; process.main([])"
+    command = [sys.executable, "-c", code]
     return subprocess.Popen(command, cwd=directory, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
@@ -189,7 +199,7 @@ def test_worker_reports_slow_call_and_starts_no_other(tmp_path: Path) -> None:
         assert process.stderr is not None
         report = next(filter(None, (payload.decode_report(line, b"secret") for line in process.stderr)))
         process.communicate(b"x")
-    outcomes, is_complete = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
+    outcomes, is_complete = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
     assert (report, [each.values for each in outcomes], is_complete) == ((1, []), [[b"x"]], True)
     assert not (tmp_path / "started").exists()
 
@@ -197,7 +207,7 @@ def test_worker_reports_slow_call_and_starts_no_other(tmp_path: Path) -> None:
 def test_exception_and_crash_keep_other_results(tmp_path: Path) -> None:
     with start_worker(tmp_path, [(divmod, 1, 0), (abs, -1), (os._exit, 3), (abs, -2)], 3600) as process:
         process.communicate()
-    (failed, succeeded), is_complete = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
+    (failed, succeeded), is_complete = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
     assert (type(failed.error), succeeded.values, is_complete) == (ZeroDivisionError, [1], False)
 
 
@@ -212,7 +222,7 @@ def test_calls_of_a_batch_do_not_share_modified_arguments(tmp_path: Path, extra:
     for archive in (payload.runtime_archive(), payload.batches_archive([], sections)):
         extract(archive.chunks(), tmp_path)
     subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=tmp_path, check=True)
-    (outcome,), _ = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
+    (outcome,), _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
     assert outcome.values == [1, 1, 1]
 
 
@@ -221,7 +231,7 @@ def run_alone(directory: Path, function: Callable[[], Any]) -> Outcome:
     for archive in (payload.runtime_archive(), payload.calls_archive([(pickling.dumps((function, (), {})), [])], b"")):
         extract(archive.chunks(), directory)
     subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=directory, timeout=120, check=False)
-    (outcome,), is_complete = payload.decode_results((directory / worker.RESULT).read_bytes())
+    (outcome,), is_complete = payload.decode_results((directory / layout.RESULT).read_bytes())
     assert is_complete
     return outcome
 

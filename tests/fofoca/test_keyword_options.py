@@ -119,10 +119,9 @@ def test_public_names_exist_and_are_documented() -> None:
     assert not [name for name in {*methods[0], *vars(fofoca.Job)} if name[0] != "_" and f"`{name}" not in reference]
 
 
-@pytest.mark.parametrize("keywords", [{"client": 4}, {"max_workers": 4}])
-def test_executor_rejects_worker_count_and_suggests_parallelism(keywords: dict[str, Any]) -> None:
+def test_executor_rejects_worker_count_and_suggests_parallelism() -> None:
     with pytest.raises(fofoca.InvalidArgument, match="parallelism="):
-        fofoca.Executor(**keywords)
+        fofoca.Executor(4)
 
 
 def test_errors_can_be_pickled() -> None:

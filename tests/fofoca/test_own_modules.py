@@ -1,21 +1,143 @@
-"""A task imports the user's modules, even if the agent has packages of the same names."""
+"""A task runs the user's modules as the client has loaded them. The tests run the worker without a cluster."""
 
-import shutil
+import importlib
+import itertools
+import os
 import subprocess
 import sys
+from pathlib import Path
 
-from fofoca.functions import own_modules, worker
+import pytest
+
+import fofoca
+from fofoca.archives import extract, pack_bytes
+from fofoca.functions import payload, pickling
+from fofoca.functions.local_modules import LocalModules
+from fofoca.functions.worker import layout
 
 
-def test_sent_modules_take_precedence_over_the_agents_packages(tmp_path):
-    modules = tmp_path / worker.MODULES
-    (modules / "node").mkdir(parents=True)
-    for name in ("scheduler.py", "node/__init__.py", "node/util.py"):
-        (modules / name).write_text("OWNER = 'user'")
-    library = tmp_path / worker.DIRECTORY / "lib"
-    library.mkdir()
-    shutil.copy(own_modules.__file__, library / f"{worker.OWN_MODULES}.py")
-    task = "from fofoca.functions import worker; import sys; worker._set_up(sys.path[:]); "
-    task += "import scheduler, node.util as util; "
-    task += "print(scheduler.OWNER, util.OWNER)"
-    assert subprocess.check_output([sys.executable, "-c", task], cwd=tmp_path, text=True) == "user user\n"
+class Project:
+    """A directory of modules, which tasks can also read."""
+
+    def __init__(self, directory):
+        self.root = directory / "src"
+        self.modules = LocalModules()
+        self._numbers = itertools.count(1)
+
+    def write(self, name, text):
+        path = self.root / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        os.utime(path, (next(self._numbers),) * 2)  # Python's bytecode cache compares whole seconds.
+        importlib.invalidate_caches()
+
+    def submit(self, function):
+        task = self.root.parent / f"task{next(self._numbers)}"
+        call = payload.calls_archive([(pickling.dumps((function, (), {})), [])], b"")
+        for archive in (payload.runtime_archive(), call, pack_bytes(self.modules.current(["own"]).files)):
+            extract(archive.chunks(), task)
+        return task
+
+    def result(self, task):
+        command = [sys.executable, payload.WORKER, payload.PYTHON_VERSION, self.root]
+        subprocess.run(command, cwd=task, check=True)
+        (outcome,), _ = payload.decode_results((task / layout.RESULT).read_bytes())
+        return outcome.values[0]
+
+    def run(self, function):
+        return self.result(self.submit(function))
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path / "src")
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    yield Project(tmp_path)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "own"]:
+        del sys.modules[name]
+
+
+def test_each_call_runs_the_version_that_was_loaded_at_its_submission(project):
+    project.write("own/__init__.py", "from . import part\ndef value(): return part.NUMBER")
+    project.write("own/part.py", "NUMBER = int('0')")
+    own = importlib.import_module("own")
+    tasks = [project.submit(own.value)]
+    for number in (1, 2):
+        project.write("own/part.py", f"NUMBER = int('{number}')")
+        tasks.append(project.submit(own.value))
+        importlib.reload(own.part)
+        tasks.append(project.submit(own.value))
+    assert [project.result(task) for task in tasks] == [0, 0, 1, 1, 2]
+
+
+@pytest.mark.parametrize("has_bytecode", [False, True])
+@pytest.mark.parametrize(
+    "template",
+    [
+        "import functools\n@functools.cache\ndef value(): return %s",
+        "SETTINGS = {'rate': %s}\ndef value(): return SETTINGS['rate']",
+        "def value(number=%s): return number",
+        "import dataclasses\n@dataclasses.dataclass\nclass Model:\n size: int = %s\ndef value(): return Model().size",
+    ],
+)
+def test_edit_before_the_first_call_is_not_run(project, monkeypatch, template, has_bytecode):
+    monkeypatch.setattr(sys, "dont_write_bytecode", not has_bytecode)
+    project.write("own.py", template % 1)
+    own = importlib.import_module("own")
+    project.write("own.py", template % 2)
+    assert project.run(own.value) == 1
+
+
+def test_module_that_is_patched_in_place_is_sent_again(project):
+    project.write("own.py", "def value(): return 1")
+    own = importlib.import_module("own")
+    project.submit(own.value)
+    project.write("own.py", "def value(): return 2")
+    project.submit(own.value)
+    exec("def value(): return 2", patched := {})
+    own.value.__code__ = patched["value"].__code__
+    assert project.run(own.value) == 2
+
+
+def test_loaded_version_that_cannot_be_sent_causes_a_warning(project):
+    project.write("own.py", "import threading\nLOCK = threading.Lock()\ndef value(): return 1")
+    own = importlib.import_module("own")
+    project.write("own.py", "def value(): return 2")
+    with pytest.warns(fofoca.ClusterWarning, match=r"importlib.reload\(own\)"):
+        project.submit(own.value)
+
+
+@pytest.mark.parametrize("is_uploaded", [False, True])
+def test_package_finds_its_data_files(project, is_uploaded):
+    project.write("own/__init__.py", "import pkgutil\ndef value(): return pkgutil.get_data('own', 'table.csv')")
+    project.write("own/table.csv", "a,b")
+    task = project.submit(importlib.import_module("own").value)
+    if is_uploaded:
+        project.root.rename(task / "src")
+    assert project.result(task) == b"a,b"
+
+
+def test_spawned_process_runs_the_sent_module_and_main_script(project):
+    project.write("own.py", "def value(): return 1")
+    source = """
+import multiprocessing, own
+from concurrent.futures import ProcessPoolExecutor
+def child(): return own.value()
+def main():
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(child).result()
+"""
+    exec(source, script := {"__name__": "__main__"})
+    task = project.submit(script["main"])
+    project.write("own.py", "def value(): return 2")
+    assert project.result(task) == 1
+
+
+def test_sent_modules_take_precedence_over_the_agents_packages(project, monkeypatch):
+    project.write("own.py", "def value():\n import sim.util\n return sim.util.OWNER")
+    project.write("sim/__init__.py", "")
+    project.write("sim/util.py", "OWNER = 'user'")
+    monkeypatch.delitem(sys.modules, "sim", raising=False)
+    task = project.submit(importlib.import_module("own").value)
+    Path(project.root).rename(project.root.with_name("hidden"))
+    assert project.result(task) == "user"

@@ -39,6 +39,8 @@ def test_installed_versions_of_a_projects_dependencies_are_preferred(tmp_path: P
         ("r.txt", "-r missing.txt", "cannot be read"),
         pytest.param("r.txt", "#" * (FILE_BYTES_MAX + 1), "must not exceed", id="too-large"),
         ("pyproject.toml", "[project", "not valid TOML"),
+        ("pyproject.toml", "project.dependencies = ['a']\ntool.uv.sources.a.index = 'own'", "tool.uv.sources"),
+        ("pyproject.toml", "project.dependencies = ['a']\ntool.uv.index = [1]", "needs a `url`"),
         ("pyproject.toml", "[tool.poetry]", "dependencies"),
     ],
 )
@@ -46,3 +48,10 @@ def test_invalid_file_is_refused(tmp_path: Path, name: str, content: str, messag
     (tmp_path / name).write_text(content)
     with pytest.raises(InvalidArgument, match=message):
         read_requirements(tmp_path / name)
+
+
+def test_indexes_of_a_project_are_used(tmp_path: Path) -> None:
+    indexes = "[{url = 'file:///extra'}, {url = 'file:///main', default = true}]"
+    (tmp_path / "pyproject.toml").write_text(f"project.dependencies = ['a']\ntool.uv.index = {indexes}")
+    lines = read_requirements(tmp_path / "pyproject.toml").lines
+    assert lines == ["--extra-index-url file:///extra", "--index-url file:///main", "a"]

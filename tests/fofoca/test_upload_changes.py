@@ -10,13 +10,15 @@ from fofoca.functions.upload_changes import UploadChanges
 
 
 @pytest.mark.parametrize("name", ["model.py", "new.py"])
-def test_modified_or_new_file_is_reported_once(tmp_path: Path, name: str) -> None:
+def test_modified_or_new_file_is_reported_once_per_edit(tmp_path: Path, name: str) -> None:
     (tmp_path / "model.py").write_text("old")
     changes = UploadChanges([tmp_path])
-    assert changes.first_change(throttle=False) is None
+    assert changes.changes(throttle=False) == []
     (tmp_path / name).write_text("edited")
-    assert changes.first_change(throttle=False) == str((tmp_path / name).resolve())
-    assert changes.first_change(throttle=False) is None
+    assert changes.changes(throttle=False) == [str((tmp_path / name).resolve())]
+    assert changes.changes(throttle=False) == []
+    (tmp_path / name).write_text("edited again")
+    assert changes.changes(throttle=False)
 
 
 def test_removed_files_and_bytecode_are_ignored(tmp_path: Path) -> None:
@@ -25,4 +27,4 @@ def test_removed_files_and_bytecode_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "data").unlink()
     (tmp_path / "__pycache__").mkdir()
     (tmp_path / "__pycache__/model.pyc").touch()
-    assert changes.first_change(throttle=False) is None
+    assert changes.changes(throttle=False) == []

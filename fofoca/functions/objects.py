@@ -1,0 +1,116 @@
+"""Hold large arguments and the values of `put`, which pickles only refer to.
+
+A durable call needs them in the cluster. A warm call does not, so they stay in the client, which sends them directly.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from weakref import WeakValueDictionary, finalize
+
+from fofoca.archives import Archive, pack_bytes
+from fofoca.functions.worker import layout
+
+HELD_BYTES_MAX = 512 << 20
+"""The total size of the objects in the client. Further ones are stored in the cluster."""
+RECENT_BYTES_MAX = 64 << 20
+RECENT_MAX = 64
+"""The limits on the arguments that are cached after their calls, in case another call has the same ones."""
+UPLOADS_KNOWN_MAX = 1024
+CONFIRMED_S = 30.0
+"""The time for which an uploaded object is assumed to exist. It is below the shortest expiry that a node accepts."""
+SAMPLE_BYTES = 1024
+
+
+@dataclass(eq=False)
+class Blob:
+    """An immutable object. Warm workers delete their copies when this instance has been garbage-collected."""
+
+    name: str
+    size_bytes: int
+    is_put: bool
+    content: bytes | None = field(default=None, repr=False)
+    digest: str = ""
+    """The upload that contains the object, if the client does not have its content."""
+
+    @property
+    def path(self) -> str:
+        return f"{layout.OBJECTS}/{self.name}"
+
+
+class Objects:
+    """The objects of one executor. With `is_direct`, they stay in the client as far as they fit."""
+
+    def __init__(self, upload: Callable[[Archive], str], *, is_direct: bool) -> None:
+        self._upload = upload
+        self._is_direct = is_direct
+        self._lock = threading.RLock()
+        self._live: WeakValueDictionary[object, Blob] = WeakValueDictionary()
+        self._held_sizes: dict[str, int] = {}
+        self._recent: OrderedDict[Blob, int] = OrderedDict()
+        self._uploads: OrderedDict[str, tuple[str, float]] = OrderedDict()
+        """The digest of each object's archive by name, and the time at which the cluster last had it."""
+
+    def add(self, content: memoryview, is_put: bool) -> Blob:
+        """Return a snapshot of the content, which is an existing one if possible. This may block for an upload."""
+        with self._lock:
+            blob = self._hold(content, is_put) or self._store(content, is_put)
+            if self._is_direct and not is_put:
+                self._remember(blob)
+            return blob
+
+    def digest_of(self, blob: Blob) -> str:
+        """Return the digest of an object's archive, and upload it first if necessary."""
+        if blob.content is None:
+            return blob.digest
+        with self._lock:
+            return self._ensure_uploaded(blob.name, memoryview(blob.content))
+
+    def clear_cache(self) -> None:
+        with self._lock:
+            self._recent.clear()
+
+    def _hold(self, content: memoryview, is_put: bool) -> Blob | None:
+        if not self._is_direct:
+            return None
+        # A sample and a comparison find a repeated argument many times faster than a hash of its content.
+        key = is_put, len(content), bytes(content[:: len(content) // SAMPLE_BYTES | 1])
+        blob = self._live.get(key)
+        if blob is not None and blob.content is not None and blob.content.startswith(content):
+            return blob
+        if sum(self._held_sizes.copy().values()) + len(content) > HELD_BYTES_MAX:
+            return None
+        source = content.obj
+        snapshot = source if type(source) is bytes and len(source) == len(content) else bytes(content)
+        blob = self._live[key] = Blob(os.urandom(16).hex(), len(content), is_put, snapshot)
+        self._held_sizes[blob.name] = blob.size_bytes
+        finalize(blob, self._held_sizes.pop, blob.name)
+        return blob
+
+    def _store(self, content: memoryview, is_put: bool) -> Blob:
+        name = hashlib.sha256(content).hexdigest()
+        digest = self._ensure_uploaded(name, content)
+        return self._live.setdefault(name, Blob(name, len(content), is_put, digest=digest))
+
+    def _ensure_uploaded(self, name: str, content: memoryview) -> str:
+        digest, confirmed_at = self._uploads.pop(name, ("", -math.inf))
+        if time.monotonic() - confirmed_at > CONFIRMED_S:
+            digest = self._upload(pack_bytes({f"{layout.OBJECTS}/{name}": content}))
+            confirmed_at = time.monotonic()
+        self._uploads[name] = digest, confirmed_at
+        if len(self._uploads) > UPLOADS_KNOWN_MAX:
+            self._uploads.popitem(last=False)
+        return digest
+
+    def _remember(self, blob: Blob) -> None:
+        self._recent[blob] = len(blob.content or b"")
+        self._recent.move_to_end(blob)
+        while len(self._recent) > RECENT_MAX or sum(self._recent.values()) > RECENT_BYTES_MAX:
+            self._recent.popitem(last=False)

@@ -1,0 +1,114 @@
+"""Run calls and batches, and write a job's result file."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import pickle
+import time
+
+from .budget import Budget
+from .copies import isolated
+from .events import events
+from .initializer import initializer
+from .layout import BATCHES, CALLS, CHUNK_BYTES, DIRECTORY, KEEP_GOING, OFFSET_BYTES, RESULT, ROOT, path_of
+from .loading import loads, run_initializer, stored
+from .results import describe, dump_value, module_versions
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import Any
+
+
+def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> tuple[bytes, bool]:
+    """Load a function and its calls, and run them until one raises an exception. Return the record and the success."""
+    values: list[object] = []
+    exception: bytes | str = b""
+    text, began = "", None
+    try:
+        stored.in_use.clear()
+        run_initializer()
+        function, calls = load()
+        initializer.refresh()
+        began = time.monotonic()
+        for args, kwargs in calls:
+            values.append(function(*args, **kwargs))
+    except BaseException as error:  # noqa: BLE001 (the client re-raises it)
+        exception, text = describe(error)
+    seconds = None if began is None else time.monotonic() - began
+    try:
+        pickled = dump_value(values, CHUNK_BYTES)
+    except Exception as error:  # noqa: BLE001 (the client re-raises it)
+        pickled, (exception, text) = dump_value([]), describe(error)
+    record = (pickled, exception, text, seconds, module_versions() if has_versions else {}, *events.take())
+    return pickle.dumps(record, pickle.HIGHEST_PROTOCOL), not text
+
+
+def run_batch(needs: list[int | bytes], sections: list[bytes], keep_going: bool) -> Iterator[tuple[bytes, bool]]:
+    """Run a batch of `map`. With `keep_going`, each call has its own record, unless the batch cannot be loaded."""
+    loaded: list[Any] = []
+    remaining = 0
+
+    def load() -> tuple[Any, Any]:
+        nonlocal remaining
+        if not loaded:
+            function, calls = (loads(section, needs) for section in sections)
+            loaded[:], remaining = (function, isolated(calls)), len(calls)
+        return loaded[0], itertools.islice(loaded[1], 1 if keep_going else None)
+
+    yield _run(load)
+    for _ in range(remaining - 1 if keep_going else 0):
+        yield _run(load, has_versions=False)
+
+
+def run_calls(secret: bytes, calls: list[tuple[bytes, list[int | bytes]]]) -> Iterator[tuple[bytes, bool]]:
+    budget = Budget(secret) if len(calls) > 1 else None
+
+    def load() -> tuple[Any, Any]:
+        os.chdir(ROOT)  # The previous call may have changed it.
+        try:
+            function, args, kwargs = loads(*call)
+        finally:
+            if budget and call is calls[0]:  # The imports of the first call do not count.
+                budget.timer.start()
+        return function, [(args, kwargs)]
+
+    for call in calls:
+        if budget and not budget.start_call():
+            return
+        record, has_succeeded = _run(load, has_versions=call is calls[0])
+        yield record, has_succeeded
+        if budget:
+            budget.add(record)
+
+
+def _read_section(number: int) -> bytes:
+    with open(path_of(BATCHES), "rb") as file:
+        file.seek(number * OFFSET_BYTES)
+        start, end = (int.from_bytes(file.read(OFFSET_BYTES), "big") for _ in range(2))
+        file.seek(start)
+        return file.read(end - start)
+
+
+def run_task() -> int:
+    """Run the calls of a job, write their results, and return the exit code."""
+    if os.path.exists(CALLS):
+        with open(CALLS, "rb") as source:
+            records = run_calls(*pickle.load(source))  # noqa: S301
+    else:
+        needs, index = pickle.loads(_read_section(0)), int(os.environ.get("FOFOCA_TASK_INDEX", 0))  # noqa: S301
+        records = run_batch(needs, [_read_section(1), _read_section(2 + index)], os.path.exists(KEEP_GOING))
+    exit_code = 0
+    with open(RESULT, "w+b") as file:
+        for record, has_succeeded in records:
+            file.write(record)
+            file.flush()  # The next call may crash the process.
+            exit_code |= not has_succeeded
+        pickle.dump(None, file)
+        if not os.path.exists(path_of(RESULT)):  # A call has emptied the work directory.
+            os.makedirs(path_of(DIRECTORY), exist_ok=True)
+            file.seek(0)
+            with open(path_of(RESULT), "wb") as copy:
+                copy.write(file.read())
+    return exit_code

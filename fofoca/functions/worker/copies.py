@@ -1,0 +1,55 @@
+"""Give each call of a batch its own arguments."""
+
+from __future__ import annotations
+
+import io
+import pickle
+
+from .loading import stored
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from typing import Any
+
+
+def isolated(calls: list[Any]) -> Iterator[Any]:
+    """Yield a copy of each call's arguments, so that a call that modifies them does not affect the later calls.
+
+    The client pickles a batch as a whole, so that an object that is passed to many calls is sent only once. The values
+    of `put` are not copied.
+    """
+    shared = {id(item): item for item in stored.values.values()}
+    for call in calls[:-1]:
+        try:
+            duplicate = _copy(pickle.Pickler, call, shared) if shared else pickle.loads(pickle.dumps(call, -1))  # noqa: S301
+        except Exception:  # noqa: BLE001 (deepcopy is slower, but supports the classes that were sent with their code)
+            duplicate = _deep_copy(call, shared)
+        yield duplicate
+    yield from calls[-1:]
+
+
+def _copy(base: Any, value: object, shared: dict[int, object]) -> object:
+    class Pickler(base):  # type: ignore[misc]
+        def persistent_id(self, item: object) -> int | None:
+            return id(item) if id(item) in shared else None
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, identity: int) -> object:
+            return shared[identity]
+
+    file = io.BytesIO()
+    Pickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
+    file.seek(0)
+    return Unpickler(file).load()
+
+
+def _deep_copy(value: object, shared: dict[int, object]) -> object:
+    import copy
+
+    try:
+        return copy.deepcopy(value, dict(shared))
+    except Exception:  # noqa: BLE001 (only cloudpickle supports some objects, such as modules)
+        import cloudpickle
+
+        return _copy(cloudpickle.Pickler, value, shared)

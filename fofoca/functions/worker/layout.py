@@ -1,0 +1,54 @@
+"""The files and variables through which a client and its tasks communicate.
+
+These files are in `.fofoca/`:
+
+- `worker.py`: a copy of `start.py`.
+- `lib/`: this package, and the client's version of cloudpickle.
+- `packages/`: the environment of `pip=`.
+- `modules/`: the user's own modules. `origins` has the pickled path of each top-level one in the client.
+- `objects/`: large arguments and the values of `put`, each named after its content.
+- `initializer`: the pickled function that runs before the first call, its arguments, and their names in the script.
+- `batches`, for `map`: a table of offsets, the pickled dependencies, the pickled function, and one pickled list of
+  (args, kwargs) for each task. If `keep-going` exists, an exception does not stop the batch.
+- `calls`, for `submit`: a pickled secret, and a pickled list with the pickled (function, args, kwargs) and the
+  dependencies of each call. The secret authenticates the report of a slow call, because a call may print untrusted
+  text.
+- `needs/JOB/`: the artifacts of each job whose future is an argument.
+- `result`: written by this program. It has one pickled record for a batch or for each call, followed by a pickled None.
+  A record is (values, exception, traceback, seconds, versions, notices, warnings, output). The first two are pickled
+  separately, so that the traceback is available even if the client cannot unpickle the exception. Large values are in
+  a file `result.N`, and the record has its path instead. The records of earlier releases lack the last fields.
+
+Without `batches` and `calls`, the program is a warm worker, which receives its calls through an exec session.
+"""
+
+import os
+
+DIRECTORY = ".fofoca"
+BATCHES = DIRECTORY + "/batches"
+KEEP_GOING = DIRECTORY + "/keep-going"
+CALLS = DIRECTORY + "/calls"
+RESULT = DIRECTORY + "/result"
+NEEDS = DIRECTORY + "/needs"
+OBJECTS = DIRECTORY + "/objects"
+MODULES = DIRECTORY + "/modules"
+PACKAGES = DIRECTORY + "/packages"
+INITIALIZER = DIRECTORY + "/initializer"
+SOCKET = DIRECTORY + "/socket"
+ORIGINS = DIRECTORY + "/origins"
+LIBRARY = DIRECTORY + "/lib"
+PACKAGE_NAME = "_fofoca_worker"
+OFFSET_BYTES = 8
+CHUNK_BYTES = 1 << 20
+
+THREADS = "FOFOCA_THREADS"
+CONNECT = "FOFOCA_CONNECT"
+CACHE_BYTES = "FOFOCA_CACHE_BYTES"
+
+ROOT = __file__.rpartition(f"/{LIBRARY}/")[0]
+"""The task's work directory."""
+
+
+def path_of(name: str) -> str:
+    """Return the path of a file in the work directory, even if a call has changed the current directory."""
+    return os.path.join(ROOT, name)

@@ -1,0 +1,174 @@
+"""Unpickle calls, and replace their references to futures and stored objects with the values."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import sys
+
+from .initializer import initializer
+from .layout import CACHE_BYTES, INITIALIZER, NEEDS, OBJECTS, RESULT, path_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import IO, Any
+
+
+class _StoredValues:
+    """The loaded values of `put`, which all calls of this process share."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, object] = {}
+        """The values by name, in the order of their last use."""
+        self.in_use: set[str] = set()
+        """The names that the current call has used."""
+        self._sizes: dict[str, int] = {}
+
+    def get(self, name: str) -> object:
+        self.in_use.add(name)
+        if name in self.values:
+            self.values[name] = self.values.pop(name)
+            return self.values[name]
+        self._trim()
+        with open(path_of(f"{OBJECTS}/{name}"), "rb") as file:
+            unpickler = ValueUnpickler(file, [])
+            self.values[name] = unpickler.load()
+            self._sizes[name] = file.tell() + unpickler.copied_bytes
+        return self.values[name]
+
+    def discard(self, names: Iterable[str]) -> None:
+        for name in list(names):
+            self.values.pop(name, None)
+            self._sizes.pop(name, None)
+
+    def _trim(self) -> None:
+        """Unload the oldest values while the unused ones exceed the limit. Their files remain."""
+        unused = [name for name in self.values if name not in self.in_use]
+        excess_bytes = sum(self._sizes[name] for name in unused) - int(os.environ.get(CACHE_BYTES, 0))
+        for name in unused:
+            if excess_bytes <= 0:
+                break
+            excess_bytes -= self._sizes[name]
+            self.discard([name])
+
+
+stored = _StoredValues()
+
+
+class Unpickler(pickle.Unpickler):
+    """Replaces futures and stored objects with their values. `needs` has each future's job ID or pickled values."""
+
+    def __init__(self, file: IO[bytes], needs: list[int | bytes]) -> None:
+        super().__init__(file)
+        self._needs = needs
+        self._bytearrays: dict[int, bytearray] = {}
+        self.definitions: list[Any] = []
+        """The functions and classes that were sent with their code."""
+        self.new: list[object] = []
+        """The classes that this process did not have yet."""
+        self.copied_bytes = 0
+        """The size of the objects that were read into memory instead of being mapped."""
+
+    def load(self) -> Any:
+        saved = initializer.snapshot()
+        try:
+            value = super().load()
+        finally:
+            for namespace, name, own in saved:
+                initializer.restore(namespace, name, own)
+        for definition in self.definitions:  # `multiprocessing` pickles them by name.
+            if definition.__module__ == "__main__" and definition.__qualname__.isidentifier():
+                setattr(sys.modules["__main__"], definition.__qualname__, definition)
+        return value
+
+    def find_class(self, module: str, name: str) -> Any:
+        target = super().find_class(module, name)
+        if not module.startswith("cloudpickle") or name not in ("_make_function", "_make_skeleton_class"):
+            return target
+
+        definitions = self.definitions  # A reference to `self` would form a cycle that retains the arguments.
+
+        def define(first: object, second: Any, *rest: object) -> object:
+            second = initializer.namespace_for(second) if name == "_make_function" else second
+            definitions.append(target(first, second, *rest))
+            return definitions[-1]
+
+        return define
+
+    def _warning_class(self, module: str, name: str) -> object:
+        """Return a warning category, or a substitute. scikit-learn sends all filters, including those of a notebook."""
+        try:
+            return self.find_class(module, name)
+        except (ImportError, AttributeError):
+            return type(name, (Warning,), {})
+
+    def persistent_load(self, reference: int | tuple[str, str, int]) -> object:
+        if isinstance(reference, int):
+            return _load_need(self._needs[reference])
+        kind, name, identity = reference
+        if kind == "warning":
+            return self._warning_class(*name.split(":"))
+        if kind == "stored":
+            return stored.get(name)
+        with open(path_of(f"{OBJECTS}/{name}"), "rb") as file:
+            if kind in ("bytes", "bytearray"):
+                self.copied_bytes += os.fstat(file.fileno()).st_size
+            if kind == "pickle":
+                return Unpickler(file, self._needs).load()
+            if kind == "bytes":
+                return file.read()
+            if kind == "bytearray":
+                return self._bytearrays.setdefault(identity, bytearray(file.read()))
+            import mmap
+
+            # The tasks of a node share these pages until they write to them.
+            view = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+            return view.toreadonly() if kind == "read-only" else view
+
+
+class ValueUnpickler(Unpickler):
+    """Loads a result or a value of `put`, whose older copy of a class must not replace the one of the current call."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        target = super().find_class(module, name)
+        new = self.new
+        if module.startswith("cloudpickle") and name == "_class_setstate":
+            return lambda kind, state: target(kind, state) if any(kind is definition for definition in new) else kind
+        if module.startswith("cloudpickle") and name in ("_make_skeleton_class", "_make_skeleton_enum"):
+            known = list(sys.modules[module]._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+
+            def define(*arguments: object) -> object:
+                kind = target(*arguments)
+                if all(kind is not definition for definition in known):
+                    new.append(kind)
+                return kind
+
+            return define
+        return target
+
+
+def loads(data: bytes, needs: list[int | bytes]) -> Any:
+    return Unpickler(io.BytesIO(data), needs).load()
+
+
+def _load_need(need: int | bytes) -> object:
+    values: Any = need
+    if isinstance(need, int):
+        with open(path_of(f"{NEEDS}/{need}/{RESULT}"), "rb") as file:
+            values = pickle.load(file)[0]  # noqa: S301 (the user's own data)
+        if isinstance(values, str):
+            with open(path_of(f"{NEEDS}/{need}/{values}"), "rb") as file:
+                return ValueUnpickler(file, []).load()[0]
+    return ValueUnpickler(io.BytesIO(values), []).load()[0]
+
+
+def run_initializer() -> None:
+    """Load and call the initializer, unless there is none or it has already succeeded."""
+    if not initializer.is_loaded and os.path.exists(path_of(INITIALIZER)):
+        with open(path_of(INITIALIZER), "rb") as file:
+            unpickler = Unpickler(file, [])
+            function, args, variables = unpickler.load()
+        initializer.adopt(function, args, variables, unpickler.definitions)
+    initializer.refresh()

@@ -1,0 +1,160 @@
+"""Import the user's modules from the copies that the client has sent, whatever the task's file system contains.
+
+Only the code is sent. If the task can see the module in an upload, at its original path or among the installed
+packages, `__file__` points there, so that the module finds its data files and extension modules.
+"""
+
+from __future__ import annotations
+
+import importlib
+import io
+import os
+import pickle
+import sys
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+
+from .layout import DIRECTORY, MODULES, ORIGINS, PACKAGE_NAME, ROOT, path_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+_STUBS = DIRECTORY + "/stubs"
+_STUB = f"import {PACKAGE_NAME}.modules\n{PACKAGE_NAME}.modules.replace_stub(__name__)\n".encode()
+"""A child process inherits `sys.path`, but not the finder. There, this stands in for each top-level module."""
+
+
+class _Loader(SourceFileLoader):
+    def __init__(self, name: str, path: str, sent_path: str) -> None:
+        super().__init__(name, path)
+        self.sent_path = sent_path
+        self.source = _read(sent_path)
+
+    def get_code(self, fullname: str) -> Any:
+        # Tracebacks and `inspect` read the file that the code names.
+        is_same = os.access(self.path, os.R_OK) and _read(self.path) == self.source
+        return compile(self.source, self.path if is_same else self.sent_path, "exec", dont_inherit=True)
+
+
+class _Finder:
+    def __init__(self) -> None:
+        self.origins: dict[str, str] = {}
+
+    def find_spec(self, name: str, path: Any, target: object = None) -> ModuleSpec | None:
+        top, *below = name.split(".")
+        if top not in self.origins:
+            return None
+        sent = os.path.join(path_of(MODULES), top, *below)
+        visible = os.path.join(_locate(top, self.origins[top]), *below)
+        suffix = next((suffix for suffix in ("/__init__.py", ".py") if os.path.isfile(sent + suffix)), "")
+        if suffix:
+            spec = ModuleSpec(name, _Loader(name, visible + suffix, sent + suffix), origin=visible + suffix)
+            spec.has_location = True
+            if suffix != ".py":
+                spec.submodule_search_locations = list(dict.fromkeys([visible, sent]))
+            return spec
+        if not os.path.isdir(sent):
+            return None
+        portions = [os.path.join(parent, name.rpartition(".")[2]) for parent in path or sys.path]
+        spec = ModuleSpec(name, None, is_package=True)
+        spec.submodule_search_locations = list(filter(os.path.isdir, dict.fromkeys([visible, *portions, sent])))
+        return spec
+
+
+_finder = _Finder()
+
+
+def _locate(name: str, origin: str) -> str:
+    """Return the path of a top-level module beside its data files, without `.py`."""
+    parts = origin.split("/")
+    for start in range(1, len(parts)):  # An upload keeps its relative path, such as src/package.
+        uploaded = os.path.join(ROOT, *parts[start:])
+        if os.path.exists(uploaded):
+            return uploaded.removesuffix(".py")
+    if os.access(origin, os.R_OK):
+        return origin.removesuffix(".py")
+    # The agent's packages, such as `node`, are unrelated to a user's packages of the same names.
+    paths = [path for path in sys.path if path.endswith("packages") and not os.path.exists(f"{path}/_fofoca_main.py")]
+    installed = PathFinder.find_spec(name, paths)
+    if installed is not None and installed.submodule_search_locations and not origin.endswith(".py"):
+        return next(iter(installed.submodule_search_locations))
+    return path_of(f"{MODULES}/{name}")
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _write(name: str, content: bytes) -> None:
+    os.makedirs(os.path.dirname(path_of(name)), exist_ok=True)
+    with open(path_of(name), "wb") as file:
+        file.write(content)
+
+
+def _install_finder() -> None:
+    _finder.origins = pickle.loads(_read(path_of(ORIGINS)))  # noqa: S301 (the user's own data)
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+
+
+def activate() -> None:
+    """Give precedence to the sent modules, if there are any."""
+    if not os.path.exists(path_of(ORIGINS)):
+        return
+    _install_finder()
+    for name in _finder.origins:
+        _write(f"{_STUBS}/{name}.py", _STUB)
+    if path_of(_STUBS) not in sys.path:
+        sys.path.insert(0, path_of(_STUBS))
+
+
+def replace_stub(name: str) -> None:
+    _install_finder()
+    del sys.modules[name]
+    importlib.import_module(name)
+
+
+def update(files: dict[str, bytes]) -> tuple[list[str], list[str]]:
+    """Replace the sent modules of a warm worker. Return the imported modules that have changed, and all unloaded ones.
+
+    After any change, all of the user's modules are unloaded, because they can refer to each other's objects.
+    """
+    import linecache
+    import shutil
+
+    origins = pickle.loads(files[ORIGINS])  # noqa: S301
+    for name in origins:
+        if os.path.isdir(path_of(f"{MODULES}/{name}")):
+            shutil.rmtree(path_of(f"{MODULES}/{name}"))
+    for name, content in files.items():
+        _write(name, content)
+    _write(ORIGINS, pickle.dumps(_finder.origins | origins))
+    activate()
+    importlib.invalidate_caches()
+    linecache.clearcache()
+    imported = [name for name in list(sys.modules) if name.partition(".")[0] in _finder.origins]
+    changed = [name for name in imported if _is_outdated(name)]
+    if not changed:
+        return [], []
+    for name in imported:
+        del sys.modules[name]
+    return changed, imported
+
+
+def _is_outdated(name: str) -> bool:
+    spec = _finder.find_spec(name, None)
+    if spec is None or not isinstance(spec.loader, _Loader):
+        return False
+    loader = getattr(sys.modules[name], "__loader__", None)
+    return loader is not None and getattr(loader, "source", None) != spec.loader.source
+
+
+def restore(namespace: dict[str, Any], data: bytes) -> None:
+    """Fill a module whose source no longer exists with its pickled contents. See `loaded_code.py`."""
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, reference: object) -> object:
+            return namespace
+
+    namespace.update(Unpickler(io.BytesIO(data)).load())

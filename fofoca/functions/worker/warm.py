@@ -1,0 +1,168 @@
+"""Serve the calls that a client sends through an exec session.
+
+A message is a length followed by a pickle. A request is (call, module files, new objects, dropped names), where the
+call is (needs, sections, keep_going) or None. A response is (content of the result file, large values). New objects and
+large values are sizes by name, and their contents follow the message. A worker that yields sends None and exits.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+
+from . import modules
+from .calls import run_batch, run_calls
+from .events import events
+from .initializer import initializer
+from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, ROOT, SOCKET, path_of
+from .loading import stored
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import IO, Any
+
+CONNECT_TIMEOUT_S = 60.0
+"""The time for which a warm worker waits for its client."""
+YIELD_REQUEST_S = 2.0
+"""The time for which a request to yield is valid. The scheduler repeats it every second while it applies."""
+
+
+def encode_message(value: object) -> bytes:
+    data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    return len(data).to_bytes(OFFSET_BYTES, "big") + data
+
+
+def read_message(read: Callable[[int], bytes]) -> Any:
+    return pickle.loads(read(int.from_bytes(read(OFFSET_BYTES), "big")))  # noqa: S301 (the user's own data)
+
+
+def read_chunks(read: Callable[[int], bytes], size_bytes: int) -> Iterator[bytes]:
+    for start in range(0, size_bytes, CHUNK_BYTES):
+        yield read(min(CHUNK_BYTES, size_bytes - start))
+
+
+class _YieldRequests:
+    """Receives the scheduler's signal in a thread, so that it never interrupts a call. Create it before any thread."""
+
+    def __init__(self) -> None:
+        self._valid_until_s = 0.0
+        self._wakeup = os.pipe()
+        self._is_awake = False
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
+        threading.Thread(target=self._receive, daemon=True).start()
+
+    def _receive(self) -> None:
+        while True:
+            signal.sigwait([signal.SIGWINCH])
+            self._valid_until_s = time.monotonic() + YIELD_REQUEST_S
+            if not self._is_awake:
+                self._is_awake = True
+                os.write(self._wakeup[1], b".")
+
+    def wait_for_input(self, descriptor: int) -> bool:
+        """Wait until the descriptor is readable. Return False if the worker should yield instead."""
+        while time.monotonic() >= self._valid_until_s:
+            if self._wakeup[0] not in select.select([descriptor, self._wakeup[0]], [], [])[0]:
+                return True
+            os.read(self._wakeup[0], 1)
+            self._is_awake = False
+        return False
+
+
+def connect() -> int:
+    """Pass this exec session's input and output to the worker of the same task, and wait for it to exit."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        while connection.connect_ex(SOCKET):  # The session ends with the task if the worker never listens.
+            time.sleep(0.01)
+        socket.send_fds(connection, [b"."], [0, 1])
+        connection.recv(1)
+    return 0
+
+
+def _accept() -> list[int]:
+    """Return the input and output of the client's session. The process exits when that session ends."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(SOCKET)
+        listener.listen()
+        listener.settimeout(CONNECT_TIMEOUT_S)
+        try:
+            connection, _ = listener.accept()
+        except TimeoutError:
+            sys.exit(f"The Executor did not connect to this worker within {CONNECT_TIMEOUT_S:g} s.")
+    descriptors = socket.recv_fds(connection, 1, 2)[1]
+
+    def exit_without_client() -> None:
+        connection.recv(1)
+        time.sleep(1)  # An idle worker exits normally in the meantime.
+        os._exit(0)
+
+    threading.Thread(target=exit_without_client, daemon=True).start()
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+    return descriptors
+
+
+def _update_modules(files: dict[str, bytes]) -> None:
+    changed, unloaded = modules.update(files)
+    if not changed:
+        return
+    if initializer.is_loaded or unloaded != changed:  # A reload resets the changed modules in the client, too.
+        events.notices.append(
+            f"The module {changed[0]} has changed, so warm workers import your modules again and repeat any "
+            "initializer. The state that earlier calls left in them is lost."
+        )
+    stored.discard(stored.values)
+    initializer.reset()
+
+
+def _handle(source: IO[bytes]) -> list[bytes]:
+    """Read one request, and return the records of its calls."""
+    call, module_files, added, dropped = read_message(source.read)
+    stored.discard(dropped)
+    for name in dropped:
+        if os.path.exists(path_of(f"{OBJECTS}/{name}")):  # A call may have emptied the work directory.
+            os.unlink(path_of(f"{OBJECTS}/{name}"))
+    for name, size_bytes in added.items():
+        os.makedirs(path_of(OBJECTS), exist_ok=True)
+        with open(path_of(f"{OBJECTS}/{name}"), "wb") as file:
+            file.writelines(read_chunks(source.read, size_bytes))
+    if module_files:
+        _update_modules(module_files)
+    if call is None:
+        return []
+    needs, sections, keep_going = call
+    os.chdir(ROOT)
+    if len(sections) > 1:
+        return [record for record, _ in run_batch(needs, sections, keep_going)]
+    return [record for record, _ in run_calls(b"", [(sections[0], needs)])]
+
+
+def _respond(output: IO[bytes], records: list[bytes]) -> None:
+    names = [values for values, *_ in map(pickle.loads, records) if isinstance(values, str)]
+    sizes = {name: os.path.getsize(path_of(name)) for name in names}
+    output.write(encode_message((b"".join((*records, pickle.dumps(None))), sizes)))
+    for name, size_bytes in sizes.items():
+        with open(path_of(name), "rb") as file:
+            os.unlink(path_of(name))
+            output.writelines(read_chunks(file.read, size_bytes))
+    output.flush()
+
+
+def serve() -> int:
+    """Run calls until the session ends or the scheduler needs this worker's resources."""
+    yield_requests = _YieldRequests()
+    input_fd, output_fd = _accept()
+    with open(input_fd, "rb") as source, open(output_fd, "wb") as output:
+        while yield_requests.wait_for_input(input_fd):
+            if not source.peek(1):
+                return 0
+            _respond(output, _handle(source))
+        output.write(encode_message(None))
+    return 0
