@@ -8,6 +8,7 @@
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
 # make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
 # make test-compose-project   compare a project with PostgreSQL, Redis and nginx on Podman and in a running lab of two nodes
+# make test-executor   run CPython's executor tests from Debian's package in a running lab, cold and warm
 # make bench   run the headline comparisons and redraw the chart of docs/reference/benchmarks.md (about 15 minutes; needs root, Slurm and Serf)
 # make simulate [SEED=0] [SEEDS=20] [PROCESSES=1] [OPTIONS=--help]   run random workloads and faults on simulated clusters of real agents
 # make test-overload   simulate an overloaded cluster of 1,000 nodes
@@ -26,7 +27,7 @@ PROCESSES ?= 1
 # Without cached bytecode, every pytest worker would compile every test file again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo simulate bench test-overload test test-fast test-references quick-tests long-tests host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
+.PHONY: setup demo simulate bench test-overload test test-fast test-references quick-tests long-tests host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project test-executor check docs requirements deb check-debian-upgrade clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -76,6 +77,9 @@ test-references: setup
 
 test-system-container: setup
 	@FOFOCA=$(BIN)/fofoca tools/check-system-container
+
+test-executor: setup
+	@$(BIN)/python benchmarks/functions/conformance.py
 
 test-compose-project: setup
 	@$(BIN)/python -m tests.end_to_end.docker.shop_scenario
