@@ -39,6 +39,8 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
     """The job IDs to list. The ID of an array element selects the whole array."""
     since_unix_s: float = 0.0
     """Selects the jobs that were submitted at or after this time."""
+    until_unix_s: float = 0.0
+    """Selects the jobs that were submitted at or before this time."""
     active_since_unix_s: float = 0.0
     """Selects the jobs that are unfinished, or that finished at or after this time."""
     after: tuple[float, int] | None = None
@@ -55,9 +57,10 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
             and self.name in (None, record.spec.name)
             and (not self.service or (record.spec.service is not None and record.spec.service.name == self.service))
             and record.submitted_unix_s >= self.since_unix_s
+            and (not self.until_unix_s or record.submitted_unix_s <= self.until_unix_s)
             and self._follows(record.submitted_unix_s, record.id)
             and (not self.states or job.state in self.states)
-            and (not self.active_since_unix_s or not job.finished or _last_seen(job) >= self.active_since_unix_s)
+            and (not self.active_since_unix_s or not job.finished or job.last_active_unix_s >= self.active_since_unix_s)
         )
 
     def _follows(self, submitted_unix_s: float, job_id: int) -> bool:
@@ -65,11 +68,6 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
             return True
         position = (submitted_unix_s, job_id)
         return position < self.after if self.newest_first else position > self.after
-
-
-def _last_seen(job: Job) -> float:
-    """Return a job's finish time, or its submission time if an earlier release cancelled it before it ran."""
-    return job.ended_unix_s or job.record.submitted_unix_s
 
 
 EVERY_JOB = JobFilter()

@@ -14,7 +14,6 @@ from scheduler.forecast import Forecast, QuotaHeadroom, earliest_start, find_str
 from scheduler.held_jobs import held_jobs
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import explain, unschedulable_reasons
-from scheduler.home.history import EndedPage, ended_tasks
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.usage import JobUsage
@@ -112,6 +111,10 @@ class Queries:
         named = self.parts.home.jobs.resolve(id_)
         return None if named is None or named[1] is None else (named[0].id, named[1])
 
+    def is_archived(self, id_: int) -> bool:
+        """Return whether a job or an array element of this home can only be in the archive."""
+        return self.parts.config.has_archive and self.parts.home.jobs.resolve(id_) is None
+
     def script(self, job_id: int) -> str:
         """Return the text of a job's script, or "" if it has none. Raises UnknownJob."""
         script = self.parts.home.job(job_id).spec.script
@@ -119,14 +122,14 @@ class Queries:
 
     def jobs(self, job_filter: JobFilter = EVERY_JOB) -> list[JobSummary]:
         """Return a summary of each matching job of this home, oldest first by default."""
-        return list(self._summaries(select(self.parts.home.jobs, job_filter), job_filter))
+        return list(self.summaries(select(self.parts.home.jobs, job_filter), job_filter))
 
     def jobs_in_batches(self, job_filter: JobFilter) -> Iterator[list[JobSummary]]:
         """Yield the summaries of `jobs` in batches of bounded cost. Jobs may be added or removed between batches."""
         for batch in select_in_batches(self.parts.home.jobs, job_filter):
-            yield list(self._summaries(batch, job_filter))
+            yield list(self.summaries(batch, job_filter))
 
-    def _summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
+    def summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
         policy = self.parts.job_policy
         reasons = ListedReasons(policy, self.parts.diagnoses)
         for job in jobs:
@@ -243,9 +246,10 @@ class Queries:
         """Return fair share and quota usage, optionally for one user only, if this node is the leader."""
         return shares_view(self.parts.leader.waitlist, self.parts.settings.settings, owner)
 
-    def ended_tasks(self, owner: str | None, after: tuple[int, int], count: int) -> EndedPage:
-        """Return a page of this home's finished tasks after the cursor (job, index), optionally for one owner only."""
-        return EndedPage(self.parts.node, *ended_tasks(self.parts.home.jobs, owner, after, count))
+    def jobs_with_tasks(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
+        """Return the matching jobs in the ledger that have had an attempt, by ID."""
+        jobs = self.parts.home.jobs.values()
+        return {job.id: job for job in jobs if job.tasks and job.id >= from_id and job_filter.matches(job)}
 
     def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
         """Return a page of this node's durable state, starting after the job ID `after`. Use 0 for the first page."""

@@ -23,6 +23,7 @@ from scheduler.components import Components
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import SCHEDULES, SERVICES, SETTINGS, Rows, get_meta_number
+from scheduler.home.archived import JobsArchived, JobsRecalled
 from scheduler.model import codec, events, messages
 from scheduler.model.actions import Outcome, StoredObject
 from scheduler.model.cluster_version import CURRENT
@@ -191,7 +192,9 @@ class Scheduler(Queries):
             events.MemberLeft: self._on_member_event,
             events.MemberForgotten: lambda fx, event: self._forget(fx, event.node),
             events.HostsChanged: self._on_hosts_changed,
-            events.ArchivedJobs: home.on_archived_jobs,
+            events.RemovedHomeStatuses: home.on_removed_home_statuses,
+            JobsArchived: home.on_jobs_archived,
+            JobsRecalled: home.on_jobs_recalled,
             events.UsageStored: self.stored_usage.on_stored,
             events.RunClaimsEnabled: self.parts.schedules.on_claims_enabled,
             events.RunClaimed: self.parts.schedules.on_claimed,

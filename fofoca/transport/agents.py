@@ -29,6 +29,10 @@ RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 CHUNK_BYTES = 256 * 1024
 CONSENT_HEADER = "x-fofoca-consent"
 """The request header that lists the codes of the risks that the user accepts, and `ask` if the user can be asked."""
+HISTORY_HEADER = "x-fofoca-history"
+"""Sentences that describe the expired or unreachable jobs which a response lacks."""
+TRUNCATED_HEADER = "x-fofoca-truncated"
+"""The submission time up to which a response without pages omits archived jobs."""
 RISKS_HEADER = "x-fofoca-risks"
 """The response header that lists the codes of the risks that the response warns about."""
 JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}

@@ -34,6 +34,7 @@ from node.agent.edges import Edges
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
+from node.agent.history import start_archiving
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
 from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host, refuse_removed_host
 from node.agent.network import join_cluster
@@ -408,10 +409,13 @@ class Agent:
         nursery.start_soon(self._stop_on_number_conflict, base.members)
         nursery.start_soon(identity.publish_newest_sequence, base.gossip)
         self._announce_images(base, parts.driver)
-        dependencies = DependencyService(parts.driver, base.store, base.peers, base.members.alive, base.gossip.key_ring)
+        dependencies = DependencyService(
+            parts.driver, base.store, base.peers, base.members.alive, base.gossip.key_ring, parts.home.archive
+        )
         nursery.start_soon(dependencies.run, parts.files, base.key_rotation)
         start_supervised(nursery, base.images.garbage_collector.run)
         self._replicate_images(base, parts, nursery)
+        start_archiving(self._config, base, parts, self._location, nursery)
         if base.images.pulls is not None:
             nursery.start_soon(base.images.pulls.run)
         if base.key_rotation is not None:

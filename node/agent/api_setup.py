@@ -96,7 +96,7 @@ def services(
         keys=base.key_rotation,
         invitations=_invitations(config, base.gossip),
         protection=base.protection,
-        recorded=_recorded_homes(config, base, location),
+        recorded=_recorded_homes(config, base, parts, location),
         events=base.events,
         load=parts.load,
         task_history=parts.task_history,
@@ -175,12 +175,15 @@ def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext |
     )
 
 
-def _recorded_homes(config: AgentConfig, base: BaseParts, location: RecordLocator) -> RecordedHomes:
+def _recorded_homes(
+    config: AgentConfig, base: BaseParts, parts: SchedulerParts, location: RecordLocator
+) -> RecordedHomes:
     return RecordedHomes(
         lambda home: read_home(config.ledger, config.cluster.name, home, location),
-        SchedulerConfig(history_jobs=config.scheduler.history_jobs_max),
+        SchedulerConfig(has_archive=True),
         base.images,
         base.hosts.removed(),
+        parts.home.archive,
     )
 
 

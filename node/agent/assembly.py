@@ -25,6 +25,7 @@ from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import import_earlier_files
 from node.agent.edges import Edges
+from node.agent.history import open_archive
 from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import open_configured, settings_of
 from node.agent.notify.notifier import Notifier
@@ -343,6 +344,7 @@ class Assembly:
         hooks = NodeHooks(self._config.hooks, self._name, self._config.cluster.name, partial(_drain_for_hook, driver))
         services = replace(services, address=self.containers.published_host(build_base), hooks=hooks)
         home = self._home(driver, build_base)
+        home.archive = await open_archive(self._directory.history, build_base)
         notifier = self._notifier(machine)
         runner = AllocationRunner(services, driver.container_changed, nursery)
         memory = self.containers.memory_watch(build_base, services.limiter)
@@ -393,7 +395,7 @@ class Assembly:
             files,
             hooks,
             usage_copies,
-            HostRemoval(build_base.hosts, usage_copies, driver, read_ledger),
+            HostRemoval(build_base.hosts, usage_copies, driver, read_ledger, home.archive),
         )
 
     def _notifier(self, machine: Scheduler) -> Notifier:
@@ -448,6 +450,7 @@ class Assembly:
             left_grace_s=max(settings.lost_grace_s, LEFT_GRACE_S),
             reports_per_second=settings.reports_per_second,
             history_jobs=settings.history_jobs_max,
+            has_archive=True,
             containers_max=self._config.runtime.address_capacity,
             site_drain_s=self._config.door.drain_timeout_s,
             sites_max=self._config.door.sites_max,

@@ -33,6 +33,8 @@ class DataDirectory:
         """A backup in progress (node.ledger.backups)."""
         self.objects = root / "objects.db"
         """This node's replica of the cluster objects (node.store.cache_file)."""
+        self.history = root / "history"
+        """This node's segments of the job archive (node.history.segments)."""
         self.homes = root / "homes"
         """Every home node that this node has ever seen (node.driver.home_registry)."""
         self.events = root / "events.db"

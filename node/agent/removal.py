@@ -26,6 +26,7 @@ from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import LedgerError
 from node.ledger.replacement import read_backup
 from scheduler.core.records import JOBS
+from scheduler.home.archived import read_spans
 
 IDENTITY_FILES = ("ledger.*", "homes", "gossip.json", "boot", "host-id")
 """The files that store a node's identity."""
@@ -68,7 +69,8 @@ def leave(config: AgentConfig, *, forget: bool) -> None:
 
 def _is_without_jobs(ledger: Path) -> bool:
     with suppress(InvalidValue, LedgerError):  # The agent reports a damaged ledger when it starts.
-        return not read_backup(ledger).rows.get(JOBS)
+        rows = read_backup(ledger).rows
+        return not rows.get(JOBS) and not read_spans(rows)
     return False
 
 

@@ -10,7 +10,7 @@ A ledger can have only a few timelines. The jobs of a larger cluster are divided
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -34,6 +34,7 @@ from scheduler.core.records import (
     read_table,
 )
 from scheduler.core.versioned_map import version_key
+from scheduler.home.archived import KEYS_PREFIX, SPANS_ROW, Spans, extend_spans, read_spans
 from scheduler.home.job_ids import last_sequence
 from scheduler.home.usage import UsageTotals
 from scheduler.model.job_id import home_number, split_job_id
@@ -51,7 +52,9 @@ _SPECIAL_TABLES = {*HOST_LOCAL_TABLES, *REPLICATED_TABLES, AGENT_TABLE, META, JO
 
 def parts_of(ledgers: Sequence[Content]) -> list[list[int]]:
     """Return the node numbers of the jobs in each part. There is always at least one part."""
-    numbers = sorted({home_number(int(job)) for rows in ledgers for job in rows.get(JOBS, ())})
+    numbers = sorted(
+        {home_number(int(job)) for rows in ledgers for job in rows.get(JOBS, ())} | _archived(ledgers).keys()
+    )
     return [numbers[first : first + NUMBERS_PER_PART] for first in range(0, len(numbers) or 1, NUMBERS_PER_PART)]
 
 
@@ -81,7 +84,13 @@ def merge(ledgers: Sequence[Content], part: int, number: int, timeline_id: str) 
         merged[table] = {key: row for key, (_, row) in _newest_entries(ledgers, table).items()}
     merged[USAGE] = _usage(ledgers, merged[JOBS], daily=part == 1)
     merged[SITES] = _sites(ledgers) if part == 1 else {}
-    timelines = [_timeline(ledgers, merged[JOBS], each, timeline_id) for each in numbers]
+    archived = {key: span for key, span in _archived(ledgers).items() if key in numbers}
+    if archived:
+        merged[META][SPANS_ROW] = msgspec.msgpack.encode(archived)
+        batches = (row for rows in ledgers for key, row in rows.get(META, {}).items() if key.startswith(KEYS_PREFIX))
+        merged[META] |= {f"{KEYS_PREFIX}{position}": row for position, row in enumerate(batches)}
+    ids = [*map(int, merged[JOBS]), *(id_ for span in archived.values() for id_ in span)]
+    timelines = [_timeline(ledgers, ids, each, timeline_id) for each in numbers]
     merged[META]["epoch"] = b"%d" % max((get_meta_number(rows, "epoch") for rows in ledgers), default=0)
     if timelines:
         merged[META][TIMELINES] = msgspec.json.encode(timelines)
@@ -97,9 +106,18 @@ def _newest_entries(ledgers: Sequence[Content], table: str) -> dict[str, tuple[A
     return {entry.name: (entry, row) for entry, row in sorted(entries, key=lambda each: version_key(each[0]))}
 
 
-def _timeline(ledgers: Sequence[Content], jobs: dict[str, bytes], number: int, timeline_id: str) -> Timeline:
-    first = min(split_job_id(job)[0] for job in map(int, jobs) if home_number(job) == number)
-    return Timeline(timeline_id, first, max(last_sequence(rows, number) for rows in ledgers), number)
+def _archived(ledgers: Sequence[Content]) -> Spans:
+    spans: Spans = {}
+    for rows in ledgers:
+        for span in read_spans(rows).values():
+            extend_spans(spans, *span)
+    return spans
+
+
+def _timeline(ledgers: Sequence[Content], ids: Iterable[int], number: int, timeline_id: str) -> Timeline:
+    sequences = [split_job_id(id_)[0] for id_ in ids if home_number(id_) == number]
+    last = max(*sequences, *(last_sequence(rows, number) for rows in ledgers))
+    return Timeline(timeline_id, min(sequences), last, number)
 
 
 def _usage(ledgers: Sequence[Content], jobs: dict[str, bytes], *, daily: bool) -> dict[str, bytes]:

@@ -26,6 +26,7 @@ from node.store.cache_file import write_records
 from scheduler.core.clock import format_time
 from scheduler.core.records import JOBS, SCHEDULES, SERVICES, SITES
 from scheduler.executor.clock_check import SKEW_MAX_S
+from scheduler.home.archived import read_spans
 
 
 def prepare_ledger(backup: ClusterBackup, part: int, number: int) -> Content:
@@ -54,7 +55,7 @@ def require_unused(ledger: Path) -> None:
         rows = replacement.read_backup(ledger).rows
     except InvalidValue:
         raise BackupError(f"This host already has a ledger, which cannot be read. {advice}") from None
-    if any(rows.get(table) for table in (JOBS, SERVICES, SCHEDULES, SITES, LOCATION_TABLE)):
+    if read_spans(rows) or any(rows.get(table) for table in (JOBS, SERVICES, SCHEDULES, SITES, LOCATION_TABLE)):
         raise BackupError(f"This host already has jobs or services, or belongs to an HA cluster. {advice}")
 
 

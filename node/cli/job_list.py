@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fofoca.documents import AskedDocument, JobSummaryDocument
+from fofoca.transport.agents import TRUNCATED_HEADER
 from node.base.errors import ApiProblem
 from node.cli import output
 from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate
@@ -44,6 +45,9 @@ def request_cells(request: AskedDocument | None, *, whole: bool = False) -> list
 
 def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **filters: Any) -> None:
     """Print the jobs of all reachable home nodes, and list the unreachable ones on stderr."""
+    is_brief = not (as_json or wide or any(filters.values())) and table_width(wide) is not None
+    if is_brief:
+        filters["archived"] = FINISHED_SHOWN_MAX
     response = agents.list_jobs(**filters)
     missing, note = response.missing, "Jobs submitted there are not listed."
     if missing and not filters.get("limit"):
@@ -57,10 +61,14 @@ def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **f
     else:
         jobs = response.json() if filters.get("order") else active_first(response.json())
         count = sum(each["state"] in ACTIVE_STATES for each in jobs) + FINISHED_SHOWN_MAX
-        shown = jobs if wide or any(filters.values()) else jobs[:count]
+        shown = jobs[:count] if is_brief else jobs
         print_compact_jobs(shown, width)
-        if len(jobs) > len(shown):
+        if is_brief and TRUNCATED_HEADER in response.headers:
+            print(truncate("... and older finished jobs (--wide or --last N shows more)", width))
+        elif len(jobs) > len(shown):
             print(truncate(f"... and {len(jobs) - len(shown)} older finished jobs (--wide shows all)", width))
+    if not is_brief:
+        output.print_history_notes(response.headers, "Use `fofoca job history` or sacct to list all of them.")
     if missing:
         print(f"fofoca: No response from {missing}. {note}", file=sys.stderr)
 

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from itertools import zip_longest
@@ -189,18 +189,35 @@ def write_atomically(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> 
 
 
 @contextmanager
-def atomic_writer(path: Path, mode: int) -> Iterator[Callable[[bytes], int]]:
-    """Yield a write function. The data replaces `path` only if the block succeeds. Raises CommandError on failure."""
+def atomic_writer(
+    path: Path, mode: int, verify: Callable[[Path], None] | None = None
+) -> Iterator[Callable[[bytes], int]]:
+    """Yield a write function. The data replaces `path` only if the block and `verify` succeed.
+
+    Raises CommandError on failure.
+    """
     part = path.with_name(f".{path.name}.part")
     try:
         part.unlink(missing_ok=True)
         with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             yield file.write
+        if verify is not None:
+            verify(part)
         os.replace(part, path)
     except OSError as error:
         raise CommandError(f"Cannot write {path}: {error.strerror}.") from None
     finally:
         part.unlink(missing_ok=True)
+
+
+def print_history_notes(headers: Mapping[str, str], advice: str = "") -> None:
+    """Print which jobs a response lacks. `advice` tells how to get those that were only too many."""
+    from fofoca.transport.agents import HISTORY_HEADER, TRUNCATED_HEADER
+
+    if advice and TRUNCATED_HEADER in headers:
+        print(f"fofoca: Older archived jobs are omitted. {advice}", file=sys.stderr)
+    elif HISTORY_HEADER in headers:
+        print(f"fofoca: {headers[HISTORY_HEADER]}", file=sys.stderr)
 
 
 def print_warnings(response: WithWarnings) -> None:

@@ -17,6 +17,7 @@ from node.base.errors import NodeError
 from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.files.exchange import FileExchange
+from node.history.archive import JobArchive
 from node.peers.dependents import (
     ARTIFACTS_METHOD,
     LABELS_MAX,
@@ -52,7 +53,9 @@ class DependencyService:
         peers: Peers,
         alive: Callable[[], Iterable[str]],
         ring: KeyRing | None,
+        archive: JobArchive | None = None,
     ) -> None:
+        self._archive = archive
         self._driver = driver
         self._store = store
         self._parts = driver.machine.parts
@@ -100,6 +103,8 @@ class DependencyService:
 
     async def _on_artifacts(self, _sender: str, inputs: list[str]) -> Labels:
         jobs = self._parts.home.jobs
+        if self._archive is not None:
+            await self._archive.recall(jobs, {int(name.rpartition("/")[2]) for name in inputs}, self._driver.post)
         return {each: archives for each in inputs if (archives := archives_of_input(jobs, each))}
 
     # --- Secrets

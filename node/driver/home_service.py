@@ -9,6 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from functools import partial
 from typing import Any, cast
 
@@ -17,10 +18,13 @@ import trio
 from trio.lowlevel import ParkingLot
 
 from cluster.store.quorum import Change
+from node.base import logs
 from node.base.errors import Busy, Conflict, InvalidValue, PeerError
 from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
+from node.history.archive import JobArchive
+from node.history.segments import SegmentUnavailable
 from node.images.errors import ImageError
 from node.images.exchange import ImageExchange
 from node.peers.method import Method, msgpack
@@ -28,12 +32,16 @@ from node.peers.rpc import Peers
 from node.volumes import implied
 from node.volumes.project_plan import plan_together
 from node.volumes.user_volumes import UserVolumes
+from scheduler import Scheduler
 from scheduler.core.records import SETTINGS
 from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
+from scheduler.home.archived import FinishedJob
 from scheduler.home.explain import Explanation
+from scheduler.home.jobs import Job
 from scheduler.home.quota_reporter import submission_refusal, sum_draws
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.workflows import Step
+from scheduler.model.errors import UnknownJob
 from scheduler.model.events import (
     DeployService,
     Event,
@@ -45,6 +53,7 @@ from scheduler.model.events import (
 )
 from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
+from scheduler.model.job_id import home_number
 from scheduler.model.messages import Draws
 from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
@@ -62,6 +71,8 @@ HEADROOM_METHOD: Method[Draws, QuotaHeadroom] = Method("quotas.headroom", msgpac
 LEADER_TIMEOUT_S = 5.0
 _NO_FILES = Files()
 
+log = logs.get("history")
+
 
 class HomeService:
     """Submits, queries and updates the jobs of this home node."""
@@ -77,6 +88,7 @@ class HomeService:
         require_space: Callable[[], None] = lambda: None,
         require_storage: Callable[[], None] = lambda: None,
         peers: Peers | None = None,
+        archive: JobArchive | None = None,
     ) -> None:
         """Create the service. `require_space` must raise DiskFull if no new work can be stored.
 
@@ -89,6 +101,8 @@ class HomeService:
         self.on_submitted: Callable[[Sequence[JobSpec]], Awaitable[None]] | None = None
         """Called with the resolved specs of accepted jobs, before their IDs are returned."""
         self.activity: HomeActivity | None = None
+        self.archive = archive
+        self._recall_wanted = trio.Event()
         self._driver = driver
         self._images = images
         self._secrets = secrets
@@ -123,9 +137,12 @@ class HomeService:
         match event:
             case SubmitJob() | SubmitJobs():
                 jobs = (event,) if isinstance(event, SubmitJob) else event.jobs
+                needed = _dependency_ids(job.spec for job in jobs)
+                await self.recall(needed)
                 await self._check_submission_limits(jobs)
                 if any(each.spec.files.personal_volumes for each in jobs):
                     await self._provide_job_volumes(event)
+                await self.recall(needed)  # More jobs may have been archived meanwhile.
             case SetSchedule() if event.schedule.spec.files.personal_volumes:
                 self._driver.dry_run(msgspec.structs.replace(event, test=True))
                 await self._provide_volumes(event.schedule.owner, event.schedule.spec, dry_run=event.test)
@@ -255,7 +272,7 @@ class HomeService:
         """Return the IDs of the list of jobs that was submitted with an idempotency key, once they are durable."""
         keys, specs = self.machine.parts.home.intake.idempotency_keys, list[Step]()
         while (job_id := keys.job_id(owner, _key_of(key, len(specs)))) is not None:
-            specs.append(Step(self.machine.spec(job_id)))
+            specs.append(Step((await self.find(job_id)).spec))
         return await self.resubmit(owner, specs, key) if specs else []
 
     async def set_schedule(self, schedule: Schedule, *, new: bool, test: bool, by: str) -> ScheduleView:
@@ -303,6 +320,7 @@ class HomeService:
         self._require_space()
         spec = await self.resolve_spec(owner, spec)
         event = SubmitJob(owner, spec, time.time())
+        await self.recall(_dependency_ids([spec]))
         self.machine.parts.home.intake.check(event)
         await self._check_submission_limits([event])
         return await self._forecast_resolved(owner, spec)
@@ -460,6 +478,7 @@ class HomeService:
         home = self.machine.parts.home
         if not change.operator and (job := home.jobs.get(change.job_id)) is not None:
             await self._check_unfinished([home.quotas.move_growth(job, change.spec)])
+        await self.recall(_dependency_ids([change.spec]))
         job_id, revision = change.job_id, await self.request(change)
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
             await self._wait_for_change(job_id)
@@ -478,6 +497,49 @@ class HomeService:
         self._waiting.pop(job_id, ParkingLot()).unpark_all()
         if self.activity is not None:
             self.activity.on_job_changed()
+
+    # --- Archived jobs
+
+    async def recall(self, ids: Iterable[int]) -> None:
+        """Load those of the jobs that this home has archived, for `JobTable.find`. Raises SegmentUnavailable."""
+        if self.archive is not None:
+            await self.archive.recall(self.machine.parts.home.jobs, set(ids), self._driver.post)
+
+    async def find(self, job_id: int) -> Job:
+        """Return a job from the ledger or the archive. Raises UnknownJob or SegmentUnavailable."""
+        await self.recall([job_id])
+        found = self.machine.parts.home.jobs.find(job_id)
+        if found is None:
+            raise UnknownJob(f"Job {job_id} not found.")
+        return found[0]
+
+    def recall_soon(self) -> None:
+        self._recall_wanted.set()
+
+    async def recall_watched_jobs(self) -> None:
+        """Load the archived jobs that other jobs wait for, until cancelled. Watchers repeat unanswered requests."""
+        while True:
+            await self._recall_wanted.wait()
+            self._recall_wanted = trio.Event()
+            for job_id in sorted(self.machine.parts.home.eligibility.job_watches.deferred_ids()):
+                try:
+                    await self.recall([job_id])
+                except SegmentUnavailable as error:
+                    log.warning("cannot read a job that another job depends on", job=job_id, why=str(error))
+
+    def view_of(self, finished: FinishedJob) -> HomeService:
+        """Return a service that has only one archived job. It responds like the job's home, but stores no change."""
+        machine = Scheduler(self.machine.parts.config, finished.home, home_number(finished.job.id), 1, 0)
+        machine.restore(trio.current_time(), time.time(), {})
+        machine.parts.home.jobs.add(copy(finished.job))
+
+        async def request(event: Event) -> object:
+            await trio.lowlevel.checkpoint()
+            return machine.handle(trio.current_time(), event).answer
+
+        view = HomeService(SchedulerDriver(machine, None), self._images, self._secrets, image_required=False)
+        view.request = request
+        return view
 
     async def _resolve_image(self, owner: str, spec: JobSpec) -> JobSpec:
         if spec.image == HOST_IMAGE:
@@ -500,6 +562,10 @@ def _at_position(position: int) -> Iterator[None]:
         yield
     except InvalidValue as error:
         raise error.for_field(f"[{position}].{error.field}") from None
+
+
+def _dependency_ids(specs: Iterable[JobSpec]) -> set[int]:
+    return {dependency.job for spec in specs for dependency in spec.queueing.after}
 
 
 def _key_of(key: str, index: int) -> str:

@@ -1,12 +1,13 @@
 """Remove a host from the cluster, and hand over what its ledger holds.
 
-The removal is one write to the record of hosts. The usage totals are copied to the store before it. Finished jobs stay
-readable in etcd (`recorded_homes.py`). A failover agent manages unfinished jobs and sites, and then stops.
+The removal is one write to the record of hosts. The usage totals are copied to the store before it. A failover agent
+manages unfinished jobs and sites, and then stops. The queue leader then archives the finished jobs (`archiver.py`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 
@@ -16,10 +17,12 @@ from node.driver.driver import SchedulerDriver
 from node.driver.host_list import HostList
 from node.driver.recorded_homes import load_scheduler
 from node.driver.usage_copies import UsageCopies
+from node.history.archive import JobArchive
+from node.history.segments import SegmentUnavailable
 from node.ledger.protocol import Content, LedgerError
 from scheduler.core.records import SITES
 from scheduler.home.jobs import any_unfinished
-from scheduler.model.events import ArchivedJobs
+from scheduler.model.events import RemovedHomeStatuses
 from scheduler.model.messages import WatchedJobStatus, WatchJob
 from scheduler.model.settings import Safety
 
@@ -39,7 +42,9 @@ class HostRemoval:
         usage: UsageCopies,
         driver: SchedulerDriver,
         read: Callable[[str], Awaitable[Content | None]],
+        archive: JobArchive | None = None,
     ) -> None:
+        self._archive = archive
         self._hosts = hosts
         self._usage = usage
         self._driver = driver
@@ -71,8 +76,8 @@ class HostRemoval:
             for name, host in list(self._hosts.removed().items()):
                 if not host.has_work and (requests := watches.unanswered(host.number)):
                     try:
-                        self._driver.post(ArchivedJobs(await self._statuses(name, requests)))
-                    except (LedgerError, trio.TooSlowError) as error:
+                        self._driver.post(RemovedHomeStatuses(await self._statuses(name, requests)))
+                    except (LedgerError, SegmentUnavailable, trio.TooSlowError) as error:
                         log.info("cannot read the jobs of a removed host; retrying", node=name, why=repr(error))
 
     async def _statuses(self, name: str, requests: list[WatchJob]) -> list[WatchedJobStatus]:
@@ -80,6 +85,9 @@ class HostRemoval:
             rows = await self._read(name)
         # Without high availability the ledger is lost. This node's scheduler then reports the jobs as unknown.
         machine = await load_scheduler(self._machine.parts.config, name, rows) if rows else self._machine
+        if rows and self._archive is not None:
+            post = partial(machine.handle, trio.current_time())
+            await self._archive.recall(machine.parts.home.jobs, {request.job for request in requests}, post)
         return [machine.parts.home.eligibility.job_watches.status(each, trio.current_time()) for each in requests]
 
     async def wait_until_handed_over(self) -> None:

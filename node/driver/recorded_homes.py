@@ -19,6 +19,7 @@ from node.base import logs
 from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
+from node.history.archive import JobArchive
 from node.images.exchange import ImageExchange
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import node_number
@@ -60,7 +61,9 @@ class RecordedHomes:
         config: SchedulerConfig,
         images: ImageExchange,
         removed: Mapping[str, Host] | None = None,
+        archive: JobArchive | None = None,
     ) -> None:
+        self._archive = archive
         self._read = read
         self._config = config
         self._images = images
@@ -102,7 +105,7 @@ class RecordedHomes:
         if rows is None:
             return None
         driver = SchedulerDriver(await load_scheduler(self._config, home, rows), None)
-        return HomeService(driver, self._images, JobSecrets(None), image_required=False)
+        return HomeService(driver, self._images, JobSecrets(None), image_required=False, archive=self._archive)
 
 
 async def load_scheduler(config: SchedulerConfig, home: str, rows: Content) -> Scheduler:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pwd
 import re
 import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Literal, NamedTuple
 
@@ -44,7 +44,7 @@ class AccountingRecord(NamedTuple):
 
 
 def records(
-    jobs: Sequence[ListedJob], steps_of: Steps | None, *, duplicates: bool = False
+    jobs: Iterable[ListedJob], steps_of: Steps | None, *, duplicates: bool = False
 ) -> Iterator[AccountingRecord]:
     """Yield each job followed by its steps. The script's own usage is reported as the step `batch`.
 

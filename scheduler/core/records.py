@@ -16,6 +16,8 @@ usage        DAY/ACCOUNT/USER   The usage of this home's attempts on that day.
 usage        job/JOB            The usage of one job.
 usage        job/JOB/ACCOUNT    The usage of a job in an account that it has left.
 meta         sequence           The highest sequence number of any dropped job, so that IDs are never reused.
+meta         archived           Spans. The lowest and highest ID of the jobs that have moved to the archive.
+meta         archived-keys.N    The hashed idempotency keys of one batch of archived jobs.
 meta         epoch              The highest epoch in which this node was the queue leader.
 meta         home.NUMBER        KnownHome. The node that has, or had, this node number.
 meta         meter.ALLOCATION   Meter. The usage of a live attempt that has already been counted.

@@ -16,7 +16,7 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
 
     Raises UnknownJob if `owner` has no such job, and OperationNotAllowed if it has not finished.
     """
-    job, element = jobs.resolve(source.job) or (None, None)
+    job, element = jobs.find(source.job) or (None, None)
     if job is None or job.record.owner != owner:
         raise UnknownJob("you have no job with this ID, or it is no longer in the job history")
     if not (job.finished if element is None else job.task(element).state.final):
@@ -46,7 +46,7 @@ def _produced(jobs: JobTable, job: Job) -> Iterator[tuple[int, str]]:
 def archives_of_input(jobs: JobTable, identifier: str) -> list[str]:
     """Return the artifacts so far, as OWNER/DIGEST, of the input OWNER/JOB. The list is empty if the job is unknown."""
     owner, _, job_id = identifier.rpartition("/")
-    job, element = jobs.resolve(int(job_id)) or (None, None)
+    job, element = jobs.find(int(job_id)) or (None, None)
     if job is None or job.record.owner != owner:
         return []
     return [f"{owner}/{digest}" for index, digest in _produced(jobs, job) if element in (None, index)]

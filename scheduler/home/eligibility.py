@@ -68,7 +68,7 @@ class Eligibility(Component):
     def check(self, owner: str, after: Iterable[Dependency]) -> None:
         """Raise InvalidSpec if a dependency refers to an ID of this home that is not a job of `owner`."""
         for each in after:
-            named = self._jobs.resolve(*each.target)
+            named = self._jobs.find(*each.target)
             if self._view.home_of(each.job) == self._me and (named is None or named[0].record.owner != owner):
                 raise InvalidSpec(
                     "queueing.after.job",

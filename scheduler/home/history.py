@@ -1,4 +1,4 @@
-"""List the finished tasks that a home still stores, page by page, for accounting and replays.
+"""List the finished tasks of jobs, page by page, for accounting and replays.
 
 Each task has one row, for its last attempt. Only `held_s` and the mean request include the earlier ones.
 """
@@ -66,7 +66,7 @@ class EndedPage(msgspec.Struct, frozen=True):
     tasks: tuple[EndedTask, ...]
     next: tuple[int, int] | None
     removed_hosts: tuple[str, ...] = ()
-    """The recently removed hosts, which are not listed as nodes but also have a history."""
+    """The former hosts, which are not listed as nodes but also have a history."""
 
 
 def ended_tasks(

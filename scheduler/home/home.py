@@ -21,12 +21,15 @@ import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import (
+    META,
     Rows,
     delete_task,
     put_job,
     put_task,
     read_tasks_by_job,
 )
+from scheduler.home import archived
+from scheduler.home.archived import FinishedJob, JobsArchived, JobsRecalled
 from scheduler.home.attempts import AdmitOptions, Attempts
 from scheduler.home.broken_nodes import BrokenNodes
 from scheduler.home.eligibility import MAY_RUN_ELSEWHERE, Eligibility
@@ -58,7 +61,15 @@ from scheduler.home.updates import JobUpdates, is_longer
 from scheduler.home.usage import UsageCounters
 from scheduler.home.volume_moves import VolumeMoves
 from scheduler.model.errors import JobBusy, OperationNotAllowed, UnknownJob
-from scheduler.model.events import ArchivedJobs, BeginTimeline, CancelJob, HoldJob, ReleaseJob, UpdateJob, WithdrawJobs
+from scheduler.model.events import (
+    BeginTimeline,
+    CancelJob,
+    HoldJob,
+    ReleaseJob,
+    RemovedHomeStatuses,
+    UpdateJob,
+    WithdrawJobs,
+)
 from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.messages import (
     LeaseRequest,
@@ -77,6 +88,8 @@ from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.job_policy import check_volumes
 from scheduler.settings.shared import Component, Shared
 
+RECALLED_S = 300.0
+"""How long jobs that were read from the archive stay in memory."""
 UPDATE_PAUSE_S = 1.0
 """How long an array places no tasks after an update had to wait for starting tasks. Clients retry sooner."""
 
@@ -86,7 +99,7 @@ class Home(Component):
         super().__init__(shared)
         self.jobs = self._jobs = JobTable()
         self._changed: dict[int, None] = {}
-        self._retention = JobRetention(shared)
+        self._retention = JobRetention(shared, self._jobs)
         jobs = self._jobs
         self.job_ids = JobIds(shared.number)
         exclusive = ExclusiveJobs(shared.view, shared.settings)
@@ -132,6 +145,7 @@ class Home(Component):
             actions, self.handovers, self.gangs, self._restarts, self._fast_path, self.queue_client, self.ranges
         )
         self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.on_response_timeout)
+        self._timers.handle(recalled=lambda _fx: jobs.discard_recalled())
         self._timers.handle(batch_grace=self._on_batch_grace_expired)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
@@ -152,6 +166,7 @@ class Home(Component):
         """
         self.known_homes.restore(fx, rows)
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)
+        self._jobs.archived = archived.read_spans(rows)
         self.intake.restore(fx, rows, unix_s)
         self.usage.restore(fx, rows, self._jobs)
         self.quotas.recount_budgets()
@@ -284,7 +299,7 @@ class Home(Component):
         for job in self.eligibility.on_message(fx, home, item):
             self._on_reviewed(fx, job)
 
-    def on_archived_jobs(self, fx: Effects, event: ArchivedJobs) -> None:
+    def on_removed_home_statuses(self, fx: Effects, event: RemovedHomeStatuses) -> None:
         for status in event.statuses:
             for job in self.eligibility.on_watched_job_status(fx, None, status):
                 self._on_reviewed(fx, job)
@@ -578,7 +593,8 @@ class Home(Component):
                 self._exclusive_jobs.pop(job_id, None)
                 self.eligibility.leave(fx, job)
                 self.intake.backlog.remove(job.id, job.record.owner)
-                for surplus in self._retention.add(job):
+                self._retention.add(job)
+                if (surplus := self._retention.surplus()) is not None:
                     self._drop(fx, surplus)
         self.attempts.flush(fx)
         self.ranges.flush(fx)
@@ -620,6 +636,36 @@ class Home(Component):
     @property
     def has_unfinished_jobs(self) -> bool:
         return len(self._jobs) > len(self._retention)
+
+    def jobs_to_archive(self, unix_s: float, keep_s: float) -> list[FinishedJob]:
+        def may_change(job: Job) -> bool:
+            return bool(job.stopping or job.ranges) or self._meters.awaits_result(job.id)
+
+        return [self.with_usage(job) for job in self._retention.next_batch(unix_s, keep_s, may_change)]
+
+    def with_usage(self, job: Job) -> FinishedJob:
+        return FinishedJob(self._me, job, self.usage.of_job(job))
+
+    def on_jobs_archived(self, fx: Effects, event: JobsArchived) -> None:
+        """Delete archived jobs. A job that has changed meanwhile, as by a late result, stays and is archived again."""
+        unchanged: dict[int, Job] = {}
+        for record, usage in event.jobs:
+            job = self._jobs.get(record.id)
+            if job is not None and job.finished and (job.record, self.usage.of_job(job)) == (record, usage):
+                unchanged[job.id] = job
+                archived.extend_spans(self._jobs.archived, job.id, archived.last_id(job))
+        fx.put(META, archived.SPANS_ROW, fx.row(self._jobs.archived))
+        self.intake.idempotency_keys.archived.add(fx, (job.record for job in unchanged.values()))
+        for job_id in unchanged:
+            self._drop(fx, job_id)
+        self._jobs.discard_recalled()
+
+    def on_jobs_recalled(self, fx: Effects, event: JobsRecalled) -> None:
+        for job in event.jobs:
+            job.begun_s = min(fx.now, self._wall.to_monotonic(job.first_start_unix_s or job.last_active_unix_s))
+        self._jobs.recall(event)
+        self._timers.set_if_unset(("recalled", None), fx.now + RECALLED_S)
+        self.eligibility.job_watches.on_recalled(fx)
 
     def _drop(self, fx: Effects, job_id: int) -> None:
         self._on_stopped(fx, job_id)

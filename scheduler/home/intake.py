@@ -12,6 +12,7 @@ import msgspec
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, Rows, put_job, read_table
+from scheduler.home.archived import ArchivedKeys, submission_hash
 from scheduler.home.backlog import Backlog
 from scheduler.home.eligibility import Eligibility
 from scheduler.home.fast_path import FastPath
@@ -34,10 +35,11 @@ from scheduler.settings.shared import Component, Shared
 class IdempotencyKeys:
     """An index of jobs by (owner, idempotency key), so that a repeated submission returns the first job's ID.
 
-    A key is stored in its job's record. It is therefore durable, and expires when the job is dropped from the history.
+    A key is stored in its job's record. It is therefore durable, and moves to `archived` with the job.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, archived_count: int) -> None:
+        self.archived = ArchivedKeys(archived_count)
         self._jobs: dict[tuple[str, str], Job] = {}
 
     def find(self, event: SubmitJob) -> int | None:
@@ -45,22 +47,29 @@ class IdempotencyKeys:
 
         Raises OperationNotAllowed if the key was used for a different submission.
         """
-        job = self._jobs.get((event.owner, event.key)) if event.key else None
-        if job is None:
+        earlier = self._lookup(event.owner, event.key)
+        if earlier is None:
             return None
-        if (job.spec.words, job.spec.name, job.spec.array) != (event.spec.words, event.spec.name, event.spec.array):
+        job_id, earlier_hash = earlier
+        if earlier_hash != submission_hash(event.spec):
             raise OperationNotAllowed(
-                f"The idempotency key {event.key!r} was already used for a different submission, job {job.id}. "
+                f"The idempotency key {event.key!r} was already used for a different submission, job {job_id}. "
                 "Use a new key."
             )
-        return job.id
+        return job_id
 
     def has(self, owner: str, key: str) -> bool:
-        return (owner, key) in self._jobs
+        return self._lookup(owner, key) is not None
 
     def job_id(self, owner: str, key: str) -> int | None:
+        earlier = self._lookup(owner, key)
+        return None if earlier is None else earlier[0]
+
+    def _lookup(self, owner: str, key: str) -> tuple[int, int] | None:
+        if not key:
+            return None
         job = self._jobs.get((owner, key))
-        return None if job is None else job.id
+        return self.archived.get(owner, key) if job is None else (job.id, submission_hash(job.spec))
 
     def remember(self, job: Job) -> None:
         if job.record.key:
@@ -92,7 +101,7 @@ class Intake(Component):
         self._queue_client = queue_client
         self._job_ids = job_ids
         self._quotas = quotas
-        self.idempotency_keys = IdempotencyKeys()
+        self.idempotency_keys = IdempotencyKeys(shared.config.history_jobs)
         self._valid: JobSpec | None = None
         self.backlog = Backlog(shared.config)
         self._size = 0
@@ -102,7 +111,10 @@ class Intake(Component):
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
         self._job_ids.restore(rows)
-        for record in read_table(rows, JOBS, JobRecord).values():
+        self.idempotency_keys.archived.restore(rows)
+        records = read_table(rows, JOBS, JobRecord).values()
+        # The pages of a job list rely on the table's order.
+        for record in sorted(records, key=lambda record: (record.submitted_unix_s, record.id)):
             job = Job(record, fx.now - max(0.0, unix_s - record.submitted_unix_s))
             self._register(job, len(rows[JOBS][str(record.id)]))
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_right, insort
 from collections import defaultdict
+from collections.abc import Iterable
 
+from scheduler.home.archived import JobsRecalled, Spans
 from scheduler.home.jobs import Job
 from scheduler.model.job_id import home_number, sequence_distance
 
@@ -19,6 +21,12 @@ class JobTable(dict[int, Job]):
         self.by_owner: dict[str, dict[int, Job]] = {}
         self._reruns: dict[int, list[int]] = {}
         """The sorted IDs of the reruns of each first run."""
+        self.archived: Spans = {}
+        self.generation = 0
+        """Increases whenever the recalled jobs are discarded, which outdates a search of the archive."""
+        self._recalled: JobTable | None = None
+        """The archived jobs that dependencies or inputs refer to. Only `find` and `reruns_of` return them."""
+        self._searched: set[int] = set()
 
     def add(self, job: Job) -> None:
         if job.record.rerun_of:
@@ -43,7 +51,10 @@ class JobTable(dict[int, Job]):
 
     def reruns_of(self, job: Job) -> list[Job]:
         """Return the later jobs that repeat tasks of an unsuccessful job, oldest first."""
-        return [self[job_id] for job_id in self._reruns.get(job.record.first_run, ()) if job_id > job.id]
+        reruns = [self[job_id] for job_id in self._reruns.get(job.record.first_run, ()) if job_id > job.id]
+        if self._recalled is None:
+            return reruns
+        return sorted([*self._recalled.reruns_of(job), *reruns], key=lambda rerun: rerun.id)
 
     def earlier_runs(self, rerun: Job) -> list[int]:
         """Return the IDs of the jobs that a rerun repeats. The first one may have left the history."""
@@ -66,6 +77,39 @@ class JobTable(dict[int, Job]):
         array = self[ids[before - 1]]
         position = sequence_distance(array.id, id_) - 1
         return (array, array.indices[position]) if position < len(array.indices) - 1 else None
+
+    # --- Archived jobs
+
+    def find(self, id_: int, task: int | None = None) -> tuple[Job, int | None] | None:
+        """Like `resolve`, but include the recalled jobs. Check `must_recall` before concluding that there is none."""
+        resolved = self.resolve(id_, task)
+        if resolved is None and self._recalled is not None:
+            return self._recalled.resolve(id_, task)
+        return resolved
+
+    def must_recall(self, id_: int) -> bool:
+        """Return whether an ID may belong to an archived job that `find` does not have yet."""
+        first, last = self.archived.get(home_number(id_), (0, -1))
+        return first <= id_ <= last and id_ not in self._searched and self.resolve(id_) is None
+
+    def recall(self, event: JobsRecalled) -> None:
+        if event.generation != self.generation:
+            return
+        self._searched.update(event.ids)
+        if self._recalled is None:
+            self._recalled = JobTable()
+        self._recalled.extend(job for job in event.jobs if job.id not in self)
+
+    def discard_recalled(self) -> None:
+        self.generation += 1
+        self._recalled = None
+        self._searched.clear()
+
+    def extend(self, jobs: Iterable[Job]) -> None:
+        """Add the jobs that the table does not have yet."""
+        for job in jobs:
+            if job.id not in self:
+                self.add(job)
 
 
 def _has_elements(job: Job) -> bool:

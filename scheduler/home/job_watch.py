@@ -19,6 +19,7 @@ from scheduler.home.dependencies import JobProgress, has_exited
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.reruns import progress_with_reruns, successes
+from scheduler.model.actions import RecallJobs
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, WatchedJobStatus, WatchJob
 from scheduler.model.ranges import Ranges, index_ranges
@@ -54,6 +55,8 @@ class JobWatches(Component):
         self._open: dict[WatchKey, int] = {}
         self._failed: dict[WatchKey, None] = {}
         """The watched jobs that did not succeed. They are polled too, because their owners can rerun them."""
+        self._deferred: dict[tuple[str, WatchJob], None] = {}
+        """The requests that wait for a search of the archive, with their senders."""
         self._may_run = may_run
         """Returns whether an unknown job may be running anyway, because it belongs to a lost ledger."""
         self._timers.handle(job_watches=self.on_watches_timer, watched_job=self.on_watched_job_timer)
@@ -81,7 +84,7 @@ class JobWatches(Component):
         key = *target, self._jobs[dependent].record.owner
         self._dependents.setdefault(key, {})[dependent] = task_by_task
         self._open[key] = NOTHING_YET
-        if self._view.home_of(target[0]) == self._me:
+        if self._view.home_of(target[0]) == self._me and not self._jobs.must_recall(target[0]):
             resolved = self._resolve_for_owner(*key)
             self._progress[key] = (
                 JobProgress(False) if resolved is None else progress_with_reruns(self._jobs, *resolved, fx.now)
@@ -174,6 +177,10 @@ class JobWatches(Component):
 
     def on_watch_job(self, fx: Effects, home: str, watch: WatchJob) -> None:
         """Send a job's status now, and again when it changes. Another owner's job is reported as unknown."""
+        if self._jobs.must_recall(watch.job):
+            self._deferred[home, watch] = None
+            fx.act(RecallJobs())
+            return
         resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         if resolved is None and self._may_run(watch.job, fx.now):
             return
@@ -183,6 +190,15 @@ class JobWatches(Component):
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
             watched.homes[home, (watch.job, watch.task)] = watch.task_by_task
         fx.send(home, status)
+
+    def deferred_ids(self) -> set[int]:
+        return {watch.job for _, watch in self._deferred}
+
+    def on_recalled(self, fx: Effects) -> None:
+        deferred = list(self._deferred)
+        self._deferred.clear()
+        for home, watch in deferred:
+            self.on_watch_job(fx, home, watch)
 
     def status(self, watch: WatchJob, now: float) -> WatchedJobStatus:
         """Return a local job's status.
@@ -245,7 +261,7 @@ class JobWatches(Component):
             fx.send(home, self.status(WatchJob(id_, job.record.owner, task_by_task, NOTHING_YET, task), fx.now))
 
     def _resolve_for_owner(self, id_: int, task: int | None, owner: str) -> tuple[Job, int | None] | None:
-        resolved = self._jobs.resolve(id_, task)
+        resolved = self._jobs.find(id_, task)
         return resolved if resolved is not None and resolved[0].record.owner == owner else None
 
     @staticmethod

@@ -555,6 +555,11 @@ class Job:
         """The time when the last task finished or was cancelled, or 0 if unknown."""
         return max(self.last_end_unix_s, self.record.cancelled_unix_s)
 
+    @property
+    def last_active_unix_s(self) -> float:
+        """A finished job's finish time, or its submission time if that is unknown."""
+        return self.ended_unix_s or self.record.submitted_unix_s
+
     def cancel(self, reason: str, unix_s: float, chosen: Ranges = (), canceller: str = "") -> None:
         """Mark the whole job, or the unattempted tasks at the `chosen` positions, as cancelled.
 

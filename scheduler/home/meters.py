@@ -224,6 +224,9 @@ class Meters(Component):
             self._stored.remove(id_)
             fx.delete(META, f"{METER}{id_}")
 
+    def awaits_result(self, job_id: int) -> bool:
+        return bool(self._awaited.get(job_id))
+
     def drop(self, fx: Effects, job_id: int) -> None:
         for id_ in self._awaited.pop(job_id, ()):
             self._forget(fx, id_)

@@ -49,7 +49,7 @@ def cancelled_dependents(jobs: JobTable, job: Job) -> Iterator[Job]:
         if other.record.first_run in repeated or jobs.reruns_of(other) or other.spec.workflow or other.spec.attached:
             continue
         needed = [
-            jobs.resolve(*dependency.target)
+            jobs.find(*dependency.target)
             for position, dependency in enumerate(other.spec.queueing.after)
             if dependency.kind is After.OK
             and position not in other.record.met

@@ -1,7 +1,4 @@
-"""Drop the oldest finished jobs to bound memory and disk usage.
-
-The owner with the most finished jobs loses jobs first, so that one user's thousands of jobs do not push out the history
-of others.
+"""Select the finished jobs that move from the ledger to the archive, and delete their rows afterwards.
 
 A job's row is deleted first, and its task rows follow in batches. A crash in between leaves task rows without a job,
 which the next start removes. It never leaves a job whose tasks wrongly appear to be unattempted.
@@ -9,73 +6,86 @@ which the next start removes. It never leaves a job whose tasks wrongly appear t
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator
+from collections import OrderedDict, deque
+from collections.abc import Callable, Container, Iterator
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, delete_task
+from scheduler.home.archived import has_secrets
 from scheduler.home.jobs import Job
+from scheduler.model.job import JobKind
 from scheduler.settings.shared import Component, Shared
 
-ENDED_TASKS_MAX = 1_000_000
-"""The maximum total number of tasks in the retained finished jobs."""
+ENDED_TASKS_MAX = 100_000
+"""The number of tasks of finished jobs above which the oldest jobs are archived at once."""
+BATCH_JOBS = 1000
+BATCH_TASKS = 100_000
+RECENT_S = 3600.0
+"""How long a finished job stays in a ledger that is within its limits. Most requests are for such jobs."""
+BATCH_WAIT_S = 30 * 86_400.0
+"""How long a job waits for a full batch."""
 
 SWEEP_ROWS = 1000
 SWEEP_PAUSE_S = 0.01
 
 
 class JobRetention(Component):
-    """Tracks finished jobs in the order in which they finished, and selects the ones to drop."""
+    """Tracks the finished jobs in the ledger."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: Shared, jobs: Container[object]) -> None:
         super().__init__(shared)
-        self._ended: dict[str, OrderedDict[int, int]] = {}
-        """The number of tasks of each finished job, by owner and job."""
-        self._tasks_of: Counter[str] = Counter()
-        self._jobs = self._tasks = 0
+        self._jobs = jobs
+        self._ended: OrderedDict[int, tuple[Job, int]] = OrderedDict()
+        """Each job and its number of tasks, in the order in which they finished or were loaded."""
+        self._tasks = 0
         self._dropped: deque[tuple[int, Iterator[int]]] = deque()
         self._timers.handle(sweep=self.on_sweep_timer)
 
     def __len__(self) -> int:
-        return self._jobs
+        return len(self._ended)
 
-    def add(self, job: Job) -> list[int]:
-        """Register a finished job, and return the jobs that must be dropped as a result, oldest first."""
-        owner = job.record.owner
-        owner_jobs = self._ended.setdefault(owner, OrderedDict())
-        if job.id in owner_jobs:
-            return []
-        owner_jobs[job.id] = len(job.tasks)
-        self._count(owner, 1, len(job.tasks))
-        surplus = []
-        while self._jobs > self._config.history_jobs or self._tasks > ENDED_TASKS_MAX:
-            victim = self._largest_owner(owner)
-            oldest, tasks = self._ended[victim].popitem(last=False)
-            self._count(victim, -1, -tasks)
-            surplus.append(oldest)
-        return surplus
+    def add(self, job: Job) -> None:
+        if job.id not in self._ended:
+            self._ended[job.id] = (job, len(job.tasks))
+            self._tasks += len(job.tasks)
 
-    def _count(self, owner: str, jobs: int, tasks: int) -> None:
-        self._jobs += jobs
-        self._tasks += tasks
-        self._tasks_of[owner] += tasks
-        if not self._ended[owner]:
-            del self._ended[owner], self._tasks_of[owner]
+    def surplus(self) -> int | None:
+        """Return the ID of a job that a scheduler without an archive must discard, if there is one."""
+        if self._config.has_archive or len(self._ended) <= self._config.history_jobs:
+            return None
+        return next(iter(self._ended))
 
-    def _largest_owner(self, owner: str) -> str:
-        """Return the user whose finished job should be deleted, because too many finished jobs or tasks are stored.
-
-        If the task limit is exceeded, this is the user with the most tasks. Otherwise it is `owner` if that user has
-        more jobs than the average, or else the user with the most jobs.
-        """
-        if self._tasks > ENDED_TASKS_MAX:
-            return max(self._ended, key=lambda each: self._tasks_of[each])
-        if owner in self._ended and len(self._ended[owner]) * len(self._ended) > self._jobs:
-            return owner
-        return max(self._ended, key=lambda each: len(self._ended[each]))
+    def next_batch(self, unix_s: float, keep_s: float, may_change: Callable[[Job], bool]) -> list[Job]:
+        """Return the jobs to archive now, oldest first. `keep_s` is the archive's retention period."""
+        limit = self._config.history_jobs
+        excess_jobs = len(self._ended) - limit
+        if excess_jobs > 0:
+            excess_jobs += min(BATCH_JOBS, limit // 2)
+        excess_tasks = self._tasks - ENDED_TASKS_MAX
+        needed = sum(_is_still_needed(job) for job, _ in self._ended.values()) if excess_jobs > 0 else 0
+        batch: dict[int, Job] = {}
+        tasks = 0
+        is_due = False
+        for job, count in self._ended.values():
+            age_s = unix_s - job.last_active_unix_s
+            is_excess = len(batch) < excess_jobs and (needed > limit // 2 or not _is_still_needed(job))
+            is_excess = is_excess or tasks < excess_tasks
+            if not is_excess and (age_s < min(RECENT_S, keep_s) or _is_still_needed(job)):
+                continue
+            if age_s < RECENT_S and may_change(job):
+                continue
+            if job.record.rerun_of in self._jobs and job.record.rerun_of not in batch:
+                continue  # The archive is not searched for the reruns of a job that is still in the ledger.
+            batch[job.id] = job
+            tasks += max(count, 1)
+            is_due = is_due or is_excess or tasks >= BATCH_JOBS or age_s > min(BATCH_WAIT_S, keep_s)
+            if len(batch) >= BATCH_JOBS or tasks >= BATCH_TASKS:
+                break
+        return list(batch.values()) if is_due else []
 
     def drop(self, fx: Effects, job: Job) -> None:
         """Delete a job's row now, and schedule the deletion of its task rows."""
+        self._tasks -= self._ended.pop(job.id)[1]
         fx.delete(JOBS, str(job.id))
         self._dropped.append((job.id, iter(job.tasks)))
         self._timers.set_if_unset(("sweep", None), fx.now)
@@ -91,3 +101,8 @@ class JobRetention(Component):
             else:
                 delete_task(fx, job_id, index)
         self._timers.set(("sweep", None), fx.now + SWEEP_PAUSE_S)
+
+
+def _is_still_needed(job: Job) -> bool:
+    """Return whether a controller reads the job, or a rerun needs its secrets, which the archive does not store."""
+    return job.spec.kind is not JobKind.BATCH or job.spec.service is not None or has_secrets(job.spec)

@@ -99,7 +99,7 @@ class UsageRow(msgspec.Struct, frozen=True):
 
 
 class JobUsage(msgspec.Struct, frozen=True):
-    """The usage of a job in one account. It is available for as long as the home retains the job."""
+    """The usage of a job in one account."""
 
     job: int
     name: str
@@ -168,11 +168,14 @@ class UsageCounters:
         yield from self._days.items()
         yield from ((self._key(self._clock.now, job, payer), used) for job, payer, used in self.open_intervals())
 
+    def of_job(self, job: Job) -> tuple[tuple[str, UsageTotals], ...]:
+        """Return a job's usage by account."""
+        totals = self._jobs.get(job.id, {}).items()
+        return tuple((job.spec.queueing.account if account is None else account, used) for account, used in totals)
+
     def of_jobs(self, jobs: dict[int, Job]) -> Iterator[JobUsage]:
-        for job_id, totals in self._jobs.items():
-            spec, owner = jobs[job_id].spec, jobs[job_id].record.owner
-            for account, used in totals.items():
-                yield JobUsage(job_id, spec.name, spec.queueing.account if account is None else account, owner, used)
+        for job_id in self._jobs:
+            yield from job_usage(jobs[job_id], self.of_job(jobs[job_id]))
 
     def charges_s(self, now: float) -> dict[tuple[str, str], float]:
         return charges_s(self._settings, self._with_open_intervals(), self._clock.unix_s(now))
@@ -210,6 +213,10 @@ class UsageCounters:
         for key in [key for key in self._days if key.day < before]:
             del self._days[key]
             fx.delete(USAGE, key.encode())
+
+
+def job_usage(job: Job, by_account: Iterable[tuple[str, UsageTotals]]) -> list[JobUsage]:
+    return [JobUsage(job.id, job.spec.name, account, job.record.owner, used) for account, used in by_account]
 
 
 def daily_rows(totals: Iterable[tuple[UsageKey, UsageTotals]]) -> list[UsageRow]:

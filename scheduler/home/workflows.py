@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from scheduler.home.archived import lacks_secrets
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.reruns import cancelled_dependents, successes
@@ -101,6 +102,11 @@ def _repetition(jobs: JobTable, step: Job, stale: set[int], failed_only: bool) -
     A stale array remains an input if only its failed tasks are repeated, because it has the other tasks' artifacts.
     """
     spec, met = step.spec, step.record.met
+    if lacks_secrets(spec):
+        raise OperationNotAllowed(
+            f"Cannot rerun job {step.id}: it has been archived, and the archive does not store its secrets and "
+            "configs. Submit it again."
+        )
     waiting = () if met and spec.queueing.after_any else enumerate(spec.queueing.after)
     after = tuple(each for position, each in waiting if position not in met and each.job not in stale)
     inputs = tuple(

@@ -229,6 +229,10 @@ class ShareObjects(Action, frozen=True, gc=False):
     announce: bool
 
 
+class RecallJobs(Action, frozen=True, gc=False):
+    """Search the archive for the jobs that other jobs wait for, and post `JobsRecalled`."""
+
+
 class JobChanged(Action, frozen=True, gc=False):
     """Wake the callers that are waiting for a change to one of this home's jobs."""
 

@@ -170,7 +170,9 @@ class SchedulerConfig:
     With 0, the service is stopped first.
     """
     history_jobs: int = 10_000
-    """The number of finished jobs to retain. The oldest jobs are dropped first."""
+    """The number of finished jobs in the ledger above which the oldest ones leave it."""
+    has_archive: bool = False
+    """Whether jobs leave the ledger only once they are archived. The simulators have no archive and discard them."""
     jobs_max: int = 1_000_000
     """The maximum number of unfinished jobs at this home. Further submissions are refused."""
     jobs_bytes_max: int = 1 << 30

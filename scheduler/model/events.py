@@ -251,7 +251,7 @@ class HostsChanged(Event, frozen=True, gc=False):
     """The hosts in `removed` whose jobs a failover agent must still manage."""
 
 
-class ArchivedJobs(Event, frozen=True, gc=False):
+class RemovedHomeStatuses(Event, frozen=True, gc=False):
     """The final status of a removed host's jobs that local jobs depend on."""
 
     statuses: Sequence[WatchedJobStatus]

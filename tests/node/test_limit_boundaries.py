@@ -143,11 +143,14 @@ def finished_job(number: int, tasks: int) -> Job:
     return Job(JobRecord(number, "ana", SPEC, 0.0), 0.0, dict.fromkeys(range(tasks), UNATTEMPTED))
 
 
-@pytest.mark.parametrize(("jobs", "tasks_each"), [(10_000, 1), (10, 100_000)], ids=["jobs", "tasks"])
-def test_history_drops_oldest_job_only_past_its_limit(jobs: int, tasks_each: int) -> None:
-    retention = JobRetention(make_shared(SCHEDULER_CONFIG))
-    assert not any(retention.add(finished_job(number, tasks_each)) for number in range(1, jobs + 1))
-    assert retention.add(finished_job(jobs + 1, 1)) == [1]
+@pytest.mark.parametrize(("jobs", "tasks_each"), [(10_000, 1), (10, 10_000)], ids=["jobs", "tasks"])
+def test_recent_jobs_are_archived_only_past_the_limit(jobs: int, tasks_each: int) -> None:
+    retention = JobRetention(make_shared(SCHEDULER_CONFIG), ())
+    for number in range(1, jobs + 1):
+        retention.add(finished_job(number, tasks_each))
+    assert not retention.next_batch(0.0, 1e9, lambda job: False)
+    retention.add(finished_job(jobs + 1, 1))
+    assert retention.next_batch(0.0, 1e9, lambda job: False)[0].id == 1
 
 
 async def oldest_after_pruning(events: EventLog) -> str:

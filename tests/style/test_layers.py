@@ -26,7 +26,7 @@ ORDER = {
         < schedules < .""",
     "cluster": ". < replication | store",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning < purchase",
-    "node": """base < peers < store < files | network < images < volumes < ledger | containers | version
+    "node": """base < peers < store < files | history | network < images < volumes < ledger | containers | version
         < driver < backup | gateway | operations < api < agent < lab
         < command_support < slurm < cli""",
     "node/base": ". < terminal < notation < http < client < host < security < config",

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 import trio
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
 
 from cluster.volume_backups import BackupState
 from node.api.framework import node_documents
@@ -14,7 +14,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_images
 from node.api.storage.volumes import backup_fields
-from node.backup import archive
+from node.backup import archive, history
 from node.base.errors import InvalidValue, NotFound
 
 MEDIA_TYPE = "application/octet-stream"
@@ -36,11 +36,12 @@ class BackupRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SingleCopyDocument(msgspec.Struct, frozen=True):
     """A volume (named OWNER/NAME), an image, or some uploads or artifacts (named OWNER) that only `node` stores.
 
+    The kind `history` stands for some archived jobs, and is named after their home node.
     `lost` means that `node` is no longer a host of the cluster. A volume with backups is listed only if it is lost or
     they are not up to date. `backup` is then their state, and `backup_unix_s` is the time of the latest one.
     """
 
-    kind: Literal["volume", "image", "files"]
+    kind: Literal["volume", "image", "files", "history"]
     name: str
     node: str
     lost: bool = False
@@ -50,7 +51,7 @@ class SingleCopyDocument(msgspec.Struct, frozen=True):
 
 @route("POST /v1/cluster/backup", responses=(ResponseType(MEDIA_TYPE),), admins="back up the cluster")
 async def back_up(context: RequestContext, body: BackupRequest) -> Response:
-    """Return an encrypted backup of the cluster's job records, settings, services, schedules and keys."""
+    """Return an encrypted backup of the cluster's job records and archive, settings, services, schedules and keys."""
     services = context.services
     if services.collector is None:
         raise NotFound("This agent only manages the jobs of a failed node. Send the request to a different node.")
@@ -63,7 +64,13 @@ async def back_up(context: RequestContext, body: BackupRequest) -> Response:
         ha_disabled=place is not None and place.now.version > 0 and place.etcd is None,
     )
     recipient = archive.Recipient(bytes.fromhex(body.salt), bytes.fromhex(body.public_key))
+    jobs = services.jobs.archive
+    if jobs is not None:
+        backup = await history.with_archive(backup, jobs.segments, partial=body.partial)
     try:
+        if jobs is not None and backup.archived_jobs:
+            writer = archive.Writer(recipient, has_segments=True)
+            return StreamingResponse(history.stream(backup, jobs.segments, writer), media_type=MEDIA_TYPE)
         content = await trio.to_thread.run_sync(archive.encrypt, backup, recipient)
     except ValueError:
         raise InvalidValue("public_key", body.public_key, "Use an X25519 public key.") from None
@@ -90,5 +97,8 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
         holders = [each.node for each in image.copies if each.percent == 100]
         if len(holders) == 1 and image.name and not services.images.can_pull(image.digest):
             copies.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
+    if services.jobs.archive is not None and principal.operator:
+        single = await services.jobs.archive.segments.single_copies()
+        copies += (SingleCopyDocument("history", home, node) for home, node in single)
     files = await services.files.single_copies("" if principal.operator else principal.name)
     return copies + [SingleCopyDocument("files", owner, node) for owner, node in files]

@@ -12,13 +12,12 @@ from starlette.responses import Response, StreamingResponse
 
 from node.api.framework import node_documents
 from node.api.framework.forward import GONE, JOB_ID_MAX, at_node
-from node.api.framework.parameters import OWNER, Parameter
+from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.api.storage.images import list_cluster_images
-from node.base.errors import Conflict, InvalidValue, NotFound, shorten
-from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage
+from node.base.errors import Conflict, NotFound, shorten
 from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
@@ -204,31 +203,6 @@ async def snapshot(context: RequestContext) -> NodeSnapshot:
     return context.services.jobs.machine.snapshot(
         trio.current_time(), context.integer("after"), context.integer("count")
     )
-
-
-@route(
-    "GET /v1/nodes/{name}/history",
-    OWNER,
-    Parameter("after", "string", "the last task of the previous page, such as 1001.41"),
-    Parameter.up_to("count", "maximum number of tasks", TASKS_PER_PAGE_MAX),
-    at=at_node,
-)
-async def history(context: RequestContext) -> EndedPage:
-    """Return a page of a node's finished tasks. Users see only their own."""
-    after = _position(context.text("after") or "0.0")
-    count = context.integer("count")
-    owner = context.owner_filter()
-    if owner is None:
-        return EndedPage(context.services.node, (), None)
-    page = context.services.jobs.machine.ended_tasks(owner or None, after, count)
-    return msgspec.structs.replace(page, removed_hosts=tuple(node_documents.archived_homes(context.services)))
-
-
-def _position(text: str) -> tuple[int, int]:
-    job, _, index = text.partition(".")
-    if not (text.isascii() and job.isdigit() and index.isdigit() and len(text) <= 32):
-        raise InvalidValue("after", text, "Use JOB.INDEX, such as 12001.0.")
-    return int(job), int(index)
 
 
 @route("GET /v1/node/backup", responses=(ResponseType("application/vnd.sqlite3"),), admins="back up a node's ledger")

@@ -20,6 +20,7 @@ from starlette.routing import Route, Router
 
 from fofoca.transport.agents import CONSENT_HEADER
 from node.api.framework import node_documents
+from node.api.framework.archived_jobs import unknown_job, use_archived_job
 from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, run_forwarded
 from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import RollingCalls
@@ -127,7 +128,7 @@ def known_home(services: Services, requested_id: int) -> str:
     if home is None:
         if absent := issuing_home(services, requested_id):
             raise HomeUnreachable(absent, requested_id, "it has not been seen recently")
-        raise UnknownJob(f"Job {requested_id} not found: no node in this cluster has issued this ID.")
+        raise unknown_job(services, requested_id, "no node in this cluster has issued this ID")
     return home
 
 
@@ -137,22 +138,35 @@ async def at_home(context: RequestContext, handle_locally: LocalHandler, wait_s:
     Sets `context.job` and `context.tasks`. Raises UnknownJob if the caller may not see the job. `wait_s` is extra time
     for the home node on routes that have no `wait_s` parameter.
 
+    For an archived job, `context.services` is replaced by a view of that job. Any node can serve a read of one.
+    """
+    services = context.services
+    text = context.path("id")
+    requested_id = job_id(text.partition(".")[0] if context.declares("tasks") else text)
+    if home_of(services, requested_id) != services.node:
+        try:
+            return await _forward_to_home(context, requested_id, wait_s)
+        except (HomeUnreachable, UnknownJob):
+            if context.request.method != "GET" or not await use_archived_job(context, requested_id):
+                raise
+    elif services.jobs.archive is not None and services.jobs.machine.is_archived(requested_id):
+        await use_archived_job(context, requested_id)
+    context.tasks = chosen_tasks(context) if context.declares("tasks") else ()
+    context.job = get_visible_job(context.services, context.principal, requested_id)
+    return await handle_locally()
+
+
+async def _forward_to_home(context: RequestContext, requested_id: int, wait_s: float) -> Response:
+    """Forward a request about a job.
+
     The task selection is forwarded in the path, so that a home node running an older release rejects the request
     instead of applying it to all tasks.
     """
     services, text, path = context.services, context.path("id"), str(context.request.scope["path"])
     wait_s = context.wait_s() if context.declares("wait_s") else wait_s
-    has_tasks = context.declares("tasks")
-    requested_id = job_id(text.partition(".")[0] if has_tasks else text)
-    context.tasks = chosen_tasks(context) if has_tasks else ()
-    if context.tasks:
-        path = f"{PREFIX}jobs/{requested_id}.{format_ranges(context.tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
+    if context.declares("tasks") and (tasks := chosen_tasks(context)):
+        path = f"{PREFIX}jobs/{requested_id}.{format_ranges(tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
     home = home_of(services, requested_id)
-    if home == services.node:
-        context.job = get_visible_job(
-            services, context.principal, (services.jobs.machine.element(requested_id) or (requested_id,))[0]
-        )
-        return await handle_locally()
     if context.forwarded:
         raise ForeignJob(f"Node {services.node} is not the home node of job {requested_id}.")
     former = issuing_home(services, requested_id)
@@ -178,12 +192,13 @@ async def at_home(context: RequestContext, handle_locally: LocalHandler, wait_s:
 
 def get_visible_job(services: Services, caller: Principal, requested_id: int) -> JobView:
     """Return a local job without its tasks. Raises UnknownJob if it does not exist or the caller may not see it."""
+    element = services.jobs.machine.element(requested_id)
     with suppress(UnknownJob):
-        job = services.jobs.machine.job(requested_id, 0, 0)
+        job = services.jobs.machine.job(element[0] if element else requested_id, 0, 0)
         if job.owner == caller.name or caller.operator:
             return job
     # Use the same error in both cases, so that another user's job is indistinguishable from a missing one.
-    raise UnknownJob(f"Job {requested_id} not found.")
+    raise unknown_job(services, requested_id)
 
 
 async def job_may_exist(context: RequestContext, home: str, requested_id: int) -> bool:

@@ -68,13 +68,19 @@ def archived_homes(services: Services, job_homes: Collection[str] | None = None)
     """Return the removed hosts whose finished jobs a job list must read from etcd.
 
     `job_homes` are the home nodes of the jobs that were requested by ID. Other lists include a host's jobs for
-    `LISTED_AFTER_REMOVAL_S`, because they read each such ledger.
+    at most `LISTED_AFTER_REMOVAL_S`, and only until the archive has them, because they read each such ledger.
     """
+
+    def is_listed(name: str, removed_unix_s: float) -> bool:
+        archive = services.jobs.archive
+        is_in_archive = archive is not None and archive.catalogue.removals.get(name) == removed_unix_s
+        return removed_unix_s > since_unix_s and not is_in_archive
+
     present, since_unix_s = states(services) if services.removed_hosts else {}, time.time() - LISTED_AFTER_REMOVAL_S
     return [
         name
         for name, host in services.removed_hosts.items()
-        if name not in present and (host.since_unix_s > since_unix_s if job_homes is None else name in job_homes)
+        if name not in present and (is_listed(name, host.since_unix_s) if job_homes is None else name in job_homes)
     ]
 
 

@@ -34,6 +34,7 @@ READS = ("GET", "HEAD")
 BYTES = "application/octet-stream"
 MISSING_HEADER = "x-fofoca-missing"
 MISSING = ("X-Fofoca-Missing",)
+HISTORY = (*MISSING, "X-Fofoca-History", "X-Fofoca-Truncated")
 PAGED = (*MISSING, "X-Next-After")
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])

@@ -1,4 +1,4 @@
-"""The paginated job list, which merges the lists of all home nodes.
+"""The paginated job list, which merges the lists of all home nodes and the archive.
 
 Polling clients can request only the jobs that changed, or only the newest jobs. The X-Next-After header holds the
 cursor for the next page.
@@ -24,7 +24,8 @@ from node.api.framework.node_documents import REACHABLE_STATES
 from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import PAGED, ResponseType, route
+from node.api.framework.routes import HISTORY, ResponseType, route
+from node.api.jobs.history import UNPAGED_JOBS, archived_summaries
 from node.api.schema import render
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import HomeUnreachable, InvalidValue, PeerUnreachable
@@ -52,11 +53,19 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
     Parameter("ids", "string", "only these job IDs, such as `1001,2004`"),
     Parameter("state", "string", "only jobs in these states, such as `pending,running`"),
     Parameter("since", "timestamp", "only jobs submitted at or after this time", UNIX_MAX_S),
+    Parameter("until", "timestamp", "only jobs submitted at or before this time", UNIX_MAX_S),
     Parameter(
         "active_since", "timestamp", "only jobs that are unfinished or finished at or after this time", UNIX_MAX_S
     ),
     Parameter("order", ("oldest", "newest"), "sort order"),
     Parameter("limit", "integer", "maximum number of jobs, or 0 for all", LIMIT_MAX),
+    Parameter(
+        "archived",
+        "integer",
+        "without `limit`, the maximum number of archived jobs, which are the newest ones",
+        LIMIT_MAX,
+        default=UNPAGED_JOBS,
+    ),
     Parameter("after", "string", "the cursor from the previous page's `X-Next-After` header"),
     Parameter(
         "tasks",
@@ -76,7 +85,7 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
     ),
     CACHE,
     responses=(ResponseType(list[JobSummaryDocument]),),
-    headers=PAGED,
+    headers=(*HISTORY, "X-Next-After"),
 )
 async def list_jobs(context: RequestContext) -> Response:
     """List the jobs of all home nodes that respond in time. The X-Fofoca-Missing header lists the other nodes."""
@@ -124,6 +133,8 @@ async def list_jobs(context: RequestContext) -> Response:
     for body in lists.values():
         summaries += (job for job in _decode_summaries(body) if _matches(job, job_filter))
     jobs = sorted(summaries, key=_sort_key, reverse=job_filter.newest_first)
+    jobs += await archived_summaries(context, job_filter, jobs, context.integer("archived"))
+    jobs.sort(key=_sort_key, reverse=job_filter.newest_first)
     response = await _response(jobs[: job_filter.limit])
     if job_filter.limit is not None and len(jobs) >= job_filter.limit:
         context.headers[NEXT_HEADER] = "{!r}:{}".format(*_sort_key(jobs[job_filter.limit - 1]))
@@ -180,12 +191,12 @@ async def _fallback_lists(
     bodies = {name: body for name, body in cached.items() if body is not None}
     if unknown := [name for name, body in cached.items() if body is None]:
         seen = await jobs_from_executors(context, unknown, job_filter)
-        _check_complete(context, job_filter, unknown, missing, seen)
+        await _check_complete(context, job_filter, unknown, missing, seen)
         bodies[""] = msgspec.json.encode(seen)
     return bodies, [] if job_filter.ids else list(cached)
 
 
-def _check_complete(
+async def _check_complete(
     context: RequestContext,
     job_filter: JobFilter,
     unknown: Sequence[str],
@@ -199,7 +210,10 @@ def _check_complete(
         return
     seen_ids = {job.id for job in seen} | {task.job_id for job in seen for task in job.listed}
     for id_ in sorted(job_filter.ids - seen_ids):
-        if (home := issuing_home(context.services, id_)) in unknown:
+        if (home := issuing_home(context.services, id_)) not in unknown:
+            continue
+        archive = context.services.jobs.archive
+        if archive is None or await archive.get(id_) is None:
             raise HomeUnreachable(home, id_, "it is not responding")
 
 
@@ -275,6 +289,7 @@ def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
             not job_filter.ids or job.id in job_filter.ids or job.asked.elements_have_ids
         )  # only its home node can resolve element IDs
         and job.submitted_unix_s >= job_filter.since_unix_s
+        and (not job_filter.until_unix_s or job.submitted_unix_s <= job_filter.until_unix_s)
         and (job.state in UNFINISHED_STATES or not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s)
     )
 
@@ -288,6 +303,7 @@ def _filter(context: RequestContext, owner: str | None) -> JobFilter:
         service=context.text("service") or None,
         ids=frozenset(_ids(context.text("ids"))),
         since_unix_s=context.seconds("since") or 0.0,
+        until_unix_s=context.seconds("until") or 0.0,
         active_since_unix_s=context.seconds("active_since") or 0.0,
         after=_after(context.text("after")),
         newest_first=context.text("order") == "newest",

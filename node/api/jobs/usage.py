@@ -13,14 +13,15 @@ from typing import Any
 import msgspec
 
 from node.api.framework import node_documents
+from node.api.framework.archived_jobs import add_note
 from node.api.framework.forward import collect_from_all
 from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import MISSING, route
+from node.api.framework.routes import HISTORY, route
+from node.api.jobs.history import newest_archived
 from node.base.errors import InvalidValue
 from node.peers.rpc import call_all
-from scheduler import Scheduler
-from scheduler.home.usage import UsageRow, UsageTotals
+from scheduler.home.usage import DAY_S, RETENTION_DAYS, JobUsage, UsageRow, UsageTotals, job_usage
 
 DAYS_DEFAULT = 30
 EPOCH = date(1970, 1, 1)
@@ -58,7 +59,7 @@ _COUNTERS = tuple(field for field in UsageTotals.__struct_fields__ if field != "
     Parameter("first", "string", "first day to include, such as 2027-01-31"),
     Parameter("last", "string", "last day to include"),
     CACHE,
-    headers=MISSING,
+    headers=HISTORY,
 )
 async def show(context: RequestContext) -> list[UsageDocument]:
     """Report usage by day, account and user, or by job with `by=job`. Users see only their own usage."""
@@ -66,18 +67,38 @@ async def show(context: RequestContext) -> list[UsageDocument]:
         context.refuse("first", "last", because="usage by job is not recorded per day")
     first, last = _day(context, "first", DAYS_DEFAULT), _day(context, "last", 0)
     machine, by_job = context.services.jobs.machine, context.text("by") == "job"
-    rows = _rows_by_job(context, machine) if by_job else _rows_by_day(context, machine.usage(), first, last)
+    rows = (
+        _rows_by_job(context, machine.usage_of_jobs())
+        if by_job
+        else _rows_by_day(context, machine.usage(), first, last)
+    )
     if context.forwarded:
         return rows
     rows += await collect_from_all(context, UsageDocument)
     states = node_documents.states(context.services)
     if not by_job:
         rows += _rows_by_day(context, machine.usage_without(states.keys() - context.missing), first, last)
-    elif (recorded := context.services.recorded) is not None:
-        archives = await call_all(node_documents.archived_homes(context.services), recorded.jobs_of)
-        rows += (row for jobs in archives.values() if jobs is not None for row in _rows_by_job(context, jobs.machine))
+        _note_expired_days(context, first)
+    else:
+        if (recorded := context.services.recorded) is not None:
+            ledgers = await call_all(node_documents.archived_homes(context.services), recorded.jobs_of)
+            for jobs in filter(None, ledgers.values()):
+                rows += _rows_by_job(context, jobs.machine.usage_of_jobs())
+        async for finished in newest_archived(context, {row.job for row in rows}):
+            rows += _rows_by_job(context, job_usage(finished.job, finished.usage))
     context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
     return sum_rows(rows)
+
+
+def _note_expired_days(context: RequestContext, first: int) -> None:
+    """Add a note if a report starts before the oldest stored daily totals, and jobs had finished by then."""
+    archive = context.services.jobs.archive
+    oldest = int(time.time() // DAY_S) - RETENTION_DAYS
+    if archive is None or first >= oldest:
+        return
+    ends = [segment.first_ended_unix_s for segment in archive.catalogue.segments()]
+    if any(0 < unix_s < oldest * DAY_S for unix_s in (*ends, archive.catalogue.expired_until_unix_s)):
+        add_note(context, f"The daily totals before {EPOCH + timedelta(days=oldest)} have expired.")
 
 
 def sum_rows(rows: list[UsageDocument]) -> list[UsageDocument]:
@@ -110,10 +131,10 @@ def _rows_by_day(context: RequestContext, rows: list[UsageRow], first: int, last
     ]
 
 
-def _rows_by_job(context: RequestContext, machine: Scheduler) -> list[UsageDocument]:
+def _rows_by_job(context: RequestContext, rows: list[JobUsage]) -> list[UsageDocument]:
     return [
         UsageDocument(account=row.account, user=row.user, job=row.job, name=row.name, **_counters(row.used))
-        for row in machine.usage_of_jobs()
+        for row in rows
         if _may_see(context, row.user)
     ]
 

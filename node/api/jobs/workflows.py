@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Callable
 from graphlib import CycleError, TopologicalSorter
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -12,7 +14,7 @@ from msgspec.structs import replace
 from node.api.framework.forward import at_home
 from node.api.framework.parameters import STRICT
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import route
+from node.api.framework.routes import LocalHandler, route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
@@ -20,6 +22,8 @@ from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.schema.job_schema import JOBS_PER_REQUEST_MAX, JobBody, job_spec
 from node.base.errors import Conflict, InvalidValue
 from node.base.notation.task_ranges import parse_ranges
+from node.driver.home_service import HomeService
+from scheduler.home.job_table import JobTable
 from scheduler.home.reruns import completing_rerun, continuation
 from scheduler.home.workflows import Step, plan_rerun
 from scheduler.model.formatting import did_you_mean
@@ -112,7 +116,35 @@ def _step_spec(name: str, step: StepBody, workflow: str) -> JobSpec:
     return replace(spec, workflow=workflow, queueing=replace(spec.queueing, unmet=Unmet.CANCEL))
 
 
-@route("POST /v1/jobs/{id}/rerun", at=at_home, status=201)
+async def _at_real_home(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    """Like `at_home`, but the handler gets the home's own services even if the job is archived."""
+    services = context.services
+
+    async def handle() -> Any:
+        context.services = services
+        return await handle_locally()
+
+    return await at_home(context, handle)
+
+
+async def _with_relatives(home: HomeService, job_id: int) -> Callable[[], JobTable]:
+    """Return a function that returns the current jobs in the ledger, and the archived ones that a rerun concerns."""
+    ledger = home.machine.parts.home.jobs
+    if home.archive is None:
+        return lambda: ledger
+    job = await home.find(job_id)
+    owned = list(ledger.by_owner.get(job.record.owner, {}).values())  # These may be archived during the request.
+    archived = await home.archive.relatives(job)
+
+    def table() -> JobTable:
+        jobs = JobTable()
+        jobs.extend([*ledger.by_owner.get(job.record.owner, {}).values(), *owned, job, *archived])
+        return jobs
+
+    return table
+
+
+@route("POST /v1/jobs/{id}/rerun", at=_at_real_home, status=201)
 async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     """Submit a finished job again as a new job. For a step of a workflow, this applies to the whole workflow."""
     services, owner = context.services, context.job.owner
@@ -123,10 +155,11 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     machine, tasks = services.jobs.machine, parse_ranges(body.tasks, "tasks") if body.tasks else ()
 
     ids, warnings = await services.jobs.submitted_with(owner, body.key), list[str]()
-    home = machine.parts.home
+    related = await _with_relatives(services.jobs, context.job.id)
     if not ids and body.failed and not tasks:
-        earlier = continuation(home.jobs, home.job(context.job.id))
-        earlier = earlier or completing_rerun(home.jobs, home.job(context.job.id))
+        table = related()
+        earlier = continuation(table, table[context.job.id])
+        earlier = earlier or completing_rerun(table, table[context.job.id])
         if earlier is not None:
             ids = [earlier.id]
             warnings = [
@@ -137,8 +170,8 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         workflow = secrets.token_hex(8)
 
         def plan() -> list[Step]:
-            job = home.job(context.job.id)
-            return plan_rerun(home.jobs, job, failed_only=body.failed, new_workflow=workflow, tasks=tasks)
+            table = related()
+            return plan_rerun(table, table[context.job.id], failed_only=body.failed, new_workflow=workflow, tasks=tasks)
 
         async def commit(specs: list[JobSpec]) -> list[int]:
             if not services.jobs.has_rerun(owner, body.key) and plan() != steps:
@@ -150,6 +183,6 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         requested = [as_submitted(machine.parts.settings.settings, step.spec) for step in steps]
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
-    count = len(ids) if machine.spec(ids[0]).workflow else 1
-    jobs = {machine.spec(job_id).name: job_id for job_id in ids[:count]}
+    count = len(ids) if (await services.jobs.find(ids[0])).spec.workflow else 1
+    jobs = {(await services.jobs.find(job_id)).spec.name: job_id for job_id in ids[:count]}
     return NamedJobsDocument(jobs=jobs, home=services.node, dependents=ids[count:], **warning_fields(warnings))

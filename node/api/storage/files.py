@@ -125,6 +125,7 @@ async def require_uploads(services: Services, owner: str, specs: Sequence[JobSpe
 async def list_artifacts(services: Services, request: tuple[str, Input]) -> Archives:
     """Return the artifacts of a local job to a node that runs a task which has them as input."""
     owner, source = request
+    await services.jobs.recall([source.job])
     try:
         return artifacts_of(services.jobs.machine.parts.home.jobs, owner, source)
     except (UnknownJob, OperationNotAllowed) as error:

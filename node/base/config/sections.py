@@ -516,10 +516,23 @@ class SchedulingSection(
     )
     history_jobs_max: int = setting(
         10_000,
-        "Number of finished jobs that this node keeps. The oldest jobs of the owner with the most are deleted first.",
-        trade_off="Each job uses about 1 KB of disk and memory, plus one row per task.",
+        "Maximum number of finished jobs in this node's ledger. Older ones move to the archive.",
+        trade_off="Each job in the ledger uses memory and slows a restart. An archived job has no secrets.",
         low=10,
         high=10_000_000,
+    )
+    history_keep_s: float = setting(
+        731 * 86_400.0,
+        "How long archived jobs are stored after they finish. Use the same value on all nodes.",
+        low=60,
+        high=100 * 366 * 86_400,
+    )
+    history_bytes_max: int = setting(
+        10 << 30,
+        "Maximum size of one copy of a home node's archived jobs. The oldest expire first. "
+        "Use the same value on all nodes.",
+        low=1 << 20,
+        high=1 << 50,
     )
 
 

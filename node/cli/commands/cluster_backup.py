@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -57,8 +57,8 @@ _passphrase_option = click.option(
 def backup(
     file: Path, passphrase_file: Path | None, partial: bool, images: Path | None, files: Path | None, as_json: bool
 ) -> None:
-    """Write the cluster's job records, settings, services, schedules, sites, keys, token revocations and suspensions to
-    FILE. The cluster keeps running.
+    """Write the cluster's job records and archive, settings, services, schedules, sites, keys, token revocations and
+    suspensions to FILE. The cluster keeps running.
 
     The file is encrypted with a passphrase, and cannot be restored without it. It does not contain images, volumes,
     uploads, artifacts or task logs. This command works with and without high availability, and requires the admin
@@ -79,10 +79,7 @@ def backup(
         {"public_key": recipient.public_key.hex(), "salt": recipient.salt.hex(), "partial": partial}
     )
     chunks = connect.agents().post_stream(request, TIMEOUT_S)
-    content = b"".join(with_progress(chunks, "Downloading the backup: "))
-    with _explain_failure("Cannot verify the downloaded backup."):  # before it replaces an older backup
-        contents = archive.decrypt(content, passphrase)
-    output.write_atomically(file, [content], 0o600)
+    contents = _save(file, with_progress(chunks, "Downloading the backup: "), passphrase)
     saved: set[Archive] = set()
     if files is not None:
         with _explain_failure("Cannot save the uploads and artifacts."):
@@ -90,7 +87,7 @@ def backup(
     if images is not None:
         with _explain_failure("Cannot save the images."):
             save_images(images, contents.images)
-    headline = f"Wrote {file} ({output.size(len(content))}){f' and the images in {images}' if images else ''}."
+    headline = f"Wrote {file} ({output.size(file.stat().st_size)}){f' and the images in {images}' if images else ''}."
     _report(file, contents, headline, as_json, saved, has_images=images is not None)
 
 
@@ -124,7 +121,7 @@ def restore(
     if not configures and (name or address or network):
         raise click.UsageError("Cannot use --name, --address or --network with --check, --keep-config or --part.")
     with _explain_failure(f"Cannot restore {file}."):
-        contents = _read_backup(file, passphrase_file)
+        contents, segments = _read_backup(file, passphrase_file)
         saved = _find_saved(files, contents)
         if check:
             prepare_ledger(contents, part, 0)
@@ -136,7 +133,7 @@ def restore(
         if configures:
             host_start.check_host(config, force)
             address = address or host_setup.default_address()
-        _restore_data(contents, config, path, part, files, saved)
+        _restore_data(contents, segments, config, path, part, files, saved)
     if configures:
         assert address is not None
         ports = (contents.gossip_port, contents.api_port)
@@ -154,15 +151,32 @@ def restore(
         )
 
 
+def _save(file: Path, chunks: Iterable[bytes], passphrase: str) -> ClusterBackup:
+    """Write a backup and return its contents. It replaces an older one only after it has been verified."""
+    from node.backup import archive
+
+    verified: list[ClusterBackup] = []
+
+    def verify(path: Path) -> None:
+        with _explain_failure("Cannot verify the downloaded backup."), path.open("rb") as opened:
+            verified.append(archive.decrypt(opened, passphrase))
+
+    with output.atomic_writer(file, 0o600, verify) as write:
+        for chunk in chunks:
+            write(chunk)
+    return verified[0]
+
+
 def _require_replaceable(file: Path) -> None:
     """Raise CommandError if the backup would replace other data, such as its own passphrase file."""
-    from node.backup.archive import MAGIC
+    from node.backup.archive import MAGIC, STREAM_MAGIC
 
     if not os.path.exists(file):
         return
     if os.path.isfile(file):
         with _explain_failure("Cannot check the existing file."), file.open("rb") as opened:
-            if MAGIC.startswith(opened.read(len(MAGIC))):  # An empty file, as from mktemp, also matches.
+            start = opened.read(len(MAGIC))
+            if MAGIC.startswith(start) or start == STREAM_MAGIC:  # An empty file, as from mktemp, also matches.
                 return
     raise CommandError(
         f"Cannot write {file}: it exists and is not a cluster backup of this version. Choose another file name."
@@ -179,7 +193,13 @@ def _find_saved(files: Path | None, contents: ClusterBackup) -> set[Archive]:
 
 
 def _restore_data(
-    contents: ClusterBackup, config: AgentConfig, path: Path, part: int, files: Path | None, saved: set[Archive]
+    contents: ClusterBackup,
+    segments: Iterable[bytes],
+    config: AgentConfig,
+    path: Path,
+    part: int,
+    files: Path | None,
+    saved: set[Archive],
 ) -> None:
     from node.agent import removal
     from node.agent.data_directory import DataDirectory
@@ -187,6 +207,7 @@ def _restore_data(
     from node.backup import restore as restoring
     from node.backup.archive import BackupError
     from node.cli.commands.file_backup import restore_files
+    from node.history import segment_file
     from node.ledger.factory import in_use
     from node.peers.joining import host_setup
 
@@ -202,6 +223,9 @@ def _restore_data(
     directory.prepare()
     if files is not None:  # Jobs resume as soon as the agent starts, and fail without their uploads.
         restore_files(files, saved, directory.files)
+    if part == 1:
+        for segment in segments:
+            segment_file.store(directory.history, segment)
     restoring.write(contents, rows, directory.ledger, backed_up_files(directory), directory.homes, directory.objects)
 
 
@@ -230,12 +254,18 @@ def _explain_failure(summary: str) -> Iterator[None]:
         raise CommandError(f"{summary} {error.filename}: {error.strerror}.") from None
 
 
-def _read_backup(file: Path, passphrase_file: Path | None) -> ClusterBackup:
+def _read_backup(file: Path, passphrase_file: Path | None) -> tuple[ClusterBackup, Iterable[bytes]]:
+    """Verify a backup. Return its contents, and the segments of its job archive, which are read on demand."""
     from node.backup import archive
 
     with file.open("rb") as opened:
-        archive.require_backup(start := opened.read(len(archive.MAGIC)))
-        return archive.decrypt(start + opened.read(), _read_passphrase(passphrase_file, confirm=False))
+        start = opened.peek(len(archive.MAGIC))
+        archive.require_backup(start)
+        if start.startswith(archive.STREAM_MAGIC) and not opened.seekable():
+            raise archive.BackupError("A backup with archived jobs is read twice. Save it in a regular file first.")
+        passphrase = _read_passphrase(passphrase_file, confirm=False)
+        contents = archive.decrypt(opened, passphrase)
+    return contents, archive.read_segments(file, passphrase) if contents.archived_jobs else ()
 
 
 def _read_passphrase(path: Path | None, *, confirm: bool) -> str:
@@ -270,10 +300,16 @@ def _report(
     if as_json:
         result: dict[str, Any] = {"file": str(file), "cluster": contents.cluster, "unix_s": contents.unix_s}
         result |= {"nodes": list(contents.ledgers), "missing": contents.missing, "images": contents.images}
+        if contents.archived_jobs or contents.missing_archived_jobs:
+            result |= {"archived_jobs": contents.archived_jobs, "missing_archived_jobs": contents.missing_archived_jobs}
         output.print_json({**result, "volumes": volumes, "stranded": stranded._asdict(), "parts": parts, **counts})
         return
     listed = ", ".join(f"{count:,} {table if count != 1 else table[:-1]}" for table, count in counts.items())
     print(f"{headline} It contains cluster {contents.cluster} as of {format_time(contents.unix_s)}: {listed}.")
+    if contents.archived_jobs:
+        print(f"Its job archive has {contents.archived_jobs:,} finished jobs.")
+    if contents.missing_archived_jobs:
+        print(f"{contents.missing_archived_jobs:,} archived jobs are missing, because no reachable host had a copy.")
     if contents.missing:
         print(f"The jobs submitted through {', '.join(contents.missing)} are missing.")
     if volumes:

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import heapq
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from itertools import groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from fofoca.documents import NodeDocument
-from fofoca.transport.agents import Agents
+from fofoca.transport.agents import HISTORY_HEADER, Agents
 from node.base.errors import ApiProblem, ClientError
 from node.cli.sim.progress import check_writable, open_result
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from scheduler.home.history import EndedTask
+    from scheduler.home.history import EndedPage, EndedTask
+
+CLOCK_SKEW_S = 3600.0
+"""A task can seem to finish before its submission, because the times come from different hosts."""
 
 
 @click.command(short_help="Export finished tasks as CSV or SWF.")
@@ -31,7 +38,7 @@ if TYPE_CHECKING:
 @click.option("--last", metavar="DAY", help="Export tasks that finished on or before this day.")
 @connect.connection_options
 def history(output: str | None, owner: str | None, first: str | None, last: str | None) -> None:
-    """Export one line for each finished task that its home node still stores.
+    """Export one line for each finished task, including those of archived jobs.
 
     Each line has the task's resource request, its node, and its submit, start and finish times. Users get their own
     tasks, and operators get all tasks.
@@ -40,18 +47,21 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     """
     check_writable("--output", output)
     days = _parse_day("--first", first, 0.0), _parse_day("--last", last, 1e12) + 86_400.0
-    missing: list[str] = []
     agents = connect.agents()
     nodes = agents.list_nodes().json()
-    names = [node["name"] for node in nodes]
-    tasks = [
-        each for each in fetch_finished_tasks(agents, names, owner, missing) if days[0] <= each.ended_unix_s < days[1]
-    ]
-    _write(tasks, output, _processors(nodes))
-    if missing:
-        print(
-            f"fofoca: No response from {', '.join(missing)}. Tasks submitted there are not included.", file=sys.stderr
-        )
+    export = TaskExport(agents, owner=owner, active_since=_as_bound(days[0]), until=_as_bound(days[1] + CLOCK_SKEW_S))
+    tasks = export.tasks([node["name"] for node in nodes])
+    _write((task for task in tasks if days[0] <= task.ended_unix_s < days[1]), output, _processors(nodes))
+    for note in export.notes:
+        print(f"fofoca: {note}", file=sys.stderr)
+    if export.missing:
+        missing = ", ".join(export.missing)
+        print(f"fofoca: No response from {missing}. Tasks submitted there may be missing.", file=sys.stderr)
+
+
+def _as_bound(unix_s: float) -> int | None:
+    """Return a time for a query, or None if it is before 1970 or in the future."""
+    return int(unix_s) if 0 < unix_s < time.time() else None
 
 
 def _parse_day(option: str, text: str | None, default: float) -> float:
@@ -68,32 +78,53 @@ def _processors(nodes: list[NodeDocument]) -> int:
     return sum(node["allocatable"]["cpu_milli"] // 1000 for node in nodes if node["state"] == "alive")
 
 
-def fetch_finished_tasks(
-    agents: Agents, nodes: list[str], owner: str | None, missing: list[str]
-) -> Iterator[EndedTask]:
-    import msgspec
+class TaskExport:
+    """Reads the finished tasks of a cluster. It holds one page of each home node in memory."""
 
-    from scheduler.home.history import EndedPage
+    def __init__(self, agents: Agents, **query: Any) -> None:
+        self._agents = agents
+        self._query = query
+        self.missing: dict[str, None] = {}
+        """The nodes that did not respond."""
+        self.notes: dict[str, None] = {}
+        """Sentences about expired and unreachable archived jobs."""
 
-    decode = msgspec.json.Decoder(EndedPage).decode
-    homes = list(nodes)
-    for node in homes:
-        after: str | None = "0.0"
-        try:
-            while after is not None:
-                page = decode(agents.get_node_history(node, after=after, owner=owner).body)
+    def tasks(self, nodes: Iterable[str]) -> Iterator[EndedTask]:
+        """Return each task once, in the order of job IDs. After a restore, two home nodes can list the same job."""
+        homes = list(nodes)
+        streams = []
+        for home in homes:
+            if (page := self._page(home, (0, 0))) is not None:
                 homes += (name for name in page.removed_hosts if name not in homes)
-                yield from page.tasks
-                after = f"{page.next[0]}.{page.next[1]}" if page.next else None
-        except ApiProblem as error:
-            if error.status < 500 and error.status != 404:
+                streams.append(self._tasks_from(home, page))
+        position = attrgetter("job", "index")
+        return (next(same) for _, same in groupby(heapq.merge(*streams, key=position), position))
+
+    def _tasks_from(self, home: str, page: EndedPage | None) -> Iterator[EndedTask]:
+        while page is not None:
+            yield from page.tasks
+            page = self._page(home, page.next) if page.next else None
+
+    def _page(self, home: str, after: tuple[int, int]) -> EndedPage | None:
+        import msgspec
+
+        from scheduler.home.history import EndedPage
+
+        try:
+            response = self._agents.get_node_history(home, after=f"{after[0]}.{after[1]}", **self._query)
+        except ClientError as error:
+            if isinstance(error, ApiProblem) and error.status < 500 and error.status != 404:
                 raise CommandError(str(error)) from None
-            missing.append(node)
-        except ClientError:
-            missing.append(node)
+            self.missing[home] = None
+            return None
+        if response.missing:
+            self.missing[home] = None
+        if HISTORY_HEADER in response.headers:
+            self.notes[response.headers[HISTORY_HEADER]] = None
+        return msgspec.json.decode(response.body, type=EndedPage)
 
 
-def _write(tasks: list[EndedTask], output: str | None, processors: int) -> None:
+def _write(tasks: Iterable[EndedTask], output: str | None, processors: int) -> None:
     """Write the tasks as CSV or SWF.
 
     SWF also records the machine size, which is the larger of the cluster's core count and the peak number of cores in

@@ -167,8 +167,8 @@ def _print_top_for_pipe(agents: Agents) -> None:
     print()
     print_queue(agents.get_queue(asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP, None)
     print()
-    response = agents.list_jobs()
-    jobs = [each for each in response.json() if each["state"] in ("running", "pending")]
+    response = agents.list_jobs(state=",".join(ACTIVE_STATES))
+    jobs = response.json()
     rows = [
         [
             each["id"],
@@ -216,6 +216,7 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
         )
     by = "job" if "job" in chosen else "day"
     response = connect.agents().list_usage(by=by, first=wanted["first"], last=wanted["last"])
+    output.print_history_notes(response.headers, "Use `fofoca job history` to export all of them.")
     rows = [row for row in response.json() if all(wanted[key] in (None, row[key]) for key in ("user", "account"))]
     sums = sum_by_keys(rows, chosen)
     if as_json:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 NAMES_SHOWN_MAX = 10
+KIND_TEXTS = {"files": "uploads or artifacts of", "history": "archived jobs of"}
 
 
 def fetch(agents: Agents) -> list[SingleCopyDocument] | None:
@@ -33,7 +34,7 @@ def describe(copies: list[SingleCopyDocument] | None) -> list[str]:
     lost = [f"{each['name']} (was on {each['node']})" for each in copies if each.get("lost")]
     behind = [f"{each['name']} ({each['backup']})" for each in copies if each.get("backup") in ("late", "failing")]
     for each in (each for each in copies if not each.get("lost") and not each.get("backup_unix_s")):
-        kind = "uploads or artifacts of" if each["kind"] == "files" else each["kind"]
+        kind = KIND_TEXTS.get(each["kind"], each["kind"])
         by_node.setdefault(each["node"], []).append(f"{kind} {each['name']}")
     lines = ["Losing a host's disk loses the task logs and events that are stored there."]
     if by_node:

@@ -121,11 +121,14 @@ def _snapshot(path: str | None) -> Live | None:
 
 
 def _finished_tasks(findings: Findings) -> list[EndedTask]:
-    from node.cli.commands.history import fetch_finished_tasks
+    from node.cli.commands.history import TaskExport
 
-    agents, missing = connect.agents(), list[str]()
-    tasks = list(fetch_finished_tasks(agents, [each["name"] for each in agents.list_nodes().json()], None, missing))
-    if missing:
+    agents = connect.agents()
+    export = TaskExport(agents)
+    tasks = list(export.tasks(node["name"] for node in agents.list_nodes().json()))
+    for note in export.notes:
+        findings.assume(note[0].lower() + note[1:].rstrip("."))
+    if missing := export.missing:
         findings.assume(f"{', '.join(missing)} did not respond, so the jobs that were submitted there are missing")
     return tasks
 

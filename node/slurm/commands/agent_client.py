@@ -36,6 +36,10 @@ RETRY_FOR_S, PAUSE_S = 9.0, 0.2
 """Retry for as long as Slurm's commands wait for their controller. An agent restarts within a second or two."""
 HOME_UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 MISSING = "x-fofoca-missing"
+HISTORY = "x-fofoca-history"
+TRUNCATED = "x-fofoca-truncated"
+NEXT_AFTER = "x-next-after"
+JOBS_PER_PAGE = 2_000
 REPEATABLE = ("GET", "DELETE")
 RESPONSE_BYTES_MAX = 256 << 20
 IDS_PER_REQUEST = 300
@@ -91,6 +95,10 @@ def missing_jobs_warning(homes: str) -> str:
     return f"no response from {homes}: jobs submitted there may be missing"
 
 
+def _position(job: ListedJob) -> tuple[float, int]:
+    return job["submitted_unix_s"], job["id"]
+
+
 def _warn(text: str) -> None:
     print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
 
@@ -100,6 +108,9 @@ class AgentClient(DocumentApi):
         self._choose_socket()
         self.missing = ""
         """The nodes that did not contribute to the last response or job list."""
+        self._headers: Mapping[str, str] = {}
+        self._truncated_at: str | None = None
+        self._notes: dict[str, None] = {}
 
     def _choose_socket(self) -> None:
         """Choose the socket. This is repeated for each request, because the socket exists only while the agent runs."""
@@ -125,6 +136,35 @@ class AgentClient(DocumentApi):
         Slurm's clients assume that an unlisted job has finished, so this requests either a complete list or an error.
         """
         listed = self._list_whole(query)
+        self._truncated_at = self._headers.get(TRUNCATED)
+        return self._with_all_tasks(listed, query)
+
+    def job_pages(self, **query: QueryValue) -> Iterator[list[ListedJob]]:
+        """Like `jobs`, but include any number of archived jobs. The first request is sent before this returns."""
+        newest = self.jobs(**query, archived=JOBS_PER_PAGE)
+        until = self._truncated_at
+        return iter([newest]) if until is None else self._pages_before(newest, {**query, "until": until})
+
+    def _pages_before(self, newest: list[ListedJob], query: dict[str, QueryValue]) -> Iterator[list[ListedJob]]:
+        """Yield the jobs of a query merged with `newest`, which overlaps with it, in the order of submission."""
+        known = {job["id"] for job in newest}
+        while True:
+            page = cast("list[ListedJob]", list(self.list_jobs(**query, limit=JOBS_PER_PAGE)))
+            query["after"] = self._headers.get(NEXT_AFTER)
+            due = [job for job in newest if not query["after"] or _position(job) <= _position(page[-1])]
+            newest = newest[len(due) :]
+            self.missing = ""  # `newest` has the jobs of all ledgers, and has reported the missing ones.
+            older = self._with_all_tasks([job for job in page if job["id"] not in known], query)
+            yield sorted([*older, *due], key=_position)
+            if not query["after"]:
+                return
+
+    def warn_about_history(self) -> None:
+        """Print which expired or unreachable jobs the responses so far have lacked."""
+        for note in self._notes:
+            _warn(f"warning: {note}")
+
+    def _with_all_tasks(self, listed: list[ListedJob], query: Mapping[str, QueryValue]) -> list[ListedJob]:
         missing = self.missing
         if missing:
             _warn(missing_jobs_warning(missing))
@@ -165,7 +205,7 @@ class AgentClient(DocumentApi):
             jobs |= {job["id"]: job for job in part}  # the ids of an array's elements all select the array
             missing.update(filter(None, self.missing.split(",")))
         self.missing = ",".join(sorted(missing))
-        return sorted(jobs.values(), key=lambda job: (job["submitted_unix_s"], job["id"]))
+        return sorted(jobs.values(), key=_position)
 
     def add_expected_starts(self, jobs: Iterable[ListedJob]) -> None:
         """Add the queue leader's estimated start times to pending jobs, where available."""
@@ -218,15 +258,22 @@ class AgentClient(DocumentApi):
         self._choose_socket()
         if not self._direct:
             cli_response = _by_cli(method, path, body)
-            self.missing = cli_response.missing
+            self._on_headers(cli_response.headers)
             return cli_response.body
-        status, response, self.missing = self._by_socket(method, path, b"" if body is None else encode_body(body))
+        status, response, headers = self._by_socket(method, path, b"" if body is None else encode_body(body))
+        self._on_headers(headers)
         if status >= 400:
             problem = json.loads(response) if response else None
             raise ApiProblem(status, problem if isinstance(problem, dict) else {"title": f"HTTP status {status}"})
         return response
 
-    def _by_socket(self, method: str, path: str, content: bytes) -> tuple[int, bytes, str]:
+    def _on_headers(self, headers: Mapping[str, str]) -> None:
+        self._headers = headers
+        self.missing = headers.get(MISSING, "")
+        if HISTORY in headers:
+            self._notes[headers[HISTORY]] = None
+
+    def _by_socket(self, method: str, path: str, content: bytes) -> tuple[int, bytes, Mapping[str, str]]:
         connected = socket(AF_UNIX, SOCK_STREAM)
         connection = Connection(connected)
         try:
@@ -237,7 +284,7 @@ class AgentClient(DocumentApi):
                 raise NoAgent(self._socket, error.strerror or str(error)) from None
             connection.request(method, path, content, {"Content-Type": "application/json"} if content else {})
             response = connection.read_response()
-            return response.status, response.read(RESPONSE_BYTES_MAX), response.fields.get(MISSING, "")
+            return response.status, response.read(RESPONSE_BYTES_MAX), response.fields
         except (OSError, BadResponse) as error:
             raise AgentUnreachable(self._socket, getattr(error, "strerror", None) or str(error)) from None
         finally:

@@ -1,4 +1,4 @@
-"""sacct: show the requests, results and usage of jobs, for as long as their home nodes retain them."""
+"""sacct: show the requests, results and usage of jobs, including archived ones."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
+from itertools import chain, islice
 from math import inf
 
 from fofoca.api import QueryValue
@@ -63,7 +64,8 @@ def main(arguments: Sequence[str]) -> int:
         print("sacct: warning: --timelimit-max has no effect without --timelimit-min", file=sys.stderr)
     for name in sorted(parsed.values.keys() & IGNORED):
         print(f"sacct: warning: --{name} is not supported, and has no effect", file=sys.stderr)
-    shown = list(_select_records(parsed))
+    selected = _select_records(parsed)
+    shown = chain(list(islice(selected, 1)), selected)  # An error must come before the table's header.
     if "batch-script" in parsed:
         return _print_scripts({record.line.job["id"] for record in shown})
     if "json" in parsed or "yaml" in parsed:
@@ -98,7 +100,7 @@ def _print_scripts(jobs: Iterable[int]) -> int:
     return 0
 
 
-def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
+def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
     wanted = [_parse_selector(word) for word in parsed.each("jobs")]
     query: dict[str, QueryValue] = {"tasks": "all"}
     if wanted:
@@ -113,13 +115,20 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
     agent = AgentClient()
     needs_steps = "allocations" not in parsed or "derived" in ",".join(parsed.lists.get("format", ())).lower()
     steps_of = step_fetcher(agent) if needs_steps else None
-    jobs = agent.jobs(**query)
-    named = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
-    selectors = by_job((*each, step) for each, (_, _, step) in zip(named, wanted, strict=True))
-    given, elements = filters(parsed), by_job(named)
+    if 0 < until_s < now_s:
+        query["until"] = int(until_s) + 1
+    given = filters(parsed)
     if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
         given["user uid"] = [current_user()]
-    for record in records(jobs, steps_of, duplicates="duplicates" in parsed):
+    users = given.get("user uid", ())
+    if len(users) == 1 and not users[0].isdecimal():
+        query["owner"] = users[0]
+    pages = agent.job_pages(**query)
+    jobs = next(pages)  # Jobs that are selected by ID are all on this page.
+    named = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
+    selectors = by_job((*each, step) for each, (_, _, step) in zip(named, wanted, strict=True))
+    elements = by_job(named)
+    for record in records(chain(jobs, chain.from_iterable(pages)), steps_of, duplicates="duplicates" in parsed):
         if "allocations" in parsed and record.step:
             continue
         if (
@@ -136,6 +145,7 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
             yield from (
                 record._replace(line=each) for each in (one_row_per_element(line) if "array" in parsed else [line])
             )
+    agent.warn_about_history()
 
 
 def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: float) -> bool:

@@ -36,7 +36,9 @@ def main(arguments: Sequence[str]) -> int:
             job, ranges = parse_job(word)
         except InvalidValue:
             raise OptionError(f"error: {word!r} is not a valid job ID.") from None
-        jobs = AgentClient().jobs(ids=job, tasks="all")
+        agent = AgentClient()
+        jobs = agent.jobs(ids=job, tasks="all")
+        agent.warn_about_history()
         if not jobs:
             print(f"Job not found: {word}", file=sys.stderr)
             code = 1

@@ -113,6 +113,7 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
     agent = AgentClient()
     usage = agent.list_usage(first=_day(start_s), last=_day(end_s - 1))
+    agent.warn_about_history()
     tree = AccountTree([*_former_accounts(usage), *agent.list_settings()])
     used = {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
     rows = _totals(agent, used, min(end_s, now_s) - start_s) if is_total else _rows(report, tree, used)

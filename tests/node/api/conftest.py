@@ -40,7 +40,7 @@ from node.store.token_registry import TokenRegistry
 from scheduler.core.clock import WallClock
 from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
-from scheduler.home.history import EndedPage, EndedTask
+from scheduler.home.jobs import Job
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
 from scheduler.job_list import EVERY_JOB, JobFilter
@@ -63,7 +63,7 @@ from scheduler.model.ranges import Ranges
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, check_setting
-from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.task import Allocation, AllocationId, TaskRecord
 from scheduler.model.validate import validate
 from scheduler.placement.diagnosis import ExhaustedDimension
 from scheduler.placement.node import Membership
@@ -80,6 +80,7 @@ class FakeJobs:
     """An in-memory job store. Tests change task states with `move`."""
 
     activity = None
+    archive = None
 
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
@@ -213,18 +214,10 @@ class FakeJobs:
     def held_tasks(self) -> Sequence[HeldTask]:
         return self.held
 
-    def ended_tasks(self, owner: str | None, after: tuple[int, int], count: int) -> EndedPage:
-        tasks = [
-            EndedTask(
-                job=job, index=0, name=spec.name, owner=job_owner, account="", kind="batch", state="succeeded",
-                node=self.name, attempt=1, exit_code=0, submitted_unix_s=NOW, started_unix_s=NOW + 1,
-                ended_unix_s=NOW + 3, time_limit_s=None, cpu_milli=1000, memory_bytes=1, gang=0, cpu_ns=0,
-                memory_peak_bytes=0,
-            )
-            for job, (job_owner, spec) in sorted(self.specs.items()) if owner in (None, job_owner) and (job, 0) > after
-        ]  # fmt: skip
-        page = tuple(tasks[:count])
-        return EndedPage(self.name, page, (page[-1].job, 0) if len(tasks) > count else None)
+    def jobs_with_tasks(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
+        records = (JobRecord(job, owner, spec, NOW) for job, (owner, spec) in self.specs.items() if job >= from_id)
+        jobs = (Job(record, 0.0, {0: TaskRecord(State.SUCCEEDED, 1, self.name)}) for record in records)
+        return {job.id: job for job in jobs if job_filter.matches(job)}
 
     def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
         ids = sorted(job for job in self.specs if job > after)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import time
 
 import msgspec
@@ -31,19 +32,19 @@ def make_backup(unix_s: float = 0.0) -> ClusterBackup:
 
 def test_backup_needs_its_passphrase_and_all_of_its_bytes():
     content = archive.encrypt(make_backup(), archive.new_recipient("correct horse"))
-    assert archive.decrypt(content, "correct horse") == make_backup()
+    assert archive.decrypt(io.BytesIO(content), "correct horse") == make_backup()
     for damaged, passphrase in ((content, "wrong"), (content[:-1], "correct horse"), (content[:30], "correct horse")):
         with pytest.raises(BackupError, match="passphrase is wrong, or the file is damaged"):
-            archive.decrypt(damaged, passphrase)
+            archive.decrypt(io.BytesIO(damaged), passphrase)
 
 
 @pytest.mark.parametrize(
     ("content", "reason"),
-    [(b"", "not a cluster backup"), (b"SQLite format 3\0", "node restore"), (b"fofoca cluster backup 2\n", "newer")],
+    [(b"", "not a cluster backup"), (b"SQLite format 3\0", "node restore"), (b"fofoca cluster backup 3\n", "newer")],
 )
 def test_other_files_are_rejected_with_the_reason(content, reason):
     with pytest.raises(BackupError, match=reason):
-        archive.decrypt(content, "")
+        archive.decrypt(io.BytesIO(content), "")
 
 
 def test_restore_refuses_a_clock_behind_the_backup_and_an_unknown_part():

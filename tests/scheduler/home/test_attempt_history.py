@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from scheduler.home.history import ended_tasks
 from scheduler.model.events import CancelJob, GossipReceived
 from scheduler.model.gossip import encode_gossip
 from scheduler.model.job import ArrayRange, JobKind, State
@@ -80,7 +81,7 @@ def test_cancelled_task_keeps_timestamps_and_usage():
     task = home.machine.job(job).tasks[0]
     assert (task.state, task.reason, task.result) == (State.CANCELLED, "cancelled", stopped)
     assert [row.used.cpu_ms for row in home.machine.usage_of_jobs()] == [7000]
-    (ended,) = home.machine.ended_tasks(None, (0, -1), 10).tasks
+    (ended,), _ = ended_tasks(home.machine.parts.home.jobs, None, (0, -1), 10)
     assert (ended.ended_unix_s, ended.memory_peak_bytes) == (9.0, 5)
 
 

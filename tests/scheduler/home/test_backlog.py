@@ -8,8 +8,10 @@ from __future__ import annotations
 import sys
 from types import FrameType
 
+import msgspec
 import pytest
 
+from scheduler.home.archived import JobsArchived
 from scheduler.model.errors import OwnerOverloaded
 from scheduler.model.events import CancelJob, SetSetting, SubmitJob
 from scheduler.model.settings import User
@@ -81,16 +83,15 @@ def test_backlog_limit_rejects_only_the_flooding_user(bounds: dict[str, int], sp
     submit(home, "greedy", spec)
 
 
-def test_user_with_many_finished_jobs_evicts_only_own_history() -> None:
-    home = Dispatcher(history_jobs=20)
-    modest_jobs = [submit(home, "modest") for _ in range(5)]
-    for job in modest_jobs:
+def test_finished_job_leaves_the_ledger_only_if_the_archive_has_its_latest_state() -> None:
+    home = Dispatcher(history_jobs=20, has_archive=True)
+    jobs = [submit(home, "ana") for _ in range(21)]
+    for job in jobs:
         home.handle(CancelJob(job, 0.0))
-    many = [submit(home, "greedy") for _ in range(60)]
-    for job in many:
-        home.handle(CancelJob(job, 0.0))
-    home.wait(1.0)
-    assert sorted(job.id for job in home.machine.jobs()) == sorted([*modest_jobs, *many[-15:]])
+    first, second, *_ = home.machine.parts.home.jobs_to_archive(4e9, 1e9)
+    outdated = msgspec.structs.replace(second.job.record, cancelled=False)
+    home.handle(JobsArchived([(first.job.record, first.usage), (outdated, second.usage)]))
+    assert [job.id for job in home.machine.jobs()] == jobs[1:]
     assert len(home.disk["jobs"]) == 20
 
 

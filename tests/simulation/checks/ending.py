@@ -89,12 +89,13 @@ async def nodes_agree(session: Session) -> str:
 
 
 async def accepted_jobs_are_visible(session: Session) -> str:
-    listed = {job["id"]: job["state"] for job in await session.items("jobs")}
-    history_is_short = "scheduler.history_jobs_max" in session.plan.config
+    jobs = await session.items("jobs")
+    listed = {job["id"]: job["state"] for job in jobs}
+    if len(listed) < len(jobs):
+        return f"a job is listed twice: {[job['id'] for job in jobs]}"
     for job, submission in session.history.submissions().items():
         has_lost_home = submission.document["home"] in session.history.wiped
-        may_have_expired = history_is_short or "time jump" in session.history.faults_between()
-        if (has_lost_home and _may_have_lost_jobs(session)) or (job not in listed and may_have_expired):
+        if has_lost_home and _may_have_lost_jobs(session):
             continue
         if job not in listed:
             return f"job {job} is not listed"
@@ -194,6 +195,7 @@ CONDITIONS = (
     work_that_fits_starts,
     jobs_can_be_cancelled,
     operations_end,
+    accepted_jobs_are_visible,
     nothing_leaks,
 )
 """The conditions that must come true after the cluster has recovered, in this order."""

@@ -20,14 +20,17 @@ CONFIG = {
 }
 
 THRESHOLDS = {
+    "cluster.history.MERGED_SEGMENTS": (2,),
     "cluster.operations.LINES_MAX": (2,),
     "cluster.store.quorum.BATCH_RECORDS": (2, 5),
     "node.api.framework.http_caching.COMPRESS_BYTES_MIN": (100,),
     "node.api.framework.rolling_cache.CALLS_MAX": (2,),
+    "node.api.jobs.history.EXPORTED_JOBS": (2,),
     "node.api.jobs.job_list.ENCODE_BATCH_SIZE": (1, 3),
     "node.driver.driver.OUTCOMES_PER_COMMIT_MAX": (2, 8),
     "node.driver.outbox.LOCAL_BATCH_MAX": (1,),
     "node.driver.task_history.STEPS_MAX": (4,),
+    "node.history.segment_file.BLOCK_BYTES": (1000,),
     "node.ledger.etcd.objects.PAGE_RECORDS": (2,),
     "node.peers.events.cluster.CATCH_UP_PAGE": (5,),
     "scheduler.executor.reporting.RELEASES_MAX": (2,),

@@ -1,0 +1,46 @@
+"""Construct the components of the job archive."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from cluster.copies import COPIES, Goal
+from cluster.history import Retention
+from cluster.replication.planner import quorum
+from node.agent.parts import BaseParts, SchedulerParts
+from node.base.config.agent import AgentConfig
+from node.base.supervision import start_supervised
+from node.driver.archiver import Archiver
+from node.driver.copy_goal import copy_goal
+from node.history.archive import JobArchive
+from node.history.catalogue import Catalogue
+from node.history.segments import Segments
+from node.ledger.factory import read_home
+from node.ledger.home_record import RecordLocator
+from node.ledger.managed_etcd.ledger_location import ManagedLocator
+
+
+async def open_archive(directory: Path, base: BaseParts) -> JobArchive:
+    catalogue = Catalogue(base.store)
+    segments = await trio.to_thread.run_sync(
+        Segments, directory, catalogue, base.peers, base.members.alive, base.new_work.require_disk
+    )
+    return JobArchive(catalogue, segments)
+
+
+def start_archiving(
+    config: AgentConfig, base: BaseParts, parts: SchedulerParts, locator: RecordLocator, nursery: trio.Nursery
+) -> None:
+    def goal() -> Goal:
+        """Request as many copies as etcd writes before it confirms a change."""
+        members = len(locator.now.members) if isinstance(locator, ManagedLocator) else 0
+        return copy_goal(parts.driver.machine, base.members)._replace(copies=max(COPIES, quorum(members)))
+
+    assert parts.home.archive is not None
+    retention = Retention(config.scheduler.history_keep_s, config.scheduler.history_bytes_max)
+    read_ledger = partial(read_home, config.ledger, config.cluster.name, locator=locator)
+    Archiver(parts.home.archive, parts.driver, base.hosts, retention, goal, read_ledger).start(nursery)
+    start_supervised(nursery, parts.home.recall_watched_jobs)

@@ -1,0 +1,191 @@
+"""Add archived jobs to the lists that come from the ledgers, and export a home node's finished tasks."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+
+from cluster.history import Segment
+from fofoca.transport.agents import TRUNCATED_HEADER
+from node.api.framework import node_documents
+from node.api.framework.archived_jobs import add_note, note_expiry, note_unavailable, unknown_job
+from node.api.framework.forward import at_node
+from node.api.framework.parameters import OWNER, Parameter
+from node.api.framework.redaction import redact_for_caller
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import HISTORY, LocalHandler, route
+from node.api.schema import render
+from node.api.schema.documents import JobSummaryDocument
+from node.base.errors import InvalidValue, NotFound, PeerUnreachable
+from node.history.archive import JobArchive, Match
+from node.history.segment_file import Order, Query
+from scheduler.home.archived import FinishedJob
+from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage, EndedTask, ended_tasks
+from scheduler.job_list import JobFilter
+from scheduler.model.spec.queueing import UNIX_MAX_S
+
+UNPAGED_JOBS = 20_000
+"""The default number of archived jobs in a response that has no pages."""
+LOADED_TASKS = 500
+EXPORTED_JOBS = 2_000
+"""The number of archived jobs per page of an export. Decoding them must not time out a forwarded request."""
+
+
+async def archived_summaries(
+    context: RequestContext, job_filter: JobFilter, recent: Sequence[JobSummaryDocument], unpaged_max: int
+) -> list[JobSummaryDocument]:
+    """Return the archived jobs that belong in a list. `recent` has the jobs from the ledgers, in the list's order."""
+    archive = context.services.jobs.archive
+    if archive is None or (job_filter.states and not any(state.final for state in job_filter.states)):
+        return []
+    known = {job.id for job in recent}
+    if job_filter.ids:
+        if job_filter.ids <= known:
+            return []
+        job_filter = replace(job_filter, ids=job_filter.ids - known)
+    elif job_filter.limit is not None and len(recent) >= job_filter.limit:
+        last_unix_s = recent[job_filter.limit - 1].submitted_unix_s
+        if job_filter.newest_first:
+            job_filter = replace(job_filter, since_unix_s=last_unix_s)
+        else:
+            job_filter = replace(job_filter, until_unix_s=last_unix_s)
+    machine = context.services.jobs.machine
+    summaries = []
+    for batch in _batches(await _search(context, archive, job_filter, known, unpaged_max)):
+        loaded = await archive.load(batch)
+        for finished, summary in zip(loaded, machine.summaries((item.job for item in loaded), job_filter), strict=True):
+            summaries.append(redact_for_caller(context, render.summary(replace(summary, home=finished.home))))
+    absent = job_filter.ids - {job.id for job in summaries}
+    if expired := [id_ for id_ in absent if archive.catalogue.expiry_of(id_)]:
+        add_note(context, str(unknown_job(context.services, max(expired))))
+    return summaries
+
+
+async def newest_archived(context: RequestContext, known: Collection[int | None]) -> AsyncIterator[FinishedJob]:
+    """Yield the newest archived jobs that the caller may see, except the `known` ones."""
+    archive = context.services.jobs.archive
+    if archive is not None:
+        visible = JobFilter(owner=None if context.principal.operator else context.principal.name)
+        for batch in _batches(await _search(context, archive, visible, known, UNPAGED_JOBS)):
+            for finished in await archive.load(batch):
+                yield finished
+
+
+async def _search(
+    context: RequestContext, archive: JobArchive, job_filter: JobFilter, known: Collection[int | None], count: int
+) -> list[Match]:
+    """Search the archive, and note what is missing. Without a limit, only the newest `count` jobs are returned."""
+    if job_filter.ids:
+        return [match for match in await archive.search(Query(job_filter)) if match.entry.id not in known]
+    unavailable: list[Segment] = []
+    if job_filter.limit is not None:
+        matches = await archive.search(Query(job_filter), unavailable)
+    else:
+        newest = replace(job_filter, limit=count + 1, newest_first=job_filter.newest_first or not job_filter.after)
+        matches = await archive.search(Query(newest), unavailable)
+        if len(matches) > count:
+            context.headers[TRUNCATED_HEADER] = repr(matches.pop().entry.submitted_unix_s)
+    if not (job_filter.newest_first and len(matches) == job_filter.limit):
+        note_expiry(context, max(job_filter.since_unix_s, job_filter.active_since_unix_s))
+    note_unavailable(context, unavailable)
+    return [match for match in matches if match.entry.id not in known]
+
+
+def _batches(matches: Sequence[Match]) -> Iterator[list[Match]]:
+    """Split matches into batches that need little memory when they are decoded."""
+    batch: list[Match] = []
+    tasks = 0
+    for match in matches:
+        batch.append(match)
+        tasks += max(1, match.entry.tasks)
+        if tasks >= LOADED_TASKS or match is matches[-1]:
+            yield batch
+            batch = []
+            tasks = 0
+
+
+async def _at_node_or_archive(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    """Like `at_node`, but serve a node's archived jobs here if its ledger is unavailable."""
+    name = context.path("name")
+    archive = context.services.jobs.archive
+    try:
+        return await at_node(context, handle_locally)
+    except (NotFound, PeerUnreachable):
+        if archive is None or context.forwarded or name not in archive.catalogue.homes():
+            raise
+    if name in node_documents.states(context.services):
+        context.missing.append(name)
+    return await handle_locally()
+
+
+@route(
+    "GET /v1/nodes/{name}/history",
+    OWNER,
+    Parameter("after", "string", "the `next` cursor of the previous page, such as 1001.41"),
+    Parameter.up_to("count", "maximum number of tasks", TASKS_PER_PAGE_MAX),
+    Parameter("active_since", "timestamp", "only jobs that were unfinished at or after this time", UNIX_MAX_S),
+    Parameter("until", "timestamp", "only jobs submitted at or before this time", UNIX_MAX_S),
+    at=_at_node_or_archive,
+    headers=HISTORY,
+)
+async def history(context: RequestContext) -> EndedPage:
+    """Return a page of the finished tasks of a home node, including archived ones. Users see only their own."""
+    services = context.services
+    name = context.path("name")
+    after = _position(context.text("after") or "0.0")
+    count = context.integer("count")
+    owner = context.owner_filter()
+    if owner is None:
+        return EndedPage(name, (), None)
+    job_filter = JobFilter(
+        owner=owner or None,
+        active_since_unix_s=context.seconds("active_since") or 0.0,
+        until_unix_s=context.seconds("until") or 0.0,
+    )
+    jobs = services.jobs.machine.jobs_with_tasks(job_filter, after[0]) if name == services.node else {}
+    former_homes = set(node_documents.archived_homes(services))
+    archived: list[EndedTask] = []
+    end = None
+    if (archive := services.jobs.archive) is not None:
+        former_homes |= set(archive.catalogue.homes()) - node_documents.states(services).keys()
+        query = Query(replace(job_filter, limit=EXPORTED_JOBS), Order.ID, home=name, from_id=after[0])
+        archived, end = await _archived_tasks(context, archive, query, after, count)
+    if end is not None:
+        jobs = {job_id: job for job_id, job in jobs.items() if job_id <= end[0]}
+    recent, recent_end = ended_tasks(jobs, None, after, count)
+    tasks = {(task.job, task.index): task for task in (*archived, *recent)}
+    positions = sorted(tasks)
+    page_end = positions[count - 1] if len(positions) > count else None
+    end = min(filter(None, (end, recent_end, page_end)), default=None)
+    page = tuple(tasks[position] for position in positions if end is None or position <= end)
+    return EndedPage(name, page, end, tuple(sorted(former_homes)))
+
+
+async def _archived_tasks(
+    context: RequestContext, archive: JobArchive, query: Query, after: tuple[int, int], count: int
+) -> tuple[list[EndedTask], tuple[int, int] | None]:
+    """Return the next archived tasks, and the position up to which they are complete, or None if no more follow."""
+    unavailable: list[Segment] = []
+    matches = await archive.search(query, unavailable)
+    note_expiry(context, query.jobs.active_since_unix_s)
+    note_unavailable(context, unavailable)
+    tasks: list[EndedTask] = []
+    end = None
+    for batch in _batches(matches):
+        jobs = {finished.job.id: finished.job for finished in await archive.load(batch)}
+        rows, _ = await trio.to_thread.run_sync(ended_tasks, jobs, None, after, count + 1)
+        tasks += rows
+        if len(tasks) > count:
+            return tasks, (tasks[-1].job, tasks[-1].index)
+        end = (max(jobs), jobs[max(jobs)].indices[-1])
+    return tasks, end if len(matches) == query.jobs.limit else None
+
+
+def _position(text: str) -> tuple[int, int]:
+    job, _, index = text.partition(".")
+    if not (text.isascii() and job.isdigit() and index.isdigit() and len(text) <= 32):
+        raise InvalidValue("after", text, "Use JOB.INDEX, such as 12001.0.")
+    return int(job), int(index)

@@ -1,0 +1,167 @@
+"""Search the job archive. Every node can do this, whichever hosts store the segments.
+
+A job can be in a ledger and in several segments at once, because each move adds it before it removes it. A reader must
+therefore read the ledgers first and the archive second, and prefer the ledger's job. Results contain each job once.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from cluster.history import Segment
+from node.history.catalogue import Catalogue
+from node.history.segment_file import Entry, Order, Query, unpack
+from node.history.segments import Segments, SegmentUnavailable
+from scheduler.home.archived import FinishedJob, JobsRecalled, decode_job
+from scheduler.home.job_table import JobTable
+from scheduler.home.jobs import Job
+from scheduler.job_list import JobFilter
+from scheduler.model.job import State
+from scheduler.model.job_id import home_number
+
+CACHED_TASKS_MIN = 1000
+CACHED_JOBS_MAX = 4
+"""Clients read a large array in many requests, so the last few stay decoded."""
+
+
+class Match(NamedTuple):
+    segment: Segment
+    entry: Entry
+
+
+class JobArchive:
+    """The reading side of the archive. Methods raise SegmentUnavailable if their result could be incomplete."""
+
+    def __init__(self, catalogue: Catalogue, segments: Segments) -> None:
+        self.catalogue = catalogue
+        self.segments = segments
+        self._cache: dict[Match, FinishedJob] = {}
+
+    async def search(self, query: Query, unavailable: list[Segment] | None = None) -> list[Match]:
+        """Return the index entries that match, in order. Unreadable segments are added to `unavailable`, if given."""
+        limit = query.jobs.limit
+        candidates = [segment for segment in self.catalogue.segments() if _may_match(segment, query)]
+        found: dict[int, Match] = {}
+        ordered: list[Match] = []
+        for segment in sorted(candidates, key=lambda segment: _first_position(segment, query)):
+            if len(ordered) == limit and _position(ordered[-1].entry, query) < _first_position(segment, query):
+                break
+            narrowed = replace(query, jobs=replace(query.jobs, ids=_ids_within(segment, query.jobs.ids)))
+            try:
+                entries = await self.segments.select(segment.digest, narrowed)
+            except SegmentUnavailable:
+                if unavailable is None:
+                    raise
+                unavailable.append(segment)
+                continue
+            for entry in entries:
+                if entry.id not in found or found[entry.id].segment.written_unix_s < segment.written_unix_s:
+                    found[entry.id] = Match(segment, entry)
+            ordered = sorted(found.values(), key=lambda match: _position(match.entry, query))[:limit]
+            found = {match.entry.id: match for match in ordered}
+        return ordered
+
+    async def load(self, matches: Sequence[Match]) -> list[FinishedJob]:
+        """Return the jobs of index entries, in the same order. Callers must not change them."""
+        jobs = {match: self._cache[match] for match in matches if match in self._cache}
+        blocks: defaultdict[tuple[str, int], list[Match]] = defaultdict(list)
+        for match in matches:
+            if match not in jobs:
+                blocks[match.segment.digest, match.entry.block].append(match)
+        for (digest, number), wanted in blocks.items():
+            jobs |= await trio.to_thread.run_sync(_decode, await self.segments.read(digest, number), wanted)
+        self._cache |= {match: job for match, job in jobs.items() if match.entry.tasks >= CACHED_TASKS_MIN}
+        self._cache = dict(list(self._cache.items())[-CACHED_JOBS_MAX:])
+        return [jobs[match] for match in matches]
+
+    async def get(self, id_: int) -> FinishedJob | None:
+        """Return a job, or the array that has an element with this ID."""
+        jobs = await self.load(await self.search(Query(JobFilter(ids=frozenset({id_})))))
+        return jobs[0] if jobs else None
+
+    async def recall(self, table: JobTable, ids: Collection[int], post: Callable[[JobsRecalled], object]) -> None:
+        """Give a home the archived jobs among `ids`. `post` must pass the event to the table's scheduler at once."""
+        while wanted := [id_ for id_ in ids if table.must_recall(id_)]:
+            generation = table.generation
+            jobs = await self._by_ids(wanted)
+            if len(jobs) < len(wanted):  # A wrong result would be final, and this node's catalogue may be behind.
+                if not await self.catalogue.store.refresh():
+                    raise SegmentUnavailable
+                jobs = await self._by_ids(wanted)
+            post(JobsRecalled(wanted, [*jobs, *await self._reruns_of(jobs)], generation))
+
+    async def relatives(self, job: Job) -> list[Job]:
+        """Return the archived jobs that a rerun of a job must consider (see `scheduler/home/workflows.py`)."""
+        owned = Query(JobFilter(owner=job.record.owner), number=home_number(job.id))
+        if job.spec.workflow:
+            return await self._jobs(replace(owned, workflow=job.spec.workflow))
+        if job.state is State.SUCCEEDED:
+            return []
+        blocked = await self._jobs(replace(owned, unmet=True, from_id=job.record.first_run))
+        needed = await self._by_ids({dependency.job for other in blocked for dependency in other.spec.queueing.after})
+        return [*blocked, *needed, *await self._reruns_of([job, *blocked])]
+
+    async def _by_ids(self, ids: Collection[int]) -> list[Job]:
+        return await self._jobs(Query(JobFilter(ids=frozenset(ids)))) if ids else []
+
+    async def _reruns_of(self, jobs: Iterable[Job]) -> list[Job]:
+        first_runs: defaultdict[str, list[int]] = defaultdict(list)
+        for job in jobs:
+            if job.state is not State.SUCCEEDED:
+                first_runs[job.record.owner].append(job.record.first_run)
+        reruns = []
+        for owner, ids in first_runs.items():
+            reruns += await self._jobs(Query(JobFilter(owner=owner), from_id=min(ids), first_runs=tuple(ids)))
+        return reruns
+
+    async def _jobs(self, query: Query) -> list[Job]:
+        return [finished.job for finished in await self.load(await self.search(query))]
+
+
+def _decode(block: bytes, matches: Iterable[Match]) -> dict[Match, FinishedJob]:
+    encoded = unpack(block)
+    return {match: decode_job(match.segment.home, encoded[match.entry.id]) for match in matches}
+
+
+def _ids_within(segment: Segment, ids: Iterable[int]) -> frozenset[int]:
+    number = home_number(segment.first_id)
+    return frozenset(id_ for id_ in ids if segment.first_id <= id_ <= segment.last_id and home_number(id_) == number)
+
+
+def _may_match(segment: Segment, query: Query) -> bool:
+    wanted = query.jobs
+    if wanted.after is not None:
+        if wanted.newest_first and segment.first_submitted_unix_s > wanted.after[0]:
+            return False
+        if not wanted.newest_first and segment.last_submitted_unix_s < wanted.after[0]:
+            return False
+    return (
+        segment.last_ended_unix_s >= wanted.active_since_unix_s
+        and segment.last_submitted_unix_s >= wanted.since_unix_s
+        and (not wanted.until_unix_s or segment.first_submitted_unix_s <= wanted.until_unix_s)
+        and segment.last_id >= query.from_id
+        and query.home in ("", segment.home)
+        and query.number in (0, home_number(segment.first_id))
+        and (not wanted.ids or bool(_ids_within(segment, wanted.ids)))
+    )
+
+
+def _position(entry: Entry, query: Query) -> tuple[float, ...]:
+    """Return the key by which a query sorts an entry."""
+    if query.order is Order.ID:
+        return (entry.id,)
+    if query.jobs.newest_first:
+        return (-entry.submitted_unix_s, -entry.id)
+    return (entry.submitted_unix_s, entry.id)
+
+
+def _first_position(segment: Segment, query: Query) -> tuple[float, ...]:
+    """Return a lower bound for the positions of a segment's entries."""
+    if query.order is Order.ID:
+        return (segment.first_id,)
+    return (-segment.last_submitted_unix_s if query.jobs.newest_first else segment.first_submitted_unix_s,)

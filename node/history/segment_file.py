@@ -1,0 +1,225 @@
+"""Write and read one segment of the job archive, which is an immutable SQLite file. All calls block.
+
+The table `jobs` is the index. The jobs themselves are in compressed blocks. A block has consecutive jobs of the same
+owners, which repeat their scripts and environments and therefore compress well.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import json
+import sqlite3
+import zlib
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from cluster.history import Segment
+from node.base.host.durable_file import write_durably
+from scheduler.home.archived import FinishedJob, encode_job, last_id
+from scheduler.home.jobs import Job
+from scheduler.job_list import EVERY_JOB, JobFilter
+
+BLOCK_BYTES = 64 << 10
+PIECE_BYTES = 1 << 20
+DIGEST_LENGTH = 32
+_SCHEMA = """
+    PRAGMA user_version = 1;
+    CREATE TABLE origin (home TEXT, written REAL);
+    CREATE TABLE blocks (number INTEGER PRIMARY KEY, data BLOB);
+    CREATE TABLE jobs (
+        id INTEGER PRIMARY KEY, last_id INTEGER, submitted REAL, ended REAL, owner TEXT, name TEXT, state TEXT,
+        service TEXT, workflow TEXT, first_run INTEGER, unmet INTEGER, tasks INTEGER, block INTEGER
+    );
+"""
+_INDEXES = """
+    CREATE INDEX by_time ON jobs (submitted);
+    CREATE INDEX by_owner ON jobs (owner, submitted);
+"""
+_INSERT_JOB = "INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_INSERT_BLOCK = "INSERT INTO blocks (data) VALUES (?)"
+_ID_MAX = 2**63 - 1
+
+_decode_block = msgspec.msgpack.Decoder(dict[int, bytes]).decode
+
+
+class Order(enum.StrEnum):
+    SUBMISSION = "submission"
+    ID = "id"
+
+
+class Query(msgspec.Struct, frozen=True):
+    """A search for the archived jobs that match all fields. A field at its default value does not filter."""
+
+    jobs: JobFilter = EVERY_JOB
+    order: Order = Order.SUBMISSION
+    home: str = ""
+    number: int = 0
+    """The node number in the jobs' IDs."""
+    from_id: int = 0
+    workflow: str = ""
+    first_runs: tuple[int, ...] = ()
+    """Selects these jobs and their reruns."""
+    unmet: bool = False
+    """Selects the jobs that a dependency has cancelled."""
+
+
+class Entry(NamedTuple):
+    """A job's row in the index."""
+
+    submitted_unix_s: float
+    id: int
+    tasks: int
+    block: int
+
+
+def digest_of(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:DIGEST_LENGTH]
+
+
+def store(directory: Path, content: bytes) -> Path:
+    """Write a segment durably under its digest. Raises OSError."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    path = directory / digest_of(content)
+    try:
+        write_durably(path, content, 0o600)
+    finally:
+        path.with_suffix(".new").unlink(missing_ok=True)
+    return path
+
+
+def build(jobs: Sequence[FinishedJob], unix_s: float) -> bytes:
+    """Return the content of a segment. The jobs must have the same home and node number."""
+    ordered = sorted(jobs, key=lambda finished: (finished.job.record.owner, finished.job.id))
+    with closing(_create(jobs[0].home, unix_s)) as database:
+        block: dict[int, bytes] = {}
+        size_bytes = 0
+        number = 1
+        for finished in ordered:
+            block[finished.job.id] = encode_job(finished)
+            size_bytes += len(block[finished.job.id])
+            database.execute(_INSERT_JOB, _index_row(finished.job, number))
+            if size_bytes >= BLOCK_BYTES or finished is ordered[-1]:
+                database.execute(_INSERT_BLOCK, (zlib.compress(msgspec.msgpack.encode(block)),))
+                block = {}
+                size_bytes = 0
+                number += 1
+        return _serialize(database)
+
+
+def merge(paths: Iterable[Path], home: str, unix_s: float) -> bytes:
+    """Return the content of a segment with the jobs of others. A job in a later file replaces the same job."""
+    with closing(_create(home, unix_s)) as database:
+        for path in paths:
+            (offset,) = database.execute("SELECT count(*) FROM blocks").fetchone()
+            with closing(_open(path)) as source:
+                database.executemany(_INSERT_BLOCK, source.execute("SELECT data FROM blocks ORDER BY number"))
+                rows = source.execute("SELECT * FROM jobs")
+                database.executemany(_INSERT_JOB, ((*row[:-1], row[-1] + offset) for row in rows))
+        return _serialize(database)
+
+
+def describe(path: Path) -> Segment:
+    with closing(_open(path)) as database:
+        origin = database.execute("SELECT home, written FROM origin").fetchone()
+        bounds = database.execute(
+            "SELECT count(*), min(id), max(last_id), min(submitted), max(submitted), min(ended), max(ended) FROM jobs"
+        ).fetchone()
+    return Segment(path.name, path.stat().st_size, *origin, *bounds)
+
+
+def select(path: Path, query: Query) -> list[Entry]:
+    """Return the matching entries in the query's order, up to its limit."""
+    wanted = query.jobs
+    conditions = _conditions(query)
+    order = "submitted DESC, id DESC" if wanted.newest_first else "submitted, id"
+    if query.order is Order.ID:
+        order = "id"
+    with closing(_open(path)) as database:
+        if wanted.ids:
+            conditions["id IN (SELECT value FROM json_each(?))"] = (json.dumps(_resolve(database, wanted.ids)),)
+        where = " AND ".join(conditions) or "1"
+        statement = f"SELECT submitted, id, tasks, block FROM jobs WHERE {where} ORDER BY {order} LIMIT ?"  # noqa: S608
+        values = [value for group in conditions.values() for value in group]
+        return [Entry(*row) for row in database.execute(statement, (*values, wanted.limit or -1))]
+
+
+def read_piece(path: Path, block: int | None, offset: int) -> bytes:
+    """Return up to `PIECE_BYTES` of a compressed block, or of the whole file if `block` is None."""
+    if block is None:
+        with path.open("rb") as file:
+            file.seek(offset)
+            return file.read(PIECE_BYTES)
+    with closing(_open(path)) as database, database.blobopen("blocks", "data", block, readonly=True) as blob:
+        blob.seek(offset)
+        return blob.read(PIECE_BYTES)
+
+
+def unpack(block: bytes) -> dict[int, bytes]:
+    """Return the encoded jobs of a block by ID."""
+    return _decode_block(zlib.decompress(block))
+
+
+def _conditions(query: Query) -> dict[str, Sequence[object]]:
+    """Return the SQL conditions of a query, each with the values of its parameters."""
+    wanted = query.jobs
+    values = {
+        "owner = ?": wanted.owner,
+        "name = ?": wanted.name,
+        "service = ?": wanted.service,
+        "submitted >= ?": wanted.since_unix_s,
+        "submitted <= ?": wanted.until_unix_s,
+        "ended >= ?": wanted.active_since_unix_s,
+        "id >= ?": query.from_id,
+        "workflow = ?": query.workflow,
+        "unmet = ?": query.unmet,
+    }
+    conditions: dict[str, Sequence[object]] = {text: (value,) for text, value in values.items() if value}
+    if wanted.states:
+        conditions["state IN (SELECT value FROM json_each(?))"] = (json.dumps(list(wanted.states)),)
+    if query.first_runs:
+        conditions["first_run IN (SELECT value FROM json_each(?))"] = (json.dumps(query.first_runs),)
+    if wanted.after is not None:
+        cursor = (wanted.after[0], max(0, min(wanted.after[1], _ID_MAX)))
+        conditions["(submitted, id) < (?, ?)" if wanted.newest_first else "(submitted, id) > (?, ?)"] = cursor
+    return conditions
+
+
+def _resolve(database: sqlite3.Connection, ids: Iterable[int]) -> list[int]:
+    """Return the jobs with these IDs, and the arrays that have an element with one of them."""
+    jobs = []
+    for id_ in ids:
+        row = database.execute("SELECT id, last_id FROM jobs WHERE id <= ? ORDER BY id DESC LIMIT 1", (id_,)).fetchone()
+        if row is not None and id_ <= row[1]:
+            jobs.append(row[0])
+    return jobs
+
+
+def _index_row(job: Job, block: int) -> tuple[object, ...]:
+    record = job.record
+    service = job.spec.service.name if job.spec.service is not None else ""
+    return (
+        job.id, last_id(job), record.submitted_unix_s, job.last_active_unix_s, record.owner, job.spec.name,
+        job.state.value, service, job.spec.workflow, record.first_run, record.is_cancelled_by_dependency,
+        len(job.tasks), block,
+    )  # fmt: skip
+
+
+def _create(home: str, unix_s: float) -> sqlite3.Connection:
+    database = sqlite3.connect(":memory:")
+    database.executescript(_SCHEMA)
+    database.execute("INSERT INTO origin VALUES (?, ?)", (home, unix_s))
+    return database
+
+
+def _serialize(database: sqlite3.Connection) -> bytes:
+    database.executescript(_INDEXES)
+    return database.serialize()
+
+
+def _open(path: Path) -> sqlite3.Connection:
+    return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)
