@@ -1101,7 +1101,7 @@ class SignalBody(TypedDict):
     whom: NotRequired[Literal["all", "script", "steps"]]
 
 class SingleCopyDocument(TypedDict):
-    kind: Literal["files", "image", "volume"]
+    kind: Literal["files", "history", "image", "volume"]
     name: str
     node: str
     lost: bool
