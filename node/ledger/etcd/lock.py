@@ -202,10 +202,17 @@ class RecordLock:
             return False
         requested_s = trio.current_time()
         response = await self._etcd.call("/v3/lease/keepalive", {"ID": self._lease})
-        renewed = int(response.get("result", {}).get("TTL", "0")) > 0
-        if renewed:
+        renewal = response.get("result", {})
+        if int(renewal.get("TTL", "0")) <= 0:
+            return False
+        # Before etcd 3.4.31 and 3.5.13, a deposed leader whose disk stalls still confirms renewals. A read needs a
+        # quorum, so an equal term proves that the current leader has renewed the lease.
+        confirmation = await self._etcd.call(
+            "/v3/kv/txn", {"compare": [], "success": [self.read_operation], "failure": []}
+        )
+        if _term(renewal) == _term(confirmation):
             self._record_renewal(requested_s)
-        return renewed
+        return True
 
     def _record_renewal(self, requested_s: float) -> None:
         """Record that the lease was granted or renewed no earlier than `requested_s`."""
@@ -225,6 +232,10 @@ class RecordLock:
         done, values = await transact(self._etcd, [self.condition], [alive], [self.read_operation])
         if not done:
             raise taken_error(values[0])
+
+
+def _term(response: Body) -> int:
+    return int(response.get("header", {}).get("raft_term", 0))
 
 
 def taken_error(stored: bytes | None) -> LedgerTaken:

@@ -110,10 +110,12 @@ _TRANSACTION = Message({
     1: Field("compare", _CONDITION), 2: Field("success", _OPERATION), 3: Field("failure", _OPERATION),
 })  # fmt: skip
 _OPERATION.add(4, Field("requestTxn", _TRANSACTION))
+_TERM = Field("header", Message({4: Field("raft_term", int)}))
 _RESULTS = Message({
+    1: _TERM,
     2: Field("succeeded", int), 3: Field("responses", Message({1: Field("response_range", _ROWS)}), is_repeated=True),
 })  # fmt: skip
-_GRANTED = Message({2: _LEASE, 3: Field("TTL", int)})
+_GRANTED = Message({1: _TERM, 2: _LEASE, 3: Field("TTL", int)})
 _HASH = Message({2: Field("hash", int), 3: Field("compact_revision", int)})
 
 CALLS = {

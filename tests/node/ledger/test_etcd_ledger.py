@@ -417,3 +417,19 @@ async def test_starting_agent_waits_until_a_full_etcd_has_space(tmp_path: Path, 
     ledger = await open_ledger(etcd, tmp_path / "lock")
     assert trio.current_time() >= until_s
     await ledger.close()
+
+
+@pytest.mark.parametrize(("renewing_term", "is_extended"), [(2, False), (3, True)])
+async def test_renewal_by_a_deposed_leader_does_not_extend_the_lock(autojump_clock, renewing_term, is_extended):
+    class EtcdWithTerms(FakeEtcd):
+        async def call(self, path, *arguments):
+            response = await super().call(path, *arguments)
+            if path == "/v3/lease/keepalive":
+                return {"result": {**response["result"], "header": {"raft_term": renewing_term}}}
+            return {**response, "header": {"raft_term": 3}}
+
+    lock = RecordLock(EtcdWithTerms(), PREFIX, LockHolder(token="a", node="n1"))
+    await lock.acquire()
+    with trio.move_on_after(2 * LEASE_S):
+        await lock.renew_forever(lambda _: None, lambda: False)
+    assert (lock.until_s > trio.current_time()) == is_extended

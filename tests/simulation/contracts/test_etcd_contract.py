@@ -40,9 +40,12 @@ def random_call(rng, revision):
 
 async def response_of(etcd, path, body):
     try:
-        return await etcd.call(path, body)
+        response = dict(await etcd.call(path, body))
     except EtcdError as error:
         return error.code
+    if path == "/v3/kv/txn":
+        response.pop("header", None)  # The simulation has no Raft terms.
+    return response
 
 
 async def test_random_calls_get_the_same_responses(tmp_path):
@@ -55,6 +58,10 @@ async def test_random_calls_get_the_same_responses(tmp_path):
         for _ in range(500):
             call = random_call(rng, simulated.data.revision)
             assert await response_of(simulated, *call) == await response_of(real, *call), call
+        lease = (await real.call("/v3/lease/grant", {"TTL": "60"}))["ID"]
+        renewal = (await real.call("/v3/lease/keepalive", {"ID": lease}))["result"]
+        read = await real.call("/v3/kv/txn", {"success": [get(b"a")]})
+        assert renewal["header"]["raft_term"] == read["header"]["raft_term"] > 0
     finally:
         await real.close()
         server.stop()
