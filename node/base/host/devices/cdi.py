@@ -78,10 +78,14 @@ class Edits(msgspec.Struct, frozen=True):
 
 
 class DeviceKind(msgspec.Struct, frozen=True):
-    """The devices of one vendor and class, such as nvidia.com/gpu. The edits in `common` apply to all of them."""
+    """The devices of one vendor and class, such as nvidia.com/gpu."""
 
-    common: Edits = msgspec.field(default_factory=Edits)
     devices: Mapping[str, Edits] = msgspec.field(default_factory=dict)
+    common: Mapping[str, Edits] = msgspec.field(default_factory=dict)
+    """By device, the general edits of the one spec that defines it. Those of an overridden spec do not apply."""
+
+    def edits_of(self, device: str) -> Edits:
+        return self.common[device] + self.devices[device]
 
     def individual_devices(self) -> list[str]:
         """Return one name for each individual device.
@@ -118,7 +122,7 @@ def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Devi
         if skipped:
             log.warning("parts of a CDI spec are not applied", path=str(path), skipped="; ".join(sorted(skipped)))
         existing = kinds.get(name, DeviceKind())
-        kinds[name] = DeviceKind(existing.common + kind.common, {**existing.devices, **kind.devices})
+        kinds[name] = DeviceKind({**existing.devices, **kind.devices}, {**existing.common, **kind.common})
     return kinds
 
 
@@ -153,7 +157,7 @@ def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, DeviceKi
         str(each["name"]): _edits(each.get("containerEdits") or {}, common.files, skipped)
         for each in document["devices"]
     }
-    return name, DeviceKind(common, devices)
+    return name, DeviceKind(devices, dict.fromkeys(devices, common))
 
 
 def _edits(table: Mapping[str, Any], common: Sequence[HostFile], skipped: set[str]) -> Edits:

@@ -136,7 +136,7 @@ def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterab
         )
         return
     for each in [device] if equals else kind.individual_devices():
-        yield DeviceInstance(f"{kind_name}={each}", type, kind.common + kind.devices[each])
+        yield DeviceInstance(f"{kind_name}={each}", type, kind.edits_of(each))
 
 
 def _edits_for_paths(paths: Sequence[str], kinds: Mapping[str, DeviceKind]) -> Edits:
@@ -144,9 +144,9 @@ def _edits_for_paths(paths: Sequence[str], kinds: Mapping[str, DeviceKind]) -> E
     files = {path: device_file(path) for path in paths}
     own = Edits(tuple(filter(None, files.values())), missing=tuple(path for path in paths if files[path] is None))
     described = [
-        (len(edits.devices), len(name), kind.common + edits)
+        (len(edits.devices), len(name), kind.edits_of(device))
         for name, kind in kinds.items()
-        for edits in (kind.devices[each] for each in kind.individual_devices())
+        for device, edits in ((device, kind.devices[device]) for device in kind.individual_devices())
         if _own_files(edits) & {paths[0]} and _own_files(edits) <= set(paths)
     ]
     if described:

@@ -24,11 +24,9 @@ owners.
 """
 CONTROLLERS = ("memory", "cpu", "pids")
 MORE_CONTROLLERS = ("cpuset", "io", "hugetlb")
-PROGRAMS = {
-    "lxc-execute": "apt-get install lxc",
-    "ip": "apt-get install iproute2",
-    "unshare": "apt-get install util-linux",
-}
+PROGRAMS = {"lxc-execute": "lxc", "ip": "iproute2", "unshare": "util-linux"}
+"""The required programs, with their Debian packages."""
+RPM_NAMES = {"iproute2": "iproute", "libc6-dev": "glibc-devel"}
 
 
 class Severity(enum.StrEnum):
@@ -81,12 +79,13 @@ def _programs(host: HostView) -> Iterator[Finding]:
         ("yes", "") if host.is_root else ("no", "without root, tasks run as plain processes with no isolation")
     )
     yield finding("root", state, host.is_root, Severity.ERROR, meaning, "start the agent as root")
-    for program, fix in PROGRAMS.items():
+    for program, package in PROGRAMS.items():
+        fix = _install(host, package)
         present = host.has_program(program)
         yield finding(
             program, _presence(present), present, Severity.ERROR, "containers cannot start without this program", fix
         )
-    compiler, fix = host.can_compile(), "apt-get install gcc libc6-dev"
+    compiler, fix = host.can_compile(), _install(host, "gcc", "libc6-dev")
     meaning = "containers need either a compiler or the prebuilt helper programs of a Fofoca package"
     yield finding("C compiler", _presence(compiler), compiler, Severity.ERROR, meaning, fix)
     if host.has_program("lxc-execute"):
@@ -205,6 +204,11 @@ def _confinement(host: HostView) -> Iterator[Finding]:
         yield finding(
             "apparmor_parser", _presence(present), present, Severity.WARNING, meaning, "apt-get install apparmor"
         )
+        if host.text("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") == "1":
+            has_rule = present and host.exists("/etc/apparmor.d/abi/4.0")
+            meaning = "only an AppArmor 4 profile can allow them, so nested containers and Dockerfile builds fail"
+            fix = "install AppArmor 4, or run sysctl kernel.apparmor_restrict_unprivileged_userns=0"
+            yield finding("nested user namespaces", "restricted by AppArmor", has_rule, Severity.WARNING, meaning, fix)
     if selinux == "0":
         yield Finding(
             "SELinux mode",
@@ -250,13 +254,13 @@ def _optional_features(host: HostView) -> Iterator[Finding]:
             "nft",
             host.has_program("nft"),
             "ports cannot be published, and owners cannot be isolated from each other on the bridge",
-            "apt-get install nftables",
+            _install(host, "nftables"),
         ),
         (
             "mkfs.ext4",
             host.has_program("mkfs.ext4"),
             "jobs that request scratch space are rejected",
-            "apt-get install e2fsprogs",
+            _install(host, "e2fsprogs"),
         ),
     ):
         yield finding(name, _presence(present), present, Severity.WARNING, meaning, fix)
@@ -265,7 +269,7 @@ def _optional_features(host: HostView) -> Iterator[Finding]:
     yield finding("loop devices", _presence(loops), loops, Severity.WARNING, meaning, "modprobe loop")
     lxcfs = host.is_mount("/var/lib/lxcfs")
     meaning = "free and top show the host's memory inside containers (the JVM, Go and Node still detect their limits)"
-    fix = "systemctl enable --now lxcfs" if host.has_program("lxcfs") else "apt-get install lxcfs"
+    fix = "systemctl enable --now lxcfs" if host.has_program("lxcfs") else _install(host, "lxcfs")
     yield finding("lxcfs", "running" if lxcfs else "not running", lxcfs, Severity.NOTE, meaning, fix)
 
 
@@ -324,7 +328,20 @@ def _crash_dumps(host: HostView) -> Finding:
         "apt-get install kdump-tools makedumpfile linux-image-$(uname -r)-dbg; "
         "add crashkernel=256M to the kernel's command line; reboot; kdump-config show"
     )
+    if _uses_dnf(host):
+        fix = "dnf install /usr/bin/kdumpctl; kdumpctl reset-crashkernel; systemctl enable kdump; reboot"
     return finding("kernel crash dumps", "ready" if loaded else "none", loaded, Severity.NOTE, meaning, fix)
+
+
+def _uses_dnf(host: HostView) -> bool:
+    return host.has_program("dnf") and not host.has_program("apt-get")
+
+
+def _install(host: HostView, *packages: str) -> str:
+    """Return the command that installs these Debian packages or their equivalents."""
+    if _uses_dnf(host):
+        return f"dnf install {' '.join(RPM_NAMES.get(package, package) for package in packages)}"
+    return f"apt-get install {' '.join(packages)}"
 
 
 def _presence(present: bool) -> str:

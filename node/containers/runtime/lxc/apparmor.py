@@ -21,6 +21,7 @@ NESTING_PROFILE = f"{NAME}-nesting"
 LXC_DEFAULT_PROFILE = "lxc-container-default-cgns"
 ENABLED = Path("/sys/module/apparmor/parameters/enabled")
 LOADED = Path("/sys/kernel/security/apparmor/profiles")
+ABI_4 = Path("/etc/apparmor.d/abi/4.0")
 LOAD_TIMEOUT_S = 20.0
 
 DENIED_PATHS = (
@@ -49,14 +50,17 @@ def select_profile(loaded: str, *, systemd: bool, nesting: bool = False) -> str:
 
 
 def profiles() -> str:
+    """Return all profiles. AppArmor 4 can require a rule for user namespaces, which earlier parsers reject."""
     return (
         profile()
         + profile(SYSTEMD_PROFILE, SYS_EXCEPT_CGROUP)
-        + profile(NESTING_PROFILE, SYS_EXCEPT_CGROUP, may_mount=True)
+        + profile(NESTING_PROFILE, SYS_EXCEPT_CGROUP, may_mount=True, userns=ABI_4.exists())
     )
 
 
-def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",), *, may_mount: bool = False) -> str:
+def profile(
+    name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",), *, may_mount: bool = False, userns: bool = False
+) -> str:
     """Return the text of a profile. `read_only_sys` lists the parts of /sys that are read-only."""
     rules = [
         "file,",
@@ -76,6 +80,8 @@ def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",), *, 
         *(f"deny {path} rwklx," for path in DENIED_PATHS),
         *(f"deny {path} wkl," for path in (*READ_ONLY_PATHS, *read_only_sys)),
     ]
+    if userns:
+        rules.append("userns,")
     body = "".join(f"  {rule}\n" for rule in rules)
     return f"profile {name} flags=(attach_disconnected,mediate_deleted) {{\n{body}}}\n"
 

@@ -65,7 +65,7 @@ def test_all_cdi_specs_are_loaded_regardless_of_count(tmp_path: Path) -> None:
 def test_each_individual_device_is_found_once(described: Path) -> None:
     kind = read_kinds([described])["nvidia.com/gpu"]
     assert kind.individual_devices() == ["0", "1"]
-    whole = kind.common + kind.devices["1"]
+    whole = kind.edits_of("1")
     assert whole.devices == (
         Device(Path("/dev/null"), "c 1:3 rwm", "/dev/nvidiactl", open=True),
         Device(Path("/dev/full"), "c 1:7 rw", "/dev/full", open=True),
@@ -74,8 +74,14 @@ def test_each_individual_device_is_found_once(described: Path) -> None:
 
 
 def test_libraries_are_also_mounted_under_their_link_names(described: Path) -> None:
-    files = read_kinds([described])["nvidia.com/gpu"].common.files
+    files = read_kinds([described])["nvidia.com/gpu"].edits_of("1").files
     assert [each.target for each in files] == ["/usr/lib/libcuda.so.535.1", "/usr/lib/libcuda.so.1"]
+
+
+def test_outdated_spec_that_another_overrides_has_no_effect(described: Path, tmp_path: Path) -> None:
+    (tmp_path / "nvidia.yaml").write_text(NVIDIA.format(lib="/removed/driver"))
+    gpus = read_instances({}, read_kinds([tmp_path, described]), find=True)["gpu"]
+    assert [gpu.edits.missing for gpu in gpus] == [(), ()]
 
 
 def test_malformed_cdi_spec_is_skipped(described: Path) -> None:
@@ -124,7 +130,7 @@ def test_gpu_with_missing_file_is_withdrawn_with_reason(
 def test_gpu_configured_by_path_gets_its_driver(described: Path) -> None:
     kinds = read_kinds([described])
     (gpu,) = read_instances({"gpu": "a100:/dev/full"}, kinds, find=True)["gpu"]
-    assert (gpu.type, gpu.edits) == ("a100", kinds["nvidia.com/gpu"].common + kinds["nvidia.com/gpu"].devices["1"])
+    assert (gpu.type, gpu.edits) == ("a100", kinds["nvidia.com/gpu"].edits_of("1"))
 
 
 def test_gpu_configured_by_path_gets_no_other_gpu(tmp_path: Path) -> None:
@@ -219,7 +225,7 @@ def test_cdi_symlink_hook_is_emulated_and_other_hooks_are_reported(
     ]
     spec = described / "nvidia.yaml"
     spec.write_text(spec.read_text().replace("hooks: [", f"hooks: [{json.dumps(hooks)[1:-1]}, "))
-    files = read_kinds([described])["nvidia.com/gpu"].common.files
+    files = read_kinds([described])["nvidia.com/gpu"].edits_of("1").files
     names = ["libcuda.so.535.1", "libcuda.so.1", "libchained.so", "libcuda.so", "gbm/backend.so"]
     assert [each.target for each in files] == [f"/usr/lib/{name}" for name in names]
     assert {each.path.name for each in files} == {"libcuda.so.535.1"}

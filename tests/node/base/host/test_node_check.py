@@ -191,6 +191,21 @@ def test_controller_may_be_in_either_hierarchy(host: HostView) -> None:
     assert "-o blkio none /sys/fs/cgroup/blkio" in findings_of(host)["cgroup io"].fix
 
 
+def test_fixes_use_the_package_manager_of_the_host(tmp_path: Path) -> None:
+    findings = findings_of(HostView(tmp_path, frozenset({"dnf"}), is_root=False, release="5.14.0"))
+    assert findings["ip"].fix == "dnf install iproute"
+    assert not any("apt-get" in finding.fix for finding in findings.values())
+
+
+def test_restricted_user_namespaces_need_apparmor_4(host: HostView) -> None:
+    host = replace(host, programs=PROGRAMS | {"apparmor_parser"})
+    (host.root / "sys/module/apparmor/parameters/enabled").write_text("Y")
+    (host.root / "proc/sys/kernel/apparmor_restrict_unprivileged_userns").write_text("1")
+    assert "nested user namespaces" in failed_checks(host)
+    (host.root / "etc/apparmor.d/abi/4.0").mkdir(parents=True)
+    assert "nested user namespaces" not in failed_checks(host)
+
+
 def test_fix_enables_disabled_feature_instead_of_installing_it(host: HostView) -> None:
     mounts, enforce = host.root / "proc/self/mounts", host.root / "sys/fs/selinux/enforce"
     mounts.write_text("/dev/sda1 / ext4 rw,relatime 0 0\n")

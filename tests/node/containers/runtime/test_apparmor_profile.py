@@ -37,6 +37,13 @@ def test_host_tools_with_any_label_may_signal_and_inspect_a_container() -> None:
     ]
 
 
+def test_only_nesting_gets_user_namespaces_and_only_with_apparmor_4(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(apparmor, "ABI_4", tmp_path / "4.0")
+    assert "userns" not in apparmor.profiles()
+    apparmor.ABI_4.touch()
+    assert apparmor.profiles().index("userns,") > apparmor.profiles().index(apparmor.NESTING_PROFILE)
+
+
 def test_apparmor_profile_has_one_rule_per_line() -> None:
     head, *rules, end, last = apparmor.profile("x").split("\n")
     assert (head, end, last) == ("profile x flags=(attach_disconnected,mediate_deleted) {", "}", "")
