@@ -81,11 +81,15 @@ def test_damaged_backup_yields_its_other_files_and_the_next_one_is_whole(lab, tm
     volume = create_volume(lab, "n1", "head -c 300000 /dev/urandom >large; echo one >small; truncate -s 20M sparse")
     damaged = back_up(lab)
     eventually("the first verification", lambda: policy(lab)["verified_unix_s"], 60)
+    indexes = list(data_dir(lab, "n2").glob("backups/*/index/*"))
+    assert indexes
     damage(lab, "n2")
     restore = ("volume", "restore", "data", "--backup", damaged, "--as", "drill")
     assert "these files are lost: large." in lab(*restore).err
     eventually("a new backup", lambda: policy(lab)["state"] == "ok", 120)
     assert policy(lab)["note"] == "earlier backups are damaged"
+    for index in indexes:
+        index.write_bytes(b"damage" + index.read_bytes()[6:])
     assert "missing or incomplete: large" in lab.ok(*restore, "--partial").err
     assert (volume.with_name("drill") / "small").read_text() == "one\n"
     assert "already exists" in lab(*restore).err
@@ -160,7 +164,8 @@ def test_partitioned_host_cannot_write_to_s3(lab, tmp_path, monkeypatch, node_co
         lab.ok("lab", "exec", "n2", "--", "nft", "-f", "-", stdin=ONLY_S3)
         eventually("the restore", lambda: lab("volume", "restore", "--lost-host", "n2").code == 0, 120)
         if node_count == 2:
-            back_up(lab)
+            script = lab.ok("volume", "backup", "credentials", "data").out + "restic --no-cache --no-lock snapshots"
+            eventually("the marker", lambda: "claimed=" in lab.ok("lab", "exec", "n1", "--", "sh", "-c", script).out)
         backups = lab.ok("volume", "backup", "ls", "data", "--json").json
         assert refusal in lab("lab", "exec", "n2", "--", "fofoca", "volume", "backup", "create", "data").err
         assert lab.ok("volume", "backup", "ls", "data", "--json").json == backups

@@ -173,3 +173,4 @@ async def test_set_aside_volume_and_build_cache_are_not_listed_as_risks(cluster)
     assert len(await volume.request("GET", "/v1/volumes")) == 4
     copies = await volume.request("GET", "/v1/cluster/single-copies")
     assert [copy["name"] for copy in copies if copy["kind"] == "volume"] == ["ana/other"]
+    assert 'fofoca_volumes{backup="none"} 1.0' in (await cluster.request("n1", "GET", "/metrics")).text

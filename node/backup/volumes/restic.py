@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from cluster.volume_backups import Backup
+from node.backup.volumes.overlay import RepositoryOverlay
 from node.backup.volumes.repositories import RemoteRepository
 from node.base import logs
 from node.base.errors import Conflict, NodeError
@@ -33,7 +34,7 @@ UNREADABLE_FILES = 3
 """restic's exit code for a snapshot that lacks some files."""
 _IN_MOUNT = f'mount -o bind,ro,nodev,nosymfollow "$0" {TOP} && exec "$@"'
 """Tasks can replace a directory with a symbolic link while restic reads it, so the mount follows no links."""
-_READING_COMMANDS = ("cat", "check", "restore", "snapshots")
+_READING_COMMANDS = ("cat", "check", "list", "restore", "snapshots")
 _DAMAGE = re.compile(
     "repository contains errors|LoadIndex returned errors|ciphertext verification failed|invalid data returned"
     "|wrong password|is damaged|index is not complete|packs from index missing|pack size does not match"
@@ -54,15 +55,22 @@ class StorageRefused(Conflict):
     """The node of a repository is reachable, but cannot store or read a file."""
 
 
+class Claim(NamedTuple):
+    """A node's statement that it has the volume. Every backup is one, and so is the marker of `Restic.claim`."""
+
+    version: int
+    """The version of the volume's registry entry, which rises when the volume gets another node."""
+    unix_s: float
+
+
 class Listing(NamedTuple):
     """The snapshots of a repository."""
 
     backups: list[Backup]
     """The complete backups, oldest first."""
     incomplete: list[str]
-    """The IDs of first passes and interrupted attempts."""
-    versions: dict[str, int]
-    """The version of the volume's registry entry by backup. It rises when the volume gets another node."""
+    """The IDs of first passes, interrupted attempts and superseded markers."""
+    claims: list[Claim]
 
 
 class _Snapshot(msgspec.Struct):
@@ -109,6 +117,8 @@ class Restic:
         self._env = env
         self._work = work
         self._fence = fence
+        self.slow_fence: Callable[[], Awaitable[None]] | None = None
+        """Like `fence`, but called only during long commands, so that it does not extend a backup's pause."""
         self._cache_option = "--no-cache"
 
     @asynccontextmanager
@@ -150,6 +160,8 @@ class Restic:
         async with trio.open_nursery() as nursery:
             if fence is not None:
                 nursery.start_soon(_watch_fence, fence, refusals, nursery.cancel_scope)
+                if self.slow_fence is not None:
+                    nursery.start_soon(_watch_fence, self.slow_fence, refusals, nursery.cancel_scope)
             try:
                 if isinstance(address := self.location, RemoteRepository):
                     bridge = RestBridge(address, nursery.cancel_scope)
@@ -174,15 +186,20 @@ class Restic:
         return True
 
     async def snapshots(self) -> Listing:
-        listing = Listing([], [], {})
+        listing = Listing([], [], [])
+        markers = {}
         for snapshot in msgspec.json.decode(await self.run("snapshots", "--json", "--no-lock"), type=list[_Snapshot]):
             tags = dict(tag.partition("=")[::2] for tag in snapshot.tags)
             if "time" in tags and "pause" in tags:
                 backup = Backup(snapshot.id[:12], float(tags["time"]), float(tags["pause"]))
                 listing.backups.append(backup)
-                listing.versions[backup.id] = int(tags.get("version", 0))
+                listing.claims.append(Claim(int(tags.get("version", 0)), backup.unix_s))
+            elif "claimed" in tags and "version" in tags:
+                markers[snapshot.id] = Claim(int(tags["version"]), float(tags["claimed"]))
             else:
                 listing.incomplete.append(snapshot.id)
+        listing.claims.extend(markers.values())
+        listing.incomplete.extend(marker for marker, claim in markers.items() if claim < max(listing.claims))
         listing.backups.sort(key=lambda backup: backup.unix_s)
         return listing
 
@@ -197,6 +214,26 @@ class Restic:
     async def complete(self, snapshot: str, unix_s: float, pause_s: float, version: int) -> None:
         """Mark a snapshot as consistent. Only such a snapshot is ever restored."""
         await self.run("tag", "--add", f"time={unix_s:.3f},pause={pause_s:.3f},version={version}", snapshot)
+
+    async def claim(self, claim: Claim) -> None:
+        """Store an empty snapshot that stops the volume's former node, and let that node abort its command."""
+        is_locked = bool((await self.run("list", "locks", "--no-lock", "--quiet")).strip())
+        if is_locked:
+            await self.unlock()
+        tags = f"claimed={claim.unix_s:.3f},version={claim.version}"
+        # With this time, `restic restore latest` never selects the marker.
+        await self.run("backup", "--quiet", "--force", "--time=2000-01-01 00:00:00", f"--tag={tags}", TOP)
+        if is_locked:
+            await trio.sleep(2 * FENCE_INTERVAL_S)
+
+    async def with_rebuilt_index(self) -> Restic:
+        """Return this repository with an index that is completed from its data. Only one in S3 is changed itself."""
+        location = self.location if isinstance(self.location, str) else RepositoryOverlay(self.location)
+        rebuilt = type(self)(location, self._env, self._work)
+        if isinstance(location, str):
+            await rebuilt.run("unlock")  # This removes only stale locks.
+        await rebuilt.run("rebuild-index", "--quiet")
+        return rebuilt
 
     async def unlock(self) -> None:
         """Remove all locks. Only one node writes, so any lock is from a killed restic."""

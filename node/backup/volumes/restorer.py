@@ -22,19 +22,23 @@ async def fetch(catalogue: BackupCatalogue, key: str, backup: str, directory: Pa
     """
     repository, copies = await catalogue.find(key, backup)
     failure = Conflict("no reachable host has its backup repository")
+    suspicion = f"a restore found damage in the backup {backup}"
     losses: dict[Restic, list[str]] = {}
-    for restic in copies:
+    latest = None
+    for copy in copies:
         try:
-            lost = await _restore(restic, backup, directory)
+            latest, lost = await _restore_with_any_index(copy, backup, directory)
         except Conflict as error:
+            latest = None
             failure = error
-            if not isinstance(error, RepositoryDamaged):
-                continue
-        else:
-            if not lost:
-                return []
-            losses[restic] = lost
-        await catalogue.suspect(key, repository, f"a restore found damage in the backup {backup}")
+            if isinstance(error, RepositoryDamaged):
+                await catalogue.suspect(key, repository, suspicion)
+            continue
+        if lost or latest is not copy:
+            await catalogue.suspect(key, repository, suspicion)
+        if not lost:
+            return []
+        losses[latest] = lost
     if not losses:
         raise failure
     best = min(losses, key=lambda restic: len(losses[restic]))
@@ -44,9 +48,21 @@ async def fetch(catalogue: BackupCatalogue, key: str, backup: str, directory: Pa
             f"the backup is damaged, and these files are lost: {names}. To restore the other files, use "
             f"--backup {backup} --partial"
         )
-    if best is not copies[-1]:
+    if best is not latest:
         await _restore(best, backup, directory)
     return [f"the backup is damaged, so these files are missing or incomplete: {names}"]
+
+
+async def _restore_with_any_index(restic: Restic, backup: str, directory: Path) -> tuple[Restic, list[str]]:
+    """Restore from one copy, with a rebuilt index if necessary. Return the repository that was read, and the losses."""
+    try:
+        return restic, await _restore(restic, backup, directory)
+    except RepositoryDamaged as damage:
+        try:
+            rebuilt = await restic.with_rebuilt_index()
+        except Conflict as error:
+            raise RepositoryDamaged(f"{damage}. Its index cannot be rebuilt: {error}") from error
+    return rebuilt, await _restore(rebuilt, backup, directory)
 
 
 async def _restore(restic: Restic, backup: str, directory: Path) -> list[str]:

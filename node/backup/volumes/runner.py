@@ -19,6 +19,7 @@ from node.backup.volumes.repositories import RemoteRepository
 from node.backup.volumes.restic import (
     CACHES,
     TOP,
+    Claim,
     Listing,
     RepositoryDamaged,
     Restic,
@@ -63,6 +64,9 @@ class VolumeBackups:
         self._verifications: dict[str, trio.CancelScope] = {}
         self._verification_slot = trio.CapacityLimiter(1)
         self._distribute_after_s: dict[str, float] = {}
+        self._claimed: dict[str, int] = {}
+        """The version of each volume that its repository in S3 is known to record."""
+        self._claim_after_s: dict[str, float] = {}
         self._reachable_s: dict[str, float] = {}
         """When all copies of each volume's repository were last reachable."""
         self._has_policies = trio.Event()
@@ -97,9 +101,11 @@ class VolumeBackups:
     def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
         catalogue = self.catalogue
         if key in self._restores and self._restores[key].finished.is_set():
-            self._finish_restore(key, policy)
+            self._finish_restore(key)
         if key in self._restores or catalogue.writer(key) != self._node or self._lock(key).locked():
             return None
+        if self._needs_claim(key) and trio.current_time() >= self._claim_after_s.get(key, 0.0):
+            return self._claim_in_background
         status = catalogue.status(key)
         unreachable = catalogue.unreachable_nodes(key)
         if not unreachable or key not in self._reachable_s:
@@ -117,13 +123,33 @@ class VolumeBackups:
             return self._distribute
         return None
 
-    def _finish_restore(self, key: str, policy: BackupPolicy) -> None:
+    def _finish_restore(self, key: str) -> None:
         if self._restores.pop(key).status.error:
             return
         # The error was about the files that the restore has replaced.
         self.catalogue.record(key, error="", error_code="")
-        if policy.s3_url:  # The next backup fences the former node, so it is due at once.
-            self.catalogue.record(key, attempt_unix_s=0.0)
+
+    def _needs_claim(self, key: str) -> bool:
+        """Return whether the volume's former node might still write to its bucket."""
+        registry = self._volumes.registry
+        entry = registry.get(*key.split("/", 1))
+        policy = self.catalogue.require(key)
+        if entry is None or entry.id != policy.volume_id or not policy.s3_url or registry.store.has_quorum_writes:
+            return False
+        return bool(entry.moved_from) and self._claimed.get(key) != entry.version
+
+    async def _claim_in_background(self, key: str) -> None:
+        self._claim_after_s[key] = trio.current_time() + RETRY_S
+        async with self._lock(key):
+            restic = await Maintenance(self.catalogue, key).open_for_writing()
+            await self._claim(key, restic, await self._list_as_writer(key, restic))
+        del self._claim_after_s[key]
+
+    async def _claim(self, key: str, restic: Restic, listing: Listing) -> None:
+        version = self._require_local(key).version
+        if all(claim.version < version for claim in listing.claims):
+            await restic.claim(Claim(version, time.time()))
+        self._claimed[key] = version
 
     def _is_misplaced(self, key: str) -> bool:
         layout = self.catalogue.layout(key)
@@ -245,8 +271,12 @@ class VolumeBackups:
                 log.warning("a repository failed its verification", volume=key, why=str(error))
         maintenance = Maintenance(self.catalogue, key)
         restic = await maintenance.open_for_writing()
+        if not self._volumes.registry.store.has_quorum_writes:
+            restic.slow_fence = partial(self._watch_claims, key, restic)
         async with restic.cached():
             earlier = await self._list_as_writer(key, restic)
+            if self._needs_claim(key):
+                await self._claim(key, restic, earlier)
             try:
                 await restic.unlock()
                 await self._add_backup(key, restic, earlier.backups[-1].id if earlier.backups else "")
@@ -292,15 +322,26 @@ class VolumeBackups:
         Without high availability, this is the only way for a partitioned node to detect that it has lost the volume.
         """
         listing = await restic.snapshots()
+        self._require_last_claim(key, listing)
+        return listing
+
+    async def _watch_claims(self, key: str, restic: Restic) -> None:
+        try:
+            listing = await restic.snapshots()
+        except (Conflict, OSError) as error:  # The running command retries, or fails for the same reason.
+            log.info("cannot list the snapshots during a backup", volume=key, why=str(error))
+            return
+        self._require_last_claim(key, listing)
+
+    def _require_last_claim(self, key: str, listing: Listing) -> None:
         entry = self._require_local(key)
         policy = self.catalogue.require(key)
-        for backup in listing.backups:
-            if policy.s3_url and listing.versions[backup.id] > entry.version and backup.unix_s > policy.since_unix_s:
+        for claim in listing.claims:
+            if policy.s3_url and claim.version > entry.version and claim.unix_s > policy.since_unix_s:
                 raise Conflict(
                     f"another node has restored the volume and backs it up. If the files on {self._node} are the "
                     f"current ones, run `fofoca volume backup set {entry.name}`"
                 )
-        return listing
 
     def start_restore(self, owner: str, name: str, backup: str, to: str = "", *, is_partial: bool = False) -> Transfer:
         """Start to restore a volume onto this node, or into the new volume `to`. Raises NotFound, Conflict or Busy."""

@@ -65,8 +65,8 @@ def test_snapshot_is_a_backup_once_completed_and_needs_its_password(check):
         assert backups == []
         assert incomplete.startswith(snapshot)
         await restic.complete(snapshot, 100.0, 2.0, 7)
-        (backup,), others, versions = await restic.snapshots()
-        assert (backup.unix_s, others, versions) == (100.0, [], {backup.id: 7})
+        (backup,), others, claims = await restic.snapshots()
+        assert (backup.unix_s, others, claims) == (100.0, [], [(7, 100.0)])
         assert await restic.restore(backup.id, directory / "target") == []
         assert (directory / "target" / TOP / "inner" / "file").read_text() == "data"
         await restic.check()

@@ -164,7 +164,7 @@ class SimulatedRestic(Restic):
             case ["restore", target, prefix]:
                 for name in await self._find(prefix):
                     _extract(await self._read_files(name), Path(target) / TOP)
-            case [command, *_] if command not in ("init", "cat", "unlock"):
+            case [command, *_] if command not in ("init", "cat", "unlock", "rebuild-index"):
                 raise NotImplementedError(f"The simulated restic lacks the command {command}.")
         return None
 
