@@ -54,6 +54,8 @@ def _outcome(line: _Line) -> tuple[str, str]:
     """Return the host name whose request this line concludes, or "", and the error."""
     if line.msg in SUCCESSES or line.msg == "could not get certificate from issuer":
         return line.identifier, line.error
+    if line.msg == "challenge failed" and line.error:  # The final error of Caddy 2.6 omits this cause.
+        return line.identifier, line.error
     if line.msg == "will retry":  # This also covers failures before the order.
         host, _, error = line.error.removeprefix("[").partition("] ")
         return host, error
