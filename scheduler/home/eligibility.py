@@ -169,6 +169,8 @@ class Eligibility(Component):
         if queueing.begin_unix_s > self._clock.unix_s(now):
             yield PendingReason("begin", f"scheduled to start at {format_time(queueing.begin_unix_s)}")
         yield from (reason for reason, _ in self._job_policy.pending_reasons(spec, now))
+        if queueing.singleton:
+            yield from self.singletons.preview_reasons(owner, spec.name)
         states = [evaluate(each, self.job_watches.peek(each.target, owner, now), now) for each in queueing.after]
         if states and (outcome := combine(states, queueing.after_any)) is not DependencyState.MET:
             prefix = NEVER_SATISFIED if outcome is DependencyState.NEVER else "depends on"

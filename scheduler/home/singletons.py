@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import islice
+from math import inf
 
 from sortedcontainers import SortedList
 
@@ -95,6 +96,11 @@ class Singletons(Component):
             self._cleared[job.id] = None
             self._names.setdefault(name, {})[job.id] = None
             self._dequeue(name, job)
+
+    def preview_reasons(self, owner: str, name: str) -> Iterator[PendingReason]:
+        """Yield the reason why a new singleton job would wait for a job of this home."""
+        if blocker := self._find_blocker((owner, name), (inf, 0), 0):
+            yield PendingReason("dependency", f"depends on job {blocker}, which has the same name (singleton)")
 
     def on_singleton_query(self, fx: Effects, home: str, query: SingletonQuery) -> list[Job]:
         """Respond to another home with the local job, if any, that blocks its singleton job.

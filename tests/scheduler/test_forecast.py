@@ -45,6 +45,15 @@ def test_forecast_reports_a_quota_in_use(quota: str, gang: Gang | None) -> None:
     assert predicted.why.quota == cluster.agent("n3").explain(second).quota == quota
 
 
+def test_forecast_reports_that_a_singleton_waits_for_a_job_of_the_same_name() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    singleton = replace(SPEC, queueing=Queueing(singleton=True))
+    assert forecast(cluster, singleton).places
+    cluster.submit("n2")
+    predicted = forecast(cluster, singleton)
+    assert (predicted.places, predicted.why.blocks[0].kind) == ({}, "dependency")
+
+
 def test_forecast_reports_holds_dependencies_and_start_times() -> None:
     cluster = Cluster(run_mean_s=1e6)
     after = (Dependency(kind=After.OK, job=cluster.submit("n2")),)
