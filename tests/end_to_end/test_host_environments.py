@@ -226,6 +226,8 @@ def test_docker_and_libvirt_rules_allow_tasks_but_shield_docker_containers(
 
 def test_dns_works_next_to_server_bound_to_port_53_on_all_addresses(host: Host) -> None:
     host.lab.ok("lab", "kill", "n1")
+    host.run_as_root(f"rm /var/lib/fofoca-lab-{host.lab.lab}/n1/dns/names")
+    eventually("the standby has released the port", lambda: not host.run_as_root("ss -Hlntu sport = :53").strip())
     host.run_as_root("dnsmasq -C /dev/null --no-hosts --pid-file=/run/own/dnsmasq.pid")
     host.lab.ok("lab", "start", "n1")
     host.wait_for_full_connectivity()

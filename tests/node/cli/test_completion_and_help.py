@@ -111,7 +111,7 @@ run logs exec cp top history lab.exec lab.console lab.log lab.demo image.export 
 files.rm cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm
-    secret.create secret.rm token.create token.revoke
+    secret.create secret.rm token.create token.revoke cluster.uninvite
 keys.create keys.add keys.use keys.remove agent app.check node.restore node.repair node.shutdown slurm.install
 slurm.import
 ingress.create ingress.rm ingress.certificate.create ingress.certificate.rm ingress.certificate.show
