@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-import time
 from collections import Counter
 from collections.abc import Iterator
 
@@ -191,10 +190,13 @@ def test_clients_reach_another_instance_when_host_fails(lab: CommandLine) -> Non
     deploy(lab, 5)
     lab.ok("service", "restart", "web")
     assert {each["node"] for each in lab.ok("service", "show", "web", "--json").json["instances"]} == {"n1", "n2"}
-    line = "for i in $(seq 80); do wget -qO- http://web:8080 || echo failed; sleep 0.1; done"
-    client = lab.start("run", "-q", "--image", "busybox", *SMALL, "--constraint", "node=n1", "--", "sh", "-c", line)
-    time.sleep(3)
+    requests = "for i in $(seq 40); do wget -qO- http://web:8080 || echo failed; sleep 0.05; done"
+    # The client pauses while the host is killed, because an established connection would hang with the host.
+    command = ("--", "sh", "-c", f"{requests}; read killed; {requests}")
+    options = ("--image", "busybox", *SMALL, "--constraint", "node=n1")
+    client = lab.start("run", "-q", "-i", *options, *command, stdin=subprocess.PIPE)
+    responses = Counter(client.stdout.readline().strip() for _ in range(40))
     lab.ok("lab", "kill", "--host", "n2")
-    responses = Counter(client.communicate(timeout=120)[0].splitlines())
+    responses.update(client.communicate("\n", timeout=120)[0].splitlines())
     lab.ok("lab", "start", "n2")
     assert (responses["failed"], responses.total(), len(responses)) == (0, 80, 2)

@@ -164,7 +164,8 @@ def _size(file: Path) -> int:
 
 
 def test_output_of_next_attempt_is_followed_from_start(fofoca: CommandLine, tmp_path: Path) -> None:
-    line = 'echo "attempt $FOFOCA_ATTEMPT of many"; sleep 1; [ $FOFOCA_ATTEMPT = 3 ]'
+    # The first attempt must outlast the start of `logs`, which takes seconds on a busy machine.
+    line = 'echo "attempt $FOFOCA_ATTEMPT of many"; sleep $((FOFOCA_ATTEMPT == 1 ? 8 : 1)); [ $FOFOCA_ATTEMPT = 3 ]'
     policy = ("--kind", "service", "--restart", "on-failure", "--restart-backoff", "500ms")
     id = fofoca.submit(*SMALL, *policy, "--", "sh", "-c", line)
     followed = fofoca.ok("logs", "-f", id, "--stdout")
