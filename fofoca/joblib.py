@@ -8,8 +8,8 @@ with joblib.parallel_config(backend="fofoca", cpu=1, memory="1G"):
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from joblib import register_parallel_backend
@@ -60,7 +60,8 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         if wanted.get("keep_warm"):  # The cost of a call is then close to that of a local one.
             self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = 0.2, 2.0
         # A reference cycle would keep the executor and its workers alive until the next full garbage collection.
-        self.parallel = parallel and weakref.proxy(parallel)
+        # joblib uses this attribute only to log changes of the batch size.
+        self.parallel = SimpleNamespace(verbose=0)
         return self.effective_n_jobs(n_jobs)
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
