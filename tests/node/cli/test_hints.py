@@ -22,7 +22,7 @@ OTHER_PROGRAM = re.compile(r"\b(sacct|sbatch|nsenter|tar --|etcd|firewall-cmd|sy
 """Matches a text that names the options of another program."""
 OTHER_PROGRAMS = (
     "node/slurm/", "node/ledger/etcd/", "node/base/host/preflight/firewall.py", "node/cli/dockerfile.py",
-    "node/cli/image_build.py", "node/cli/lab_urls.py",
+    "node/cli/image_build.py", "node/cli/lab_urls.py", "node/cli/buildkit_flags.py",
 )  # fmt: skip
 """Source whose messages mostly name the options of other programs."""
 

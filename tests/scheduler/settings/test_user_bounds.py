@@ -29,7 +29,7 @@ HOLD_NOTHING = """
     free-disk read-only-root user group-add seccomp cap-add cap-drop mask sandbox stop-signal init systemd terminal
     stdin-open signal no-healthcheck health-command health-tcp health-http health-host health-status health-interval
     health-timeout health-start health-failures health-successes unhealthy within domains within-wait prefer-within
-    include-node
+    include-node internal
     dependency begin hold kill-on-invalid-dep job-label near apart prefer-near prefer-apart per-node spread
     prefer-spread notify mail-user mail-type chdir output error input open-mode rate-in rate-out disk-limit cores
     restart-backoff restart-backoff-max resume api-access"""
