@@ -108,6 +108,8 @@ class Node:
         """
         for path in files_below(self.data):
             name = str(path.relative_to(self.data))
+            if name.startswith("dns/names"):  # It is deleted shortly after the last container.
+                continue
             if not name.startswith(("output/", "programs/", "ledger.", "network/rest-", f"containers/{PREFIX}")):
                 yield f"file {name}"
         for top in ("containers", "staging", "mounts", "secrets"):
