@@ -217,6 +217,8 @@ class FakeRuntime:
         self._running(name, EnterError)
         return AttachCommand((), (sys.executable, "-I", str(COPY_HELPER), "0"))
 
+    exec_command = attach_command
+
     def _running(self, name: str, error: type[FreezeError | EnterError | SignalError]) -> _Container:
         container = self._get_container(name)
         if container.started_s is None or self._poll_exit(container) is not None:
