@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from node.containers.runtime.factory import lxc_problems
-from tests.end_to_end.command_line import CommandLine, eventually
+from tests.end_to_end.command_line import CommandLine, eventually, stop
 from tests.end_to_end.https_lab import CURL, fetch, pebble, self_signed, user
 
 MISSING = [*lxc_problems(), *(f"no {each}" for each in ("restic", "caddy", "pebble") if shutil.which(each) is None)]
@@ -78,6 +78,35 @@ def test_certificate_is_issued_once_through_another_node_and_routes_survive_upda
             (tmp_path / "done").touch()
             load.wait(60)
         assert set((tmp_path / "responses").read_text().split()) == {"one", "two"}
+
+
+def test_new_acme_server_reaches_all_nodes_and_failing_names_are_reported(lab: CommandLine, tmp_path: Path) -> None:
+    with pebble(lab, tmp_path, validated_node=2, port=13000) as root:
+        record = '{"host": "early.example", "addresses": ["10.78.0.3"]}'  # n3 does not run the ingress.
+        lab.ok("lab", "exec", "n1", "--", *CURL, "--data", record, "http://127.0.0.1:8055/add-a")
+        unusable = self_signed(tmp_path / "odd.pem", "DNS:odd.example", "secp256k1")
+        lab.ok("ingress", "certificate", "create", "odd.example", unusable, unusable)
+        lab.ok("ingress", "create", "odd.example", "early.example")
+        eventually("the error", lambda: "connection refused" in lab.ok("ingress", "ls").err, 60)
+        lab.ok("ingress", "set", "--trusted-proxies", "192.0.2.1")  # This reloads Caddy.
+        for node in ("n1", "n2"):
+            eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "two\n", 60)
+        summary = lab.ok("cluster", "show").out
+        assert "cannot serve odd.example" in summary
+        assert "cannot obtain a certificate for early.example" in summary
+        assert (tmp_path / "pebble.log").read_text().count("set INVALID by invalid authz") == 1
+    lab.ok("ingress", "rm", "odd.example", "early.example")
+
+
+def test_container_reaches_the_web_ports_of_ingress_nodes_only(lab: CommandLine, tmp_path: Path) -> None:
+    script = "for n in 1 2 3; do nc -w 2 10.78.0.$n 443 </dev/null >/dev/null && echo $n; done; true"
+    server = ("busybox", "httpd", "-f", "-p", 443, "-h", tmp_path)
+    own_server = lab.start("lab", "exec", "n3", "--", *server, output=tmp_path / "log")
+    try:
+        for node in ("n1", "n3"):
+            assert lab.ok("run", *SMALL, "--constraint", f"node={node}", "--", "sh", "-c", script).out == "1\n2\n"
+    finally:
+        stop(own_server)
 
 
 def test_host_name_belongs_to_one_user_within_the_allowed_domains(lab: CommandLine) -> None:
