@@ -8,7 +8,8 @@ average at that rate of submission.
 
 "show" and "sacct" are the API requests of `job show` for an old job and of sacct for one user and an old day, on a node
 without a copy. "start" lasts from the start of the home's agent until it has accepted a job. "failover" lasts from the
-failure of its host until another node has cancelled a job. The export reads the oldest tenth of the archive.
+failure of its host until another node has cancelled a job. The export reads the same share of each archive,
+which is nearly all of the `--complete` jobs in the larger one.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import psutil
 import synthetic_archive
 from goals import Goal, show
-from lab import Client, agents, command, job, lab
+from lab import Client, agents, agents_cpu_s, command, job, lab
 
 from cluster.history import Segment
 from node.base.security import keys
@@ -40,9 +42,10 @@ TIMEOUT_S = 900.0
 WAITING = job(["/bin/true"], constraints=["absent"])
 RECENT_JOBS = 800
 DAY_S = 86_400
+ROUNDS = 51
 NUMBER = 1
 LIKE_EMPTY = ("start s", "start CPU s", "failover s", "home MiB", "other MiB", "etcd database MiB")
-LIKE_SMALLER = ("show s", "sacct s", "export MiB")
+LIKE_SMALLER = ("show s", "show CPU s", "sacct s", "sacct CPU s", "export MiB")
 
 
 def fofoca(*arguments: str, check: bool = True) -> bool:
@@ -66,7 +69,7 @@ def responds(node: int, method: str, path: str, body: object = None) -> bool:
     return True
 
 
-def median_s(call: Callable[[], object], rounds: int = 21) -> float:
+def median_s(call: Callable[[], object], rounds: int) -> float:
     return statistics.median(seconds_until(lambda: call() is not None) for _ in range(rounds))
 
 
@@ -102,12 +105,12 @@ def measure_reads(segments: Sequence[Segment], token: str) -> dict[str, float]:
     sacct = f"/v1/jobs?{day}&tasks=all&whole=1"
     client = Client(2, token)
     jobs = client.call("GET", sacct)
-    return {
-        "show s": median_s(lambda: client.call("GET", f"/v1/jobs/{jobs[0]['id']}"), 101),
-        "sacct s": median_s(lambda: client.call("GET", sacct), 101),
-        "sacct jobs": len(jobs),
-        "bytes per job": segments[0].size_bytes / segments[0].jobs,
-    }
+    row = {"sacct jobs": len(jobs), "bytes per job": segments[0].size_bytes / segments[0].jobs}
+    for name, path in (("show", f"/v1/jobs/{jobs[0]['id']}"), ("sacct", sacct)):
+        cpu_s = agents_cpu_s()
+        row[f"{name} s"] = median_s(partial(client.call, "GET", path), ROUNDS)
+        row[f"{name} CPU s"] = (agents_cpu_s() - cpu_s) / ROUNDS
+    return row
 
 
 def measure_export(segments: Sequence[Segment], jobs: int) -> dict[str, float]:
@@ -170,7 +173,9 @@ def main() -> None:
             selected.mkdir()
             for segment in segments:
                 (selected / segment.digest).hardlink_to(source / segment.digest)
-            rows.append(measure(selected, segments, options.pending, min(jobs // 10, options.complete)))
+            # The export ends with a whole day, and must not reach the jobs that cannot be decoded.
+            exported = (options.complete - int(2 * DAY_S / synthetic_archive.INTERVAL_S)) * jobs // max(options.jobs)
+            rows.append(measure(selected, segments, options.pending, exported))
             print(f"{jobs:,} jobs:", ", ".join(f"{name} {value:.4g}" for name, value in rows[-1].items()), flush=True)
     empty, small, large = rows
     show(Goal(name, max(small[name], large[name]), 1.3 * empty[name], "1.3 times no history") for name in LIKE_EMPTY)

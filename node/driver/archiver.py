@@ -21,7 +21,7 @@ from node.base.errors import NodeError
 from node.base.supervision import start_supervised
 from node.driver.driver import SchedulerDriver
 from node.driver.host_list import HostList
-from node.driver.recorded_homes import READ_TIMEOUT_S, load_scheduler
+from node.driver.recorded_homes import load_scheduler
 from node.history import segment_file
 from node.history.archive import JobArchive
 from node.ledger.protocol import Content, LedgerError
@@ -32,6 +32,7 @@ from scheduler.model.job_id import home_number
 
 INTERVAL_S = 5.0
 RETRY_S = 15.0
+READ_TIMEOUT_S = 120.0
 RECOUNT_S = 300.0
 VERIFY_INTERVAL_S = 600.0
 UNLISTED_S = 900.0

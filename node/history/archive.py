@@ -24,6 +24,8 @@ from scheduler.job_list import JobFilter
 from scheduler.model.job import State
 from scheduler.model.job_id import home_number
 
+UNLINKED_RERUN_S = 30 * 86_400.0
+"""How far back a workflow's earlier steps are searched. A rerun from before release 0.6 does not name its first run."""
 CACHED_TASKS_MIN = 1000
 CACHED_JOBS_MAX = 4
 """Clients read a large array in many requests, so the last few stay decoded."""
@@ -99,7 +101,10 @@ class JobArchive:
         """Return the archived jobs that a rerun of a job must consider (see `scheduler/home/workflows.py`)."""
         owned = Query(JobFilter(owner=job.record.owner), number=home_number(job.id))
         if job.spec.workflow:
-            return await self._jobs(replace(owned, workflow=job.spec.workflow))
+            runs = [job, *await self._by_ids({job.record.first_run} - {job.id})]
+            since_unix_s = min(run.record.submitted_unix_s for run in runs) - UNLINKED_RERUN_S
+            recent = replace(owned.jobs, since_unix_s=since_unix_s)
+            return await self._jobs(replace(owned, jobs=recent, workflow=job.spec.workflow))
         if job.state is State.SUCCEEDED:
             return []
         blocked = await self._jobs(replace(owned, unmet=True, from_id=job.record.first_run))

@@ -38,6 +38,7 @@ class JobRetention(Component):
         self._ended: OrderedDict[int, tuple[Job, int]] = OrderedDict()
         """Each job and its number of tasks, in the order in which they finished or were loaded."""
         self._tasks = 0
+        self._needed: set[int] = set()
         self._dropped: deque[tuple[int, Iterator[int]]] = deque()
         self._timers.handle(sweep=self.on_sweep_timer)
 
@@ -48,6 +49,8 @@ class JobRetention(Component):
         if job.id not in self._ended:
             self._ended[job.id] = (job, len(job.tasks))
             self._tasks += len(job.tasks)
+            if _is_still_needed(job):
+                self._needed.add(job.id)
 
     def surplus(self) -> int | None:
         """Return the ID of a job that a scheduler without an archive must discard, if there is one."""
@@ -62,15 +65,15 @@ class JobRetention(Component):
         if excess_jobs > 0:
             excess_jobs += min(BATCH_JOBS, limit // 2)
         excess_tasks = self._tasks - ENDED_TASKS_MAX
-        needed = sum(_is_still_needed(job) for job, _ in self._ended.values()) if excess_jobs > 0 else 0
+        spares_needed = len(self._needed) <= limit // 2
         batch: dict[int, Job] = {}
         tasks = 0
         is_due = False
         for job, count in self._ended.values():
             age_s = unix_s - job.last_active_unix_s
-            is_excess = len(batch) < excess_jobs and (needed > limit // 2 or not _is_still_needed(job))
+            is_excess = len(batch) < excess_jobs and not (spares_needed and job.id in self._needed)
             is_excess = is_excess or tasks < excess_tasks
-            if not is_excess and (age_s < min(RECENT_S, keep_s) or _is_still_needed(job)):
+            if not is_excess and (age_s < min(RECENT_S, keep_s) or job.id in self._needed):
                 continue
             if age_s < RECENT_S and may_change(job):
                 continue
@@ -86,6 +89,7 @@ class JobRetention(Component):
     def drop(self, fx: Effects, job: Job) -> None:
         """Delete a job's row now, and schedule the deletion of its task rows."""
         self._tasks -= self._ended.pop(job.id)[1]
+        self._needed.discard(job.id)
         fx.delete(JOBS, str(job.id))
         self._dropped.append((job.id, iter(job.tasks)))
         self._timers.set_if_unset(("sweep", None), fx.now)

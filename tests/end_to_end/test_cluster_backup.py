@@ -127,8 +127,24 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
     assert "already has jobs" in refused.err
 
 
-def test_restored_job_has_its_upload(fofoca: CommandLine, tmp_path: Path, cleanup: ExitStack, monkeypatch) -> None:
+def archive_jobs(fofoca: CommandLine) -> list[int]:
+    """Run jobs on the lab's only node, and return their IDs once some have moved to the archive."""
+    (node,) = fofoca.ok("lab", "status", "--json").json["nodes"]
+    config = Path(node["config"])
+    config.write_text(config.read_text().replace("[scheduler]", "[scheduler]\nhistory_jobs_max = 10"))
+    jobs = [fofoca.submit(*SMALL, "--", "true") for _ in range(11)]
+    fofoca.ok("wait", *jobs)
+    fofoca.ok("lab", "kill", "n1")
+    fofoca.ok("lab", "start", "n1")
+    eventually("jobs are archived", lambda: "archived jobs of n1" in fofoca.ok("cluster").out)
+    return jobs
+
+
+def test_restore_has_uploads_and_archived_jobs(
+    fofoca: CommandLine, tmp_path: Path, cleanup: ExitStack, monkeypatch
+) -> None:
     fofoca.ok("lab", "up", "--nodes", 1, "--runtime", "process")
+    finished = archive_jobs(fofoca)
     monkeypatch.chdir(tmp_path)
     Path("text").write_text("correct horse\n")
     job = fofoca.submit(*SMALL, "--hold", "--upload", "text", "--", "grep", "horse", "text")
@@ -145,3 +161,6 @@ def test_restored_job_has_its_upload(fofoca: CommandLine, tmp_path: Path, cleanu
     host.start()
     host.client().ok("release", job)
     host.client().ok("wait", job)
+    assert [listed["id"] for listed in host.client().ok("jobs", "--json").json] == [*finished, job]
+    assert len(host.client().ok("job", "history").out.splitlines()[1:]) == len(finished) + 1
+    host.client().ok("wait", host.client().ok("job", "rerun", finished[0]).out.strip())

@@ -14,6 +14,7 @@ from node.backup.merge import merge
 from node.history.catalogue import Catalogue
 from node.history.segment_file import digest_of
 from scheduler.home.job_ids import stored_timelines
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.timeline import timeline_of
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 from tests.simulation.test_batch_recovery import after, call, states, submit
@@ -262,3 +263,44 @@ async def test_backup_has_the_archive(cluster):
     without_last_message = content[:-20]
     with pytest.raises(archive.BackupError, match="incomplete"):
         archive.decrypt(io.BytesIO(without_last_message), "correct horse")
+
+
+@simulated
+async def test_ledger_keeps_all_jobs_until_the_cluster_version_allows_the_archive(cluster, monkeypatch):
+    await cluster.start([HOST])
+    with monkeypatch.context() as upgrade:
+        upgrade.setattr(ActiveVersion, "allows", lambda _, version: version <= 5)
+        jobs = await run_jobs(cluster, "n1", 30)
+        assert await listed(cluster, "n1", "archived=0") == jobs
+        assert not segment_files(cluster, "n1")
+    await trio.sleep(10)
+    assert len(await listed(cluster, "n1", "archived=0")) == 5
+    assert await listed(cluster, "n1") == jobs
+
+
+@simulated
+async def test_archived_job_is_accepted_as_an_input(cluster):
+    await cluster.start([HOST] * 2)
+    producer = await submit(cluster, "n1", "exit 0")
+    await run_jobs(cluster, "n1")
+    consumer = await submit(cluster, "n2", "exit 0", files={"inputs": [{"job": producer}]})
+    await trio.sleep(10)
+    assert await states(cluster, consumer) == ["succeeded"]
+
+
+@simulated
+async def test_large_array_is_read_and_copied_in_pieces(cluster, monkeypatch):
+    for module in ("segment_file", "segments"):
+        monkeypatch.setattr(f"node.history.{module}.PIECE_BYTES", 1024)
+    monkeypatch.setattr("scheduler.home.jobs.PACKED_TASKS_MIN", 10)
+    monkeypatch.setattr("scheduler.home.retention.ENDED_TASKS_MAX", 100)
+    monkeypatch.setattr("node.history.archive.CACHED_TASKS_MIN", 10)
+    await cluster.start([HOST] * 2)
+    array = await submit(cluster, "n1", "sleep 0.01", array="0-119")
+    await trio.sleep(30)
+    cluster.hosts["n1"].power_cut()
+    await trio.sleep(20)
+    job = await call(cluster, "n2", "GET", f"jobs/{array}")
+    assert [task["state"] for task in job["tasks"]] == ["succeeded"] * 120
+    page = await call(cluster, "n2", "GET", f"nodes/n1/history?after={array}.99")
+    assert [task["index"] for task in page["tasks"]] == list(range(100, 120))

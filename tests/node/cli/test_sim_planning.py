@@ -168,7 +168,7 @@ def test_history_processor_count_covers_cluster_and_peak_usage(
         cpu_milli=8000, memory_bytes=1 << 30, gang=0, cpu_ns=0, memory_peak_bytes=0,
     )  # fmt: skip
     agent.prepare("GET", "/v1/nodes", [{"name": "n1", "state": "alive", "allocatable": {"cpu_milli": 16_500}}])
-    page = EndedPage("n1", (task,) * 4, None)
+    page = EndedPage("n1", tuple(msgspec.structs.replace(task, index=index) for index in range(4)), None)
     agent.prepare("GET", "/v1/nodes/n1/history", msgspec.to_builtins(page))
     assert fofoca("history", "-o", str(tmp_path / "h.swf")).code == 0
     assert read_swf(tmp_path / "h.swf").processors == 32

@@ -22,7 +22,8 @@ export class Api {
   async get(path, { signal } = {}) {
     const response = await this.request('GET', path, { signal });
     const missing = (response.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
-    return { data: await response.json(), missing, ageS: Number(response.headers.get('x-fofoca-age')) };
+    const historyNote = response.headers.get('x-fofoca-history') ?? '';
+    return { data: await response.json(), missing, historyNote, ageS: Number(response.headers.get('x-fofoca-age')) };
   }
 
   /** Get a list that merges the data of all nodes. In a large cluster, the node calls only some of them each time. */

@@ -88,6 +88,7 @@ export function queue(context, tab = 'waiting') {
       h('div', { class: 'title' }, h('h1', {}, 'Jobs'), context.mayChange && h('a', { class: 'primary', href: '#/submit' }, 'Submit a job')),
       leader && h('p', { class: 'note' }, `Queue leader: ${leader}. `, h('a', { href: '#/scheduler' }, 'Show the timeline')),
       missing(unreachable, 'jobs submitted through these nodes are not shown'),
+      Boolean(cache.historyNote) && h('p', { class: 'note' }, cache.historyNote),
       h('div', { class: 'controls' },
         h('nav', { class: 'tabs', 'aria-label': 'Jobs' }, Object.entries(TABS).map(([name, text]) =>
           h('a', { href: link(`queue/${name}`, { filter: param('filter'), whose: param('whose') }), 'aria-current': name === current ? 'page' : null }, text))),
@@ -136,7 +137,7 @@ export function queue(context, tab = 'waiting') {
         // If the queue leader is unreachable, the jobs are still listed, but without their positions.
         current === 'waiting' && context.api.get('/v1/queue', { signal }).catch((error) => ({ data: { jobs: [], leader: `unreachable (${error.message})` } })),
       ]);
-      Object.assign(cache, { jobs: all.data, unreachable: all.missing, whole: all.data.length < limit });
+      Object.assign(cache, { jobs: all.data, unreachable: all.missing, historyNote: all.historyNote, whole: all.data.length < limit });
       if (!order) return;
       Object.assign(cache, { line: order.data.jobs, leader: order.data.leader });
       context.redraw();
