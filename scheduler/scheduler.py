@@ -148,9 +148,9 @@ class Scheduler(Queries):
     # --- Events
 
     def _event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
-        home, node, sites, services = (
-            self.parts.home, self.parts.executor, self.parts.sites, self.parts.service_requests,
-        )  # fmt: skip
+        home = self.parts.home
+        node = self.parts.executor
+        services = self.parts.service_requests
         return {
             events.Timer: lambda _fx, _: None,
             events.MessagesReceived: self._on_messages,
@@ -198,6 +198,21 @@ class Scheduler(Queries):
             events.UsageStored: self.stored_usage.on_stored,
             events.RunClaimsEnabled: self.parts.schedules.on_claims_enabled,
             events.RunClaimed: self.parts.schedules.on_claimed,
+            **self._site_event_handlers(),
+            events.WakeSiteTask: lambda fx, event: node.on_wake(fx, event.id),
+            events.DeployService: services.on_deploy,
+            events.ScaleService: services.on_scale,
+            events.RollBackService: services.on_roll_back,
+            events.PinServiceAddress: services.on_pin_address,
+            events.RemoveService: services.on_remove,
+            events.SetSchedule: self.parts.schedule_requests.on_set,
+            events.ControlSchedule: self.parts.schedule_requests.on_control,
+            ReencryptSecrets: lambda fx, event: on_reencrypt_secrets(self.parts, fx, event),
+        }
+
+    def _site_event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
+        sites = self.parts.sites
+        return {
             events.EnsureSite: sites.on_ensure,
             events.SiteUsed: sites.on_used,
             events.SiteReady: sites.on_ready,
@@ -208,15 +223,6 @@ class Scheduler(Queries):
             events.RemoteSitesReported: sites.on_peer_sites,
             events.SiteTaskFrozen: lambda fx, event: sites.on_frozen(fx, event.key, event.job, event.worked, event.use),
             events.SiteTaskThawed: lambda fx, event: sites.on_thawed(fx, event.key, event.job),
-            events.WakeSiteTask: lambda fx, event: node.on_wake(fx, event.id),
-            events.DeployService: services.on_deploy,
-            events.ScaleService: services.on_scale,
-            events.RollBackService: services.on_roll_back,
-            events.PinServiceAddress: services.on_pin_address,
-            events.RemoveService: services.on_remove,
-            events.SetSchedule: self.parts.schedule_requests.on_set,
-            events.ControlSchedule: self.parts.schedule_requests.on_control,
-            ReencryptSecrets: lambda fx, event: on_reencrypt_secrets(self.parts, fx, event),
         }
 
     def _on_objects_stored(self, fx: Effects, event: events.ObjectsStored) -> None:

@@ -343,8 +343,7 @@ class Assembly:
         services = await trio.to_thread.run_sync(self.containers.runner_services, build_base, files)
         hooks = NodeHooks(self._config.hooks, self._name, self._config.cluster.name, partial(_drain_for_hook, driver))
         services = replace(services, address=self.containers.published_host(build_base), hooks=hooks)
-        home = self._home(driver, build_base)
-        home.archive = await open_archive(self._directory.history, build_base)
+        home = await self._home(driver, build_base)
         notifier = self._notifier(machine)
         runner = AllocationRunner(services, driver.container_changed, nursery)
         memory = self.containers.memory_watch(build_base, services.limiter)
@@ -458,8 +457,7 @@ class Assembly:
             sites_up_per_owner_max=self._config.door.sites_up_per_user_max,
         )
 
-    @staticmethod
-    def _home(driver: SchedulerDriver, build_base: BaseParts) -> HomeService:
+    async def _home(self, driver: SchedulerDriver, build_base: BaseParts) -> HomeService:
         return HomeService(
             driver,
             build_base.images,
@@ -469,6 +467,7 @@ class Assembly:
             require_space=build_base.new_work.require,
             require_storage=build_base.new_work.require_storage,
             peers=build_base.peers,
+            archive=await open_archive(self._directory.history, build_base),
         )
 
     def _service_control(self, home: HomeService, build_base: BaseParts) -> ServiceControl:

@@ -508,10 +508,10 @@ class HomeService:
     async def find(self, job_id: int) -> Job:
         """Return a job from the ledger or the archive. Raises UnknownJob or SegmentUnavailable."""
         await self.recall([job_id])
-        found = self.machine.parts.home.jobs.find(job_id)
-        if found is None:
+        resolved = self.machine.parts.home.jobs.find(job_id)
+        if resolved is None:
             raise UnknownJob(f"Job {job_id} not found.")
-        return found[0]
+        return resolved[0]
 
     def recall_soon(self) -> None:
         self._recall_wanted.set()

@@ -48,7 +48,7 @@ class JobArchive:
         """Return the index entries that match, in order. Unreadable segments are added to `unavailable`, if given."""
         limit = query.jobs.limit
         candidates = [segment for segment in self.catalogue.segments() if _may_match(segment, query)]
-        found: dict[int, Match] = {}
+        by_id: dict[int, Match] = {}
         ordered: list[Match] = []
         for segment in sorted(candidates, key=lambda segment: _first_position(segment, query)):
             if len(ordered) == limit and _position(ordered[-1].entry, query) < _first_position(segment, query):
@@ -62,10 +62,10 @@ class JobArchive:
                 unavailable.append(segment)
                 continue
             for entry in entries:
-                if entry.id not in found or found[entry.id].segment.written_unix_s < segment.written_unix_s:
-                    found[entry.id] = Match(segment, entry)
-            ordered = sorted(found.values(), key=lambda match: _position(match.entry, query))[:limit]
-            found = {match.entry.id: match for match in ordered}
+                if entry.id not in by_id or by_id[entry.id].segment.written_unix_s < segment.written_unix_s:
+                    by_id[entry.id] = Match(segment, entry)
+            ordered = sorted(by_id.values(), key=lambda match: _position(match.entry, query))[:limit]
+            by_id = {match.entry.id: match for match in ordered}
         return ordered
 
     async def load(self, matches: Sequence[Match]) -> list[FinishedJob]:
