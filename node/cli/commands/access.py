@@ -234,7 +234,7 @@ def _register(new_token: str, key: bytes) -> None:
     ((key_id, _),) = KeyRing(key).list()
     try:
         claims = msgspec.to_builtins(Tokens(key).read(new_token, time.time()))
-        connect.agents().register_token({**claims, "key_id": key_id})
+        connect.agents().register_token(claims | {"key_id": key_id})
     except (ClientError, NodeError) as error:
         print(f"fofoca: The token will be listed only after its first use: {error}", file=sys.stderr)
 
