@@ -25,6 +25,7 @@ from node.gateway.proxy.head import Request, read_request
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Scope
 
+BODY_READ_BYTES = 256 * 1024
 HEAD_BYTES_MAX = 32 * 1024
 FIELDS_MAX = 200
 WHOLE_BODY = "fofoca.body"
@@ -166,7 +167,7 @@ class _Exchange:
         """Read until the next body chunk is available or the client disconnects."""
         try:
             while (chunk := self.body.take(self._stream.buffer)) is None and not self._disconnected:
-                self._disconnected = not await self._stream.receive_more()
+                self._disconnected = not await self._stream.receive_more(BODY_READ_BYTES)
         except Refused as refusal:
             self._close_after = True
             raise InvalidValue("body", "", f"The body is not valid HTTP/1.1: {refusal.detail.rstrip('.')}.") from None

@@ -35,10 +35,10 @@ class BufferedStream:
         self.is_broken = False
         self.idle_since_s = 0.0
 
-    async def receive_more(self) -> bool:
+    async def receive_more(self, bytes_max: int = READ_BYTES) -> bool:
         """Receive more bytes into the buffer. Return False at the end of the stream."""
         try:
-            received = await self.stream.receive_some(READ_BYTES)
+            received = await self.stream.receive_some(bytes_max)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self.is_broken = True
             return False

@@ -198,10 +198,10 @@ class SessionHolder:
             _respond(client, 0)
         return bool(kind != END)
 
-    def _queue_input(self, client: socket, offset: int, data: bytes, *, ended: bool) -> None:
+    def _queue_input(self, client: socket, offset: int, data: bytearray, *, ended: bool) -> None:
         expected = self.input_offset + sum(len(chunk) for _, chunk, _ in self.writing)
-        fresh = data[expected - offset :] if offset <= expected else b""
-        self.writing.append((client, memoryview(fresh), ended and offset + len(data) <= expected + len(fresh)))
+        fresh = memoryview(data)[expected - offset if offset <= expected else len(data) :]
+        self.writing.append((client, fresh, ended and offset + len(data) <= expected + len(fresh)))
         self._write()
 
     def _end_input(self, descriptor: int) -> None:
@@ -244,14 +244,15 @@ class SessionHolder:
         self.reading = [] if has_update else [each for each in self.reading if now_s < each[1]]
 
 
-def _receive_exactly(client: socket, length: int) -> bytes:
-    data = bytearray()
-    while len(data) < length:
-        chunk = client.recv(length - len(data))
-        if not chunk:
+def _receive_exactly(client: socket, length: int) -> bytearray:
+    data = bytearray(length)
+    missing = memoryview(data)
+    while missing:
+        count = client.recv_into(missing)
+        if not count:
             raise OSError("the client disconnected")
-        data += chunk
-    return bytes(data)
+        missing = missing[count:]
+    return data
 
 
 def _respond(client: socket, number: int, first: bytes = b"", second: bytes = b"") -> None:
