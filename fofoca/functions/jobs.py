@@ -175,7 +175,7 @@ class Jobs:
         try:
             job_id = self.run(self.operations.submit_body(merged(body, {"queueing": {"worker_pool": self._pool_name}})))
         except ApiProblem as problem:
-            if problem.code != "version-too-low" and "worker_pool" not in str(problem):
+            if problem.code != "version-too-low" and problem.document.get("field") != "queueing.worker_pool":
                 raise
             warn_caller("Warm workers do not yield to waiting jobs until the cluster has been upgraded to release 0.6.")
             job_id = self.run(self.operations.submit_body(body))

@@ -21,6 +21,10 @@ def imports(path: Path) -> tuple[tuple[int, str], ...]:
         if isinstance(node, ast.Import):
             imports += [(node.lineno, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}:{node.lineno}: a relative import"
-            imports.append((node.lineno, node.module or ""))
+            name = node.module or ""
+            if node.level == 1 and path.match("fofoca/functions/worker/*"):  # Tasks import it under another name.
+                name = f"fofoca.functions.worker.{name}".rstrip(".")
+            else:
+                assert node.level == 0, f"{path}:{node.lineno}: a relative import"
+            imports.append((node.lineno, name))
     return tuple(imports)

@@ -27,7 +27,9 @@ NOT_RESPONSES = {"body", "fields", "filters", "given", "options", "opts"}
 """The names for dictionaries whose keys depend on the user: job bodies, a setting's fields, and a command's options."""
 EXCEPTIONS = {
     ("fofoca/errors.py", "document"): "an error response, which can come from a proxy",
-    ("fofoca/functions/worker.py", "received"): "the global variables of a pickled function",
+    ("fofoca/functions/loaded_code.py", "namespace"): "the variables of a module or class",
+    ("fofoca/functions/worker/initializer.py", "received"): "the global variables of a pickled function",
+    ("fofoca/requirements.py", "tools"): "a part of a pyproject.toml",
     ("fofoca/workflows.py", "document"): "a workflow file",
     ("node/cli/commands/compose_volumes.py", "mount"): "a part of a job's body",
     ("node/cli/commands/queue.py", "row"): "sums with a column for each custom resource",

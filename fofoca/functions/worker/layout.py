@@ -1,8 +1,7 @@
 """The files and variables through which a client and its tasks communicate.
 
-These files are in `.fofoca/`:
+These files are in `.fofoca/`, beside a copy of `start.py`:
 
-- `worker.py`: a copy of `start.py`.
 - `lib/`: this package, and the client's version of cloudpickle.
 - `packages/`: the environment of `pip=`.
 - `modules/`: the user's own modules. `origins` has the pickled path of each top-level one in the client.
