@@ -186,9 +186,25 @@ def _undisturbed_replicas(evidence: Evidence):
             yield runs
 
 
+def _wanted_replicas(evidence: Evidence):
+    """Yield the undisturbed containers of each version, unless they outnumber the replicas that its user wanted.
+
+    A cancelled instance finishes its requests for some seconds. A quick rollback or scaling starts its successor
+    meanwhile, and only the successor counts for the spread.
+    """
+    changes = evidence.history.successes("(PUT|PATCH|POST) /v1/services/.*")
+    for runs in _undisturbed_replicas(evidence):
+        last = max(runs, key=lambda run: run.started_unix_s)
+        key = (last.allocation.owner, last.allocation.spec.service.name)
+        services = [change.document for change in changes if change.received_unix_s < last.started_unix_s]
+        counts = [service["replicas"] for service in services if (service["owner"], service["name"]) == key]
+        if not counts or len(runs) <= counts[-1]:
+            yield runs
+
+
 @check
 def replicas_obey_mandatory_spread(evidence: Evidence):
-    for runs in _undisturbed_replicas(evidence):
+    for runs in _wanted_replicas(evidence):
         body = _deployed_body(evidence, runs[0])
         label = body.get("placement", {}).get("spread")
         if (
@@ -213,7 +229,7 @@ def replicas_obey_limit_per_node(evidence: Evidence):
 
 @check
 def replicas_prefer_different_nodes(evidence: Evidence):
-    for runs in _undisturbed_replicas(evidence):
+    for runs in _wanted_replicas(evidence):
         last = max(runs, key=lambda run: run.started_unix_s)
         free = _free_hosts(evidence, last, last.started_unix_s)
         if free and len({run.host for run in runs}) == 1:
