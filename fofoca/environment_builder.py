@@ -30,7 +30,13 @@ if hidden is not None:
 
 def _run(*command: str) -> None:
     if exit_code := subprocess.call(command):
+        print(_describe_index(), file=sys.stderr)
         sys.exit(exit_code)
+
+
+def _describe_index() -> str:
+    without_credentials = re.sub(r"//[^/]*@", "//", os.environ.get("UV_DEFAULT_INDEX", ""))
+    return f"The package index is {without_credentials or 'the default one'}."
 
 
 def _python_with_pip() -> str:
@@ -80,7 +86,7 @@ def _find_uv(index: str) -> str:
     sys.exit(
         "error: The installer uv cannot be downloaded, because the package index is unreachable from the nodes or "
         "lacks it. A lab has network access only after `fofoca lab up --online`. On a cluster, check python_index in "
-        "policy/default, or add uv to the image."
+        f"policy/default, or add uv to the image. {_describe_index()}"
     )
 
 

@@ -349,7 +349,7 @@ def event_position(job: int | None, kinds: Iterable[str], since: float | None) -
 def find_caller() -> Origin:
     """Return the location of the first caller outside this package."""
     frame = sys._getframe()
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("fofoca."):
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("fofoca.", "cloudpickle.")):
         frame = frame.f_back
     return Origin(frame.f_code.co_filename, frame.f_lineno, frame.f_globals)
 

@@ -19,6 +19,7 @@ from fofoca.files import upload_archive
 from fofoca.functions import payload, pickling
 from fofoca.functions.local_modules import Code, LocalModules
 from fofoca.functions.lost_state import LostState
+from fofoca.functions.module_changes import ModuleChanges
 from fofoca.functions.objects import Blob, Objects
 from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.watcher import Receiver, Watcher
@@ -59,6 +60,8 @@ class Jobs:
         self._python, self._pip, self._initializer = python, pip, initializer
         self._lock = threading.RLock()
         self._modules = LocalModules(with_client=bool(body.get("security", {}).get("api_access")))
+        self.has_initializer = initializer is not None
+        self._module_changes = ModuleChanges()
         self._lost_state = LostState()
         self._initialized_state: set[str] = set()
         self.initializer_objects: set[str] = set()
@@ -93,6 +96,7 @@ class Jobs:
             uploads.append(self._upload(pack_bytes({layout.INITIALIZER: data})))
             self._modules.current(references.modules)
             self.initializer_objects = {blob.name for blob in references.blobs}
+            self._module_changes.initializer = data
             self._initialized_state = references.process_state
         return uploads
 
@@ -106,7 +110,8 @@ class Jobs:
             _ = self._common_uploads
             code = self._modules.current(references.modules, throttle=throttle)
             if self._initializer is None:  # An initializer may set up that state.
-                self._lost_state.check(references.generators, self._modules.sources)
+                self._lost_state.check_generators(references.generators)
+            self._module_changes.check(self._modules.sources, throttle=throttle)
             if self._is_warm:
                 self._lost_state.check_reset(references.process_state - self._initialized_state)
             changed = self._upload_changes.changes(throttle=throttle)

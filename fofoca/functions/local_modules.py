@@ -101,9 +101,19 @@ class _Package:
         paths = {target: path for target, path in entries if target.endswith(".py") and path.is_file()}
         if len(entries) > ENTRIES_MAX or sum(path.stat().st_size for path in paths.values()) > BYTES_MAX:
             raise OverflowError(f"it exceeds {ENTRIES_MAX:,} files or {BYTES_MAX >> 20} MiB of code")
-        self.files = {target: file for target, file in self.files.items() if target in paths or file.is_loaded}
+        paths = dict(self._loaded()) | paths
+        self.files = {target: file for target, file in self.files.items() if target in paths}
         for target in paths.keys() - self.files.keys():
             self.files[target] = _SourceFile(target, paths[target])
+
+    def _loaded(self) -> Iterator[tuple[str, Path]]:
+        """Yield the imported modules whose files have been deleted or renamed."""
+        for name, module in list(sys.modules.items()):
+            spec = getattr(module, "__spec__", None) if name.partition(".")[0] == self.name else None
+            if spec is not None and spec.name == name and str(spec.origin).endswith(".py"):
+                suffix = ".py" if spec.submodule_search_locations is None else "/__init__.py"
+                if not os.path.exists(spec.origin):
+                    yield name.replace(".", "/") + suffix, Path(spec.origin)
 
     def _entries(self) -> Iterator[tuple[str, Path]]:
         """Yield each file with its path below a module directory."""

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import ast
 import mmap
 import random
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any
 
 from fofoca.functions.worker.initializer import assigned_globals
 from fofoca.operations import warn_caller
-
-_SIMPLE = (bool, int, float, str)
 
 
 def global_generators(function: FunctionType) -> Iterator[str]:
@@ -54,8 +51,6 @@ class LostState:
 
     def __init__(self) -> None:
         self._warned: set[str] = set()
-        self._sources: Mapping[str, bytes] = {}
-        self._constants: dict[str, list[tuple[str, object]]] = {}
 
     def check_reset(self, descriptions: set[str]) -> None:
         """Warn about the main script's state that a warm worker does not retain between calls."""
@@ -66,44 +61,10 @@ class LostState:
                 "To keep it for a worker's lifetime, set it up in the Executor's initializer, or move it to a module."
             )
 
-    def check(self, generators: set[str], sources: Mapping[str, bytes]) -> None:
-        """Check a call's global random generators, and the constants of the own modules, whose source is by path."""
+    def check_generators(self, generators: set[str]) -> None:
         for name in sorted(generators - self._warned):
             self._warned.add(name)
             warn_caller(
                 f"Each call gets a copy of the random generator {name}, so the calls draw the same numbers. "
                 "Pass a seed to each call, or create the generator in the Executor's initializer."
             )
-        if sources is not self._sources:
-            for path, source in sources.items() - self._sources.items():
-                module = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-                self._constants[module] = list(_constants(source)) if module in sys.modules else []
-            self._sources = sources
-        for module, constants in self._constants.items():
-            self._check_constants(module, constants)
-
-    def _check_constants(self, module: str, constants: list[tuple[str, object]]) -> None:
-        for name, value in constants:
-            current = getattr(sys.modules.get(module), name, value)
-            if (type(current) not in _SIMPLE or current != value) and f"{module}.{name}" not in self._warned:
-                self._warned.add(f"{module}.{name}")
-                warn_caller(
-                    f"{module}.{name} differs from its value in the module's source, which is the one that tasks get. "
-                    "Pass it as an argument, or assign it in the Executor's initializer."
-                )
-
-
-def _constants(source: bytes) -> Iterator[tuple[str, object]]:
-    """Yield the simple values that a module assigns at its top level and nowhere else."""
-    try:
-        tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # The task reports this if it imports the module.
-        return
-    stored = [each.id for each in ast.walk(tree) if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)]
-    for statement in tree.body:
-        match statement:
-            case ast.Assign([ast.Name(name)], ast.Constant(value)) | ast.AnnAssign(
-                ast.Name(name), _, ast.Constant(value)
-            ):
-                if type(value) in _SIMPLE and stored.count(name) == 1:
-                    yield name, value

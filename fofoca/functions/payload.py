@@ -181,6 +181,9 @@ def _decode_exception(exception: bytes, traceback: str) -> BaseException:
         error.add_note("To submit jobs from a function, pass api_access=True to the Executor.")
     elif isinstance(error, ModuleNotFoundError):
         error.add_note("The task lacks this module. Add its package to pip=, or its files to upload=, of the Executor.")
+        path = str(getattr(sys.modules.get(error.name or ""), "__file__", ""))
+        if path.startswith("/tmp/"):  # noqa: S108
+            error.add_note(f"This process has imported {path}, but each container has its own /tmp.")
     elif isinstance(error, FileNotFoundError) and layout.MODULES in str(error.filename):
         error.add_note("Only the code of your modules is sent. To send their data files, pass the package in upload=.")
     error.__cause__ = RemoteTraceback(f'\n"""\n{_with_source_lines(traceback)}"""')

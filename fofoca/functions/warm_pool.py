@@ -262,6 +262,8 @@ class WarmPool:
                     return True
                 idle_s = time.monotonic() - idle_since
                 if idle_s >= self._keep_s:
+                    if self._keep_s and self._jobs.has_initializer:
+                        self._requeue(worker, f"was idle for longer than keep_warm ({self._keep_s:g} s).")
                     return False
                 is_notified = self._changed.wait(min(TICK_S, self._keep_s - idle_s))
             if not is_notified:
@@ -305,7 +307,8 @@ class WarmPool:
             self._requeue(worker, "was stopped, because its call was cancelled.")
         else:
             assert worker.job is not None
-            reason = self._explain(worker.job, error)
+            # The end of the log may belong to an earlier call.
+            reason = self._explain(worker.job, error, with_output=not worker.has_state)
             if call is not None:
                 call.attempts += 1
                 if call.attempts >= ATTEMPTS_MAX:
@@ -331,11 +334,11 @@ class WarmPool:
                 worker.call = None
                 self._changed.notify_all()
 
-    def _explain(self, job: Job, error: Exception) -> Exception:
+    def _explain(self, job: Job, error: Exception, *, with_output: bool = True) -> Exception:
         """Return the reason for which the worker's job has failed, or else the error of its session."""
         try:
             job.wait(EXIT_WAIT_S)
             status, (task,) = self._jobs.run(self._jobs.operations.tasks(job.id))
         except ClientError:
             return error if isinstance(error, ApiProblem) else JobFailed(job.id, "lost", str(error))
-        return crash_of(status, task)
+        return crash_of(status, task, with_output=with_output)

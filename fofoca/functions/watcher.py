@@ -167,12 +167,12 @@ class Watcher:
         return outcomes if is_complete else [*outcomes, Outcome([], crash)]
 
 
-def crash_of(job: JobStatus, task: Task) -> JobFailed:
+def crash_of(job: JobStatus, task: Task, *, with_output: bool = True) -> JobFailed:
     """Return the exception for a task that finished without the result of a call."""
     result: PartialResultDocument | None = task.raw.get("result")
     if result is None:
         result = {}
-    output = result.get("last_lines", "").strip()
+    output = result.get("last_lines", "").strip() if with_output else ""
     if task.exit_code == VERSION_MISMATCH:
         advice = "Pickled functions run only on the same version. Pass a matching image= or python= to the Executor."
         return PythonMismatch(job.id, task.state, f"{output} {advice}")

@@ -5,6 +5,7 @@ import itertools
 import os
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ import fofoca
 from fofoca.archives import extract, pack_bytes
 from fofoca.functions import payload, pickling
 from fofoca.functions.local_modules import LocalModules
+from fofoca.functions.module_changes import ModuleChanges
 from fofoca.functions.worker import layout
 
 
@@ -141,3 +143,36 @@ def test_sent_modules_take_precedence_over_the_agents_packages(project, monkeypa
     task = project.submit(importlib.import_module("own").value)
     Path(project.root).rename(project.root.with_name("hidden"))
     assert project.result(task) == "user"
+
+
+@pytest.mark.parametrize("name", ["own.py", "own/__init__.py"])
+def test_loaded_module_runs_after_its_file_was_removed(project, name):
+    project.write(name, "def value(): return 1")
+    own = importlib.import_module("own")
+    project.root.rename(project.root.with_name("hidden"))
+    assert project.run(own.value) == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "reported"),
+    [
+        ("pass", []),
+        ("own.value = lambda: 77", ["own.value"]),
+        ("own.Model.fit = lambda self: 77", ["Model.fit"]),
+        ("import unittest.mock; own.os = unittest.mock.Mock()", ["own.os"]),
+        ("own.SETTINGS['rate'] = 5", ["own.SETTINGS"]),
+        ("project.write('own/part.py', 'def helper(): return 2'); importlib.reload(own.part)", ["own.helper"]),
+    ],
+)
+def test_difference_from_the_source_causes_one_warning(project, change, reported):
+    project.write("own/part.py", "def helper(): return 1")
+    definitions = "SETTINGS = {'rate': 1}\ndef value(): pass\nclass Model:\n def fit(self): pass"
+    project.write("own/__init__.py", f"import os\nfrom .part import helper\n{definitions}")
+    script = {"__name__": "__main__", "own": importlib.import_module("own"), "project": project, "importlib": importlib}
+    changes = ModuleChanges()
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        for statement in ("pass", change, "pass"):
+            exec(statement, script)
+            project.modules.current(["own"])
+            changes.check(project.modules.sources, throttle=False)
+    assert [str(warning.message).split()[0] for warning in caught] == reported
