@@ -650,8 +650,10 @@ class AllocationRunner:
         try:
             if self._services.output.has_output(self._services.runtime, name):
                 await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
-        except Exception as error:  # usually a full disk, so the removal must continue
-            log.exception("cannot store a container's output", container=name, why=str(error))
+        except OSError as error:  # usually a full disk, so the removal must continue
+            log.error("cannot store a container's output", container=name, why=str(error))
+        except Exception:
+            log.exception("cannot store a container's output because of an internal error", container=name)
 
 
 def _has_artifacts(live: _LiveContainer, ended: Result) -> bool:
