@@ -88,7 +88,7 @@ def dead_hosts_are_not_alive(evidence: Evidence):
         for exchange in evidence.history.successes("GET /v1/(nodes|members)"):
             if outage.start_unix_s + DETECTION_S_MAX < exchange.received_unix_s <= min(end_unix_s, outage.end_unix_s):
                 for node in exchange.document:
-                    if node["name"] in outage.fault.nodes and node["state"] == "alive":
+                    if node["name"] in outage.fault.victims and node["state"] == "alive":
                         yield exchange.sent_unix_s, f"{exchange.request.path} shows {node['name']} as alive"
 
 

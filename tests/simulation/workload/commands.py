@@ -39,9 +39,6 @@ _FAULT_COMMANDS = {
     "partition": "lab cut",
     "drain": "node drain",
 }
-_CLUSTER_FAULTS = ("blackout", "packet loss", "connection resets", "unknown commits", "key rotation")
-_GROUP_FAULTS = ("agent crash", "agent stop", "power cut", "partition")
-"""These faults affect all their nodes. The remaining ones affect only their first node."""
 _UNITS = {"cores": "m", "time": "s", "size": "", "text": "", "number": "", "choice": "", "image": ""}
 _ROWS = {row.field: row for row in reversed((*OPTIONS, *SERVICE_OPTIONS)) if row.name}
 
@@ -59,14 +56,9 @@ def format_plan(plan: Plan) -> str:
 
 
 def _format_fault(fault: Fault) -> str:
-    nodes = fault.nodes
-    if fault.kind in _CLUSTER_FAULTS:
-        nodes = ()
-    elif fault.kind not in _GROUP_FAULTS:
-        nodes = nodes[:1]
     if fault.kind in _FAULT_COMMANDS:
-        return f"fofoca {_FAULT_COMMANDS[fault.kind]} {' '.join(nodes)}  # for {fault.lasts_s:g} s"
-    return f"# {' '.join((fault.kind, *nodes))} for {fault.lasts_s:g} s"
+        return f"fofoca {_FAULT_COMMANDS[fault.kind]} {' '.join(fault.victims)}  # for {fault.lasts_s:g} s"
+    return f"# {' '.join((fault.kind, *fault.victims))} for {fault.lasts_s:g} s"
 
 
 def format_request(request: Request) -> str:

@@ -14,6 +14,9 @@ REFERENCE = re.compile(r"\$id\d+")
 """Stands for the ID in the response to an earlier request."""
 NOW = "$now+"
 """The prefix of a timestamp that is relative to the time of its request."""
+_CLUSTER_FAULTS = ("blackout", "packet loss", "connection resets", "unknown commits", "key rotation")
+_GROUP_FAULTS = ("agent crash", "agent stop", "power cut", "partition")
+"""These faults affect all their nodes. The remaining ones affect only their first node."""
 
 
 class Request(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, tag="request"):
@@ -57,6 +60,13 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     nodes: tuple[str, ...]
     lasts_s: float
     pause_s: float = 0.0
+
+    @property
+    def victims(self) -> tuple[str, ...]:
+        """The affected nodes. It is empty for a fault of the whole cluster."""
+        if self.kind in _CLUSTER_FAULTS:
+            return ()
+        return self.nodes if self.kind in _GROUP_FAULTS else self.nodes[:1]
 
 
 Step = Request | Fault
