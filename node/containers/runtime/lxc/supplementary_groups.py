@@ -15,6 +15,7 @@ from node.containers.runtime.lxc.paths import PROGRAM
 from node.containers.runtime.spec import ContainerSpec
 
 REQUIRED_CAPABILITIES = {"setuid", "setgid"}
+TRAVERSABLE = 0o111
 
 
 def enable_launcher(program: Path | None) -> bool:
@@ -27,7 +28,10 @@ def enable_launcher(program: Path | None) -> bool:
     with program.open("rb") as opened:
         if elf_loader(opened.read(HEAD_BYTES)):
             return False
-    program.parent.chmod(0o711)  # override the umask
+    # The directory may be a part of the installed package, from which other users must still be able to import.
+    mode = program.parent.stat().st_mode
+    if mode & TRAVERSABLE != TRAVERSABLE:
+        program.parent.chmod(mode | TRAVERSABLE)
     return True
 
 
