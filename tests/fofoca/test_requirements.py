@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from fofoca import InvalidArgument
+from fofoca.errors import ClusterWarning
 from fofoca.requirements import FILE_BYTES_MAX, read_requirements
 
 
@@ -39,7 +40,6 @@ def test_installed_versions_of_a_projects_dependencies_are_preferred(tmp_path: P
         ("r.txt", "-r missing.txt", "cannot be read"),
         pytest.param("r.txt", "#" * (FILE_BYTES_MAX + 1), "must not exceed", id="too-large"),
         ("pyproject.toml", "[project", "not valid TOML"),
-        ("pyproject.toml", "project.dependencies = ['a']\ntool.uv.sources.a.index = 'own'", "tool.uv.sources"),
         ("pyproject.toml", "project.dependencies = ['a']\ntool.uv.index = [1]", "needs a `url`"),
         ("pyproject.toml", "[tool.poetry]", "dependencies"),
     ],
@@ -55,3 +55,10 @@ def test_indexes_of_a_project_are_used(tmp_path: Path) -> None:
     (tmp_path / "pyproject.toml").write_text(f"project.dependencies = ['a']\ntool.uv.index = {indexes}")
     lines = read_requirements(tmp_path / "pyproject.toml").lines
     assert lines == ["--extra-index-url file:///extra", "--index-url file:///main", "a"]
+
+
+def test_source_of_one_package_causes_a_warning(tmp_path):
+    (tmp_path / "pyproject.toml").write_text("project.dependencies = ['a']\ntool.uv.sources.a.index = 'own'")
+    with pytest.warns(ClusterWarning, match="tool.uv.sources"):
+        requirements = read_requirements(tmp_path / "pyproject.toml")
+    assert list(requirements.lines) == ["a"]
