@@ -130,7 +130,7 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
 def archive_jobs(fofoca: CommandLine) -> list[int]:
     """Run jobs on the lab's only node, and return their IDs once some have moved to the archive."""
     (node,) = fofoca.ok("lab", "status", "--json").json["nodes"]
-    config = Path(node["config"])
+    config = Path(node["log"]).with_suffix(".toml")
     config.write_text(config.read_text().replace("[scheduler]", "[scheduler]\nhistory_jobs_max = 10"))
     jobs = [fofoca.submit(*SMALL, "--", "true") for _ in range(11)]
     fofoca.ok("wait", *jobs)
