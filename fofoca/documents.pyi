@@ -222,6 +222,8 @@ class ClusterDocument(TypedDict):
     joining: list[str]
     ineligible: dict[str, str]
     version: VersionStatusDocument | None
+    archived_jobs: NotRequired[int]
+    archive_copies: NotRequired[int]
 
 ContainerAction: TypeAlias = Literal["copy", "move", "restart", "restore", "snapshot", "start", "stop"]
 

@@ -246,10 +246,10 @@ class Queries:
         """Return fair share and quota usage, optionally for one user only, if this node is the leader."""
         return shares_view(self.parts.leader.waitlist, self.parts.settings.settings, owner)
 
-    def jobs_with_tasks(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
-        """Return the matching jobs in the ledger that have had an attempt, by ID."""
+    def jobs_from(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
+        """Return the matching jobs in the ledger by ID."""
         jobs = self.parts.home.jobs.values()
-        return {job.id: job for job in jobs if job.tasks and job.id >= from_id and job_filter.matches(job)}
+        return {job.id: job for job in jobs if job.id >= from_id and job_filter.matches(job)}
 
     def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
         """Return a page of this node's durable state, starting after the job ID `after`. Use 0 for the first page."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from pathlib import Path
@@ -153,6 +154,15 @@ class Segments:
         homes = {segment.digest: segment.home for segment in self._catalogue.segments()}
         holders = await self.holders(list(homes))
         return sorted({(homes[digest], nodes[0]) for digest, nodes in holders.items() if len(nodes) == 1})
+
+    async def jobs_by_copies(self) -> Counter[int]:
+        """Return the number of archived jobs for each number of reachable copies."""
+        segments = self._catalogue.segments()
+        holders = await self.holders([segment.digest for segment in segments])
+        jobs: Counter[int] = Counter()
+        for segment in segments:
+            jobs[len(holders[segment.digest])] += segment.jobs
+        return jobs
 
     async def copy(self, item: str, host: str) -> None:
         await self._peers.call(host, FETCH, item, FETCH_TIMEOUT_S)

@@ -67,6 +67,8 @@ class EndedPage(msgspec.Struct, frozen=True):
     next: tuple[int, int] | None
     removed_hosts: tuple[str, ...] = ()
     """The former hosts, which are not listed as nodes but also have a history."""
+    never_placed: int | msgspec.UnsetType = msgspec.UNSET
+    """The number of tasks of this page's finished jobs that have no row, because they were cancelled while pending."""
 
 
 def ended_tasks(

@@ -21,6 +21,7 @@ class RiskCode(enum.StrEnum):
     SHARED_VOLUME = "shared-volume"
     ABANDONED_VOLUMES = "abandoned-volumes"
     ABANDONED_IMAGES = "abandoned-images"
+    ABANDONED_HISTORY = "abandoned-history"
     ADOPTED_SERVICE = "adopted-service"
     MISSING_VOLUME = "missing-volume"
     OVERWRITTEN_VOLUME = "overwritten-volume"

@@ -91,6 +91,8 @@ async def test_archived_jobs_get_the_same_responses(cluster):
     assert await listed(cluster, "n2", "archived=0", "ana") == []
     changed = {key: (before[key], response) for key, response in (await responses()).items() if response != before[key]}
     assert not changed, str(changed)
+    assert (await call(cluster, "n2", "GET", "nodes/n1/history"))["never_placed"] == 4
+    assert (await call(cluster, "n2", "GET", "cluster?copies=1"))["archive_copies"] == 2
     everything = [plain, retried, array, cancelled, *others]
     assert await paged(cluster, "n2", "oldest") == everything
     assert await paged(cluster, "n2", "newest") == everything[::-1]
@@ -224,6 +226,9 @@ async def test_damaged_copy_is_replaced_and_a_lost_segment_is_reported(cluster, 
     assert "no reachable host has a copy" in response.headers["x-fofoca-history"]
     lost = min(set(jobs) - {job["id"] for job in response.json()})
     assert (await cluster.request("n2", "GET", f"/v1/jobs/{lost}")).status_code == 503
+    cluster.hosts["n1"].destroy()
+    await trio.sleep(20)
+    assert "abandoned-history" in (await call(cluster, "n2", "DELETE", "nodes/n1", user=None))["warning_codes"]
 
 
 @simulated

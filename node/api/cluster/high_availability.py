@@ -6,6 +6,7 @@ from typing import Annotated
 
 import msgspec
 
+from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.base.errors import NotFound
@@ -37,6 +38,8 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `joining`: the hosts that are becoming etcd members, while there are fewer than three.
     - `ineligible`: the reasons why reachable hosts cannot become etcd members.
     - `version`: the cluster version. It is null while the agent waits for etcd.
+    - `archived_jobs`: the number of jobs in the archive, if it has any.
+    - `archive_copies`: on request, the number of reachable copies that every archived job has.
     """
 
     name: str
@@ -51,6 +54,8 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     joining: tuple[str, ...]
     ineligible: dict[str, str]
     version: VersionStatus | None = None
+    archived_jobs: int | msgspec.UnsetType = msgspec.UNSET
+    archive_copies: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecoveryDocument(msgspec.Struct, frozen=True):
@@ -60,10 +65,16 @@ class RecoveryDocument(msgspec.Struct, frozen=True):
     lost: list[str]
 
 
-@route("GET /v1/cluster")
+@route("GET /v1/cluster", Parameter("copies", YES, "count the copies of the job archive, which calls every node"))
 async def show(context: RequestContext) -> ClusterDocument:
     """Show how many host failures the cluster tolerates."""
     document = cluster_document(context.services.cluster, _protection(context))
+    counts_copies = context.declares("copies") and context.flag("copies")
+    archive = context.services.jobs.archive
+    if archive is not None and (segments := archive.catalogue.segments()):
+        document = msgspec.structs.replace(document, archived_jobs=sum(segment.jobs for segment in segments))
+        if counts_copies:
+            document = msgspec.structs.replace(document, archive_copies=min(await archive.segments.jobs_by_copies()))
     monitor = context.services.version_monitor
     return msgspec.structs.replace(document, version=monitor.status() if monitor else None)
 

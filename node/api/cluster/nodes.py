@@ -94,10 +94,25 @@ async def remove(context: RequestContext) -> Any:
             "Run `fofoca node shutdown --for-good` on that host. If it has just failed, try again in a few seconds."
         )
     if not context.forwarded:
-        context.check_risks(*_volume_risks(context, name), *_backup_risks(context, name), *await _image_risks(context))
+        context.check_risks(
+            *_volume_risks(context, name),
+            *_backup_risks(context, name),
+            *await _image_risks(context),
+            *await _history_risks(context, name),
+        )
     await services.remove_host(name)
     host = services.removed_hosts.get(name)
     return RemovedDocument(name=name, state="left", has_work=host is not None and host.has_work)
+
+
+async def _history_risks(context: RequestContext, name: str) -> list[Risk]:
+    archive = context.services.jobs.archive
+    jobs = (await archive.segments.jobs_by_copies())[0] if archive is not None else 0
+    if not jobs:
+        return []
+    danger = f"No reachable host has a copy of {jobs:,} archived jobs, so they may be lost with {name}."
+    remedy = "If possible, start its agent again, and wait until `fofoca cluster` reports a second copy."
+    return [Risk(RiskCode.ABANDONED_HISTORY, danger, remedy)]
 
 
 def _volume_risks(context: RequestContext, name: str) -> list[Risk]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -24,6 +25,7 @@ from node.history.archive import JobArchive, Match
 from node.history.segment_file import Order, Query
 from scheduler.home.archived import FinishedJob
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage, EndedTask, ended_tasks
+from scheduler.home.jobs import Job
 from scheduler.job_list import JobFilter
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
@@ -145,14 +147,15 @@ async def history(context: RequestContext) -> EndedPage:
         active_since_unix_s=context.seconds("active_since") or 0.0,
         until_unix_s=context.seconds("until") or 0.0,
     )
-    jobs = services.jobs.machine.jobs_with_tasks(job_filter, after[0]) if name == services.node else {}
+    jobs = services.jobs.machine.jobs_from(job_filter, after[0]) if name == services.node else {}
     former_homes = set(node_documents.archived_homes(services))
     archived: list[EndedTask] = []
+    unplaced = _never_placed(jobs)
     end = None
     if (archive := services.jobs.archive) is not None:
         former_homes |= set(archive.catalogue.homes()) - node_documents.states(services).keys()
         query = Query(replace(job_filter, limit=EXPORTED_JOBS), Order.ID, home=name, from_id=after[0])
-        archived, end = await _archived_tasks(context, archive, query, after, count)
+        archived, end = await _archived_tasks(context, archive, query, after, count, unplaced)
     if end is not None:
         jobs = {job_id: job for job_id, job in jobs.items() if job_id <= end[0]}
     recent, recent_end = ended_tasks(jobs, None, after, count)
@@ -161,13 +164,27 @@ async def history(context: RequestContext) -> EndedPage:
     page_end = positions[count - 1] if len(positions) > count else None
     end = min(filter(None, (end, recent_end, page_end)), default=None)
     page = tuple(tasks[position] for position in positions if end is None or position <= end)
-    return EndedPage(name, page, end, tuple(sorted(former_homes)))
+    omitted = sum(number for job_id, number in unplaced.items() if after[0] < job_id and (not end or job_id <= end[0]))
+    return EndedPage(name, page, end, tuple(sorted(former_homes)), omitted or msgspec.UNSET)
+
+
+def _never_placed(jobs: Mapping[int, Job]) -> dict[int, int]:
+    """Return the number of tasks without an attempt for each finished job."""
+    return {job.id: len(job.indices) - len(job.tasks) for job in jobs.values() if job.finished}
 
 
 async def _archived_tasks(
-    context: RequestContext, archive: JobArchive, query: Query, after: tuple[int, int], count: int
+    context: RequestContext,
+    archive: JobArchive,
+    query: Query,
+    after: tuple[int, int],
+    count: int,
+    unplaced: dict[int, int],
 ) -> tuple[list[EndedTask], tuple[int, int] | None]:
-    """Return the next archived tasks, and the position up to which they are complete, or None if no more follow."""
+    """Return the next archived tasks, and the position up to which they are complete, or None if no more follow.
+
+    `unplaced` receives the result of `_never_placed` for their jobs.
+    """
     unavailable: list[Segment] = []
     matches = await archive.search(query, unavailable)
     note_expiry(context, query.jobs.active_since_unix_s)
@@ -178,6 +195,7 @@ async def _archived_tasks(
         jobs = {finished.job.id: finished.job for finished in await archive.load(batch)}
         rows, _ = await trio.to_thread.run_sync(ended_tasks, jobs, None, after, count + 1)
         tasks += rows
+        unplaced |= _never_placed(jobs)
         if len(tasks) > count:
             return tasks, (tasks[-1].job, tasks[-1].index)
         end = (max(jobs), jobs[max(jobs)].indices[-1])

@@ -47,12 +47,15 @@ def show(as_json: bool) -> None:
     """Show how many host failures the cluster tolerates, what their effect would be, and the cluster version."""
     agents = connect.agents()
     status, copies = agents.get_cluster().json(), single_copies.fetch(agents)
+    if "archived_jobs" in status:
+        status = agents.get_cluster(copies=1).json()
     if as_json:
         output.print_json(status if copies is None else {**status, "single_copies": copies})
     else:
         version = cluster_version.describe(status.get("version"))
         problems = ingress.describe_problems(agents)
-        click.echo("\n".join([protection.summary(status), *single_copies.describe(copies), *problems, *version]))
+        data = [*single_copies.describe_archive(status), *single_copies.describe(copies)]
+        click.echo("\n".join([protection.summary(status), *data, *problems, *version]))
 
 
 cluster.add_command(cluster_backup.backup)

@@ -38,7 +38,7 @@ CLOCK_SKEW_S = 3600.0
 @click.option("--last", metavar="DAY", help="Export tasks that finished on or before this day.")
 @connect.connection_options
 def history(output: str | None, owner: str | None, first: str | None, last: str | None) -> None:
-    """Export one line for each finished task, including those of archived jobs.
+    """Export one line for each finished task that was placed on a node, including those of archived jobs.
 
     Each line has the task's resource request, its node, and its submit, start and finish times. Users get their own
     tasks, and operators get all tasks.
@@ -54,6 +54,12 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     _write((task for task in tasks if days[0] <= task.ended_unix_s < days[1]), output, _processors(nodes))
     for note in export.notes:
         print(f"fofoca: {note}", file=sys.stderr)
+    if export.never_placed:
+        print(
+            f"fofoca: Tasks that were cancelled before they got a node are omitted ({export.never_placed:,}). "
+            "`fofoca job ls` and sacct list them.",
+            file=sys.stderr,
+        )
     if export.missing:
         missing = ", ".join(export.missing)
         print(f"fofoca: No response from {missing}. Tasks submitted there may be missing.", file=sys.stderr)
@@ -84,6 +90,7 @@ class TaskExport:
     def __init__(self, agents: Agents, **query: Any) -> None:
         self._agents = agents
         self._query = query
+        self.never_placed = 0
         self.missing: dict[str, None] = {}
         """The nodes that did not respond."""
         self.notes: dict[str, None] = {}
@@ -102,6 +109,7 @@ class TaskExport:
 
     def _tasks_from(self, home: str, page: EndedPage | None) -> Iterator[EndedTask]:
         while page is not None:
+            self.never_placed += page.never_placed or 0
             yield from page.tasks
             page = self._page(home, page.next) if page.next else None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fofoca.documents import SingleCopyDocument
+from fofoca.documents import ClusterDocument, SingleCopyDocument
 from node.base.errors import ApiProblem
 from scheduler.model.formatting import abbreviate_list
 
@@ -24,6 +24,15 @@ def fetch(agents: Agents) -> list[SingleCopyDocument] | None:
         return list(agents.list_cluster_single_copies().json())
     except ApiProblem:
         return None
+
+
+def describe_archive(status: ClusterDocument) -> list[str]:
+    if "archive_copies" not in status:
+        return []
+    copies = status["archive_copies"]
+    shortages = {0: "Some have no copy on a reachable host", 1: "Some have only one copy"}
+    state = shortages.get(copies, f"Each has {copies} or more copies")
+    return [f"The job archive has {status['archived_jobs']:,} finished jobs. {state}."]
 
 
 def describe(copies: list[SingleCopyDocument] | None) -> list[str]:

@@ -214,7 +214,7 @@ class FakeJobs:
     def held_tasks(self) -> Sequence[HeldTask]:
         return self.held
 
-    def jobs_with_tasks(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
+    def jobs_from(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
         records = (JobRecord(job, owner, spec, NOW) for job, (owner, spec) in self.specs.items() if job >= from_id)
         jobs = (Job(record, 0.0, {0: TaskRecord(State.SUCCEEDED, 1, self.name)}) for record in records)
         return {job.id: job for job in jobs if job_filter.matches(job)}
