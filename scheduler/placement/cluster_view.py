@@ -105,7 +105,7 @@ class ClusterView:
     @property
     def alive_count(self) -> int:
         """The number of live nodes that can be contacted, including this one."""
-        return len(self._alive)
+        return max(1, len(self._alive))  # A wrong clock excludes even this node from the list.
 
     def set_membership(self, name: str, membership: Membership, number: int = 0) -> None:
         """Set a node's membership state from gossip. Updates for the local node are ignored."""

@@ -187,3 +187,9 @@ def test_placement_is_independent_of_report_order(loads):
     reports = [report(name, 1, committed[name]) for name in NAMES]
     forwards, backwards = view_of(*reports), view_of(*reversed(reports))
     assert forwards.place(Resources(100, 10), (), 3, 7) == backwards.place(Resources(100, 10), (), 3, 7)
+
+
+def test_isolated_node_with_a_wrong_clock_still_counts_itself():
+    view = ClusterView("n1", 1, POLICIES["best-fit"], 1)
+    view.update_report(report("n1", 1, clock_off_s=40))
+    assert view.alive_count == 1
