@@ -133,6 +133,7 @@ class GossipService:
         """The cancel scope of the wait for the next timer. Moving its deadline does not wake the task."""
         self._streams = 0
         self._save_due = trio.Event()
+        self._knows_peers = False
         self._since: dict[str, float] = {}
         self._resolving_conflict = False
         self._known_boot = 0
@@ -381,6 +382,9 @@ class GossipService:
                 self._save_due.set()
             elif not isinstance(effect, StreamReply):
                 self._notify(effect)
+            if isinstance(effect, MemberChanged) and not self._knows_peers:
+                # A founder has no seeds. If it misses a key rotation, it can rejoin only through a saved peer.
+                self._save_due.set()
         self._timer_scope.deadline = self._due_s()
 
     def _send(self, effect: SendDatagram) -> list[Effect]:
@@ -487,6 +491,7 @@ class GossipService:
     async def _persist_identity(self, peers: tuple[Address, ...]) -> None:
         saved: tuple[Identity, tuple[Address, ...]] | None = None
         while True:
+            self._knows_peers = bool(peers)
             with trio.move_on_after(PEERS_SAVE_INTERVAL_S):
                 await self._save_due.wait()
             self._save_due = trio.Event()
