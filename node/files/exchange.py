@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import random
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,6 +30,7 @@ from node.peers.rpc import Peers, call_all
 
 QUERY_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 30.0
+READ_ATTEMPTS = 3
 COPY_WAIT_S = 10.0
 """How long one `files.copy` call waits for the transfer. The caller repeats the call until the transfer finishes."""
 READ_BYTES = 2 << 20
@@ -172,8 +174,11 @@ class FileExchange:
     async def _stream(
         self, owner: str, digest: str, size_bytes: int, node: str, offset: int = 0
     ) -> AsyncIterator[bytes]:
-        """Yield an archive from `node`. If that node fails, continue from another one."""
-        failed = []
+        """Yield an archive from `node`. If that node fails, continue from another one.
+
+        A node whose connection was reset may have the only reachable copy, so it gets further attempts.
+        """
+        failures: Counter[str] = Counter()
         while offset < size_bytes:
             try:
                 chunk = await self._peers.call(node, READ, _Position(owner, digest, offset), READ_TIMEOUT_S)
@@ -184,8 +189,9 @@ class FileExchange:
                 offset += len(chunk)
                 yield chunk
             else:
-                failed.append(node)
-                node = next(iter(await self._copies_of(owner, digest, failed)))
+                failures[node] += 1
+                exhausted = [name for name, count in failures.items() if count >= READ_ATTEMPTS]
+                node = min(await self._copies_of(owner, digest, exhausted), key=lambda name: failures[name])
 
     async def fetch(self, owner: str, digest: str) -> Path:
         """Return the local path of an archive, fetching it if necessary, and postpone its expiry.

@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import trio
 
 from node.base import logs
-from node.base.errors import InvalidValue
+from node.base.errors import InvalidValue, NodeError
 from node.base.http.heads import Malformed, next_head, parse_raw_head
 from node.base.http.streams import BufferedStream
 from node.gateway.proxy.errors import Refused, refused_head
@@ -81,15 +81,20 @@ class HttpServer:
             keep_alive = exchange.reusable
 
     async def _run_application(self, scope: Scope, exchange: _Exchange) -> None:
+        status = 500
         try:
             app = await self._load()
             await app(scope, exchange.receive, exchange.send)
         except ImportError:
             raise
+        except NodeError as error:  # The source of a streamed response has become unavailable.
+            log.warning("cannot complete a response", path=scope["path"], why=str(error))
+            status = 503
         except Exception:
             log.exception("request failed")
         if not exchange.response_started:
-            await exchange.send({"type": "http.response.start", "status": 500, "headers": [(b"content-length", b"0")]})
+            headers = [(b"content-length", b"0")]
+            await exchange.send({"type": "http.response.start", "status": status, "headers": headers})
             await exchange.send({"type": "http.response.body"})
 
     def _date_now(self) -> bytes:
@@ -202,6 +207,7 @@ class _Exchange:
 
     def _head(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> bytes:
         fields = [*headers, (b"date", self._date)]
+        self._chunked = False  # An error response can replace a head that was not sent yet.
         self._bodiless = status in _NO_BODY or self._request.method == "HEAD"
         if not self._bodiless and all(name != b"content-length" for name, _ in fields):
             self._chunked = self._request.minor == 1

@@ -14,6 +14,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from node.api.framework import server
+from node.base.errors import NotFound
 from tests.node.api.conftest import as_loader
 
 GET = b"GET /a%20b?c=d HTTP/1.1\r\nHost: x\r\n"
@@ -204,3 +205,14 @@ async def test_default_haproxy_health_check_passes(tmp_path: Path, nursery: trio
             assert piece, log
             log += piece
     assert b"Layer7 check passed" in log
+
+
+async def test_stream_whose_source_is_unavailable_returns_503(tmp_path):
+    class Failing(App):
+        async def __call__(self, scope, receive, send):
+            await send({"type": "http.response.start", "status": 200})
+            raise NotFound("No reachable node has the files.")
+
+    response = await exchange(tmp_path, Failing(), GET + b"\r\n", until=b"\r\n\r\n")
+    assert response.startswith(b"HTTP/1.1 503 ")
+    assert b"chunked" not in response

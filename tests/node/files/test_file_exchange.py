@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.base.errors import InvalidValue, NotFound, TooLarge
+from node.base.errors import InvalidValue, NotFound, PeerUnreachable, TooLarge
 from node.files.exchange import READ_BYTES, FileExchange
 from node.files.store import FileStore
 from tests.node.shell import Wire
@@ -114,3 +114,18 @@ async def test_expired_archive_is_not_a_source_for_copies(tmp_path: Path, nurser
     assert await node.holders(node.needed()) == {f"ana/{digest}": ["n1"]}
     node.store.shorten("ana", digest, time.time() - 1)
     assert await node.holders(node.needed()) == {}
+
+
+async def test_download_retries_the_only_reachable_copy(tmp_path, nursery, monkeypatch):
+    nodes = cluster(tmp_path, Wire(), nursery)
+    digest = await nodes["n1"].store.add("ana", chunks_of(b"data"))
+    _, stream = await nodes["n2"].open("ana", digest)
+    peers = nodes["n2"]._peers
+    call = peers.call
+
+    async def fail_once(node, *_):
+        monkeypatch.setattr(peers, "call", call)
+        raise PeerUnreachable(node, "connection reset")
+
+    monkeypatch.setattr(peers, "call", fail_once)
+    assert [chunk async for chunk in stream] == [b"data"]
