@@ -67,6 +67,17 @@ class HostList:
             return False
         return not gossip.state_of(name).get(HOST_ID_KEY)
 
+    def api_address(self, gossip: GossipService, name: str) -> str:
+        """Return the recorded API address of a member that runs on its recorded host, and otherwise "".
+
+        After a failover, the address book has the failover agent's address until the host's announcement arrives.
+        """
+        profile = self.profile(name)
+        member = gossip.member(name)
+        if profile is None or member is None or member.address != profile.gossip_address:
+            return ""
+        return profile.api_address
+
     def names(self) -> list[str]:
         """Return the hosts that have not been removed, including those that are off."""
         return sorted({*dict(self._table.items()), *self._ever_seen()} - self._removed.keys())

@@ -192,12 +192,13 @@ def _reservations(services: Services) -> Reservations:
 
 def _facts(services: Services, node: NodeStatus, leader: str, reservations: Reservations) -> NodeFacts:
     name = node.name
+    announced = services.peers.address_of(name) or (services.address if name == services.node else "")
     return NodeFacts(
         name,
         node.number,
         services.member_state(name) or _state(node),
         name == leader,
-        services.peers.address_of(name) or (services.address if name == services.node else ""),
+        services.host_api_address(name) or announced,
         node.report or _UNKNOWN,
         reservations.get(name, ()),
         name in services.removed_hosts,
