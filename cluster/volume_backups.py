@@ -42,11 +42,15 @@ class BackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Backup(msgspec.Struct, frozen=True):
-    """A complete backup. `unix_s` is the time of its data, and `pause_s` is how long the volume's tasks were frozen."""
+    """A complete backup. `unix_s` is the time of its data, and `pause_s` is how long the volume's tasks were frozen.
+
+    `is_damaged` means that its repository is damaged beyond repair. Only a restore shows which files it has lost.
+    """
 
     id: str
     unix_s: float
     pause_s: float
+    is_damaged: bool = False
 
 
 class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -152,6 +152,7 @@ class BackupDocument(TypedDict):
     id: str
     unix_s: float
     pause_s: float
+    is_damaged: bool
 
 class BackupPolicyBody(TypedDict):
     every_s: NotRequired[float | None]
@@ -431,6 +432,7 @@ class IngressDocument(TypedDict):
     problems: dict[str, str]
     root_certificate: str
     closing_websockets: list[str]
+    warnings: list[str]
 
 class IngressSettingsDocument(TypedDict):
     nodes: list[str]

@@ -194,6 +194,14 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
     backup, if_unavailable = eligible[-1], body.if_unavailable or bool(body.lost_host)
+    if backup.get("is_damaged") and not (body.to or body.partial or if_unavailable):
+        # The damage may not affect this backup, so the attempt is worthwhile if it interrupts no service.
+        volume = (yield from volumes_of(owner)).get(name)
+        if volume and not is_unavailable(volume):
+            raise problem(
+                f"Cannot restore the volume {name}: the backup {backup['id']} is in a damaged repository. Add --as "
+                "NAME to try it without stopping a service, or --partial to accept the loss of any damaged files."
+            )
     return RestoreVolume(
         name, backup["id"], backup["unix_s"], body.node, if_unavailable, body.to, body.partial, owner=owner
     )

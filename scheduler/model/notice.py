@@ -62,6 +62,7 @@ class NoticeKind(enum.StrEnum):
     SCHEDULE_REMOVED = "schedule.removed"
     VOLUME_RENAMED = "volume.renamed"  # Moved aside, as another volume has its name.
     VOLUME_MISSING = "volume.missing"  # its directory is absent from its node
+    BACKUP_DAMAGED = "backup.damaged"  # A verification found damage, which it may have repaired.
     SETTING_CHANGED = "setting.changed"
     SETTING_REMOVED = "setting.removed"
     KEYS_CHANGED = "keys.changed"

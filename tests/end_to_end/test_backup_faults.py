@@ -88,6 +88,8 @@ def test_damaged_backup_yields_its_other_files_and_the_next_one_is_whole(lab, tm
     assert "these files are lost: large." in lab(*restore).err
     eventually("a new backup", lambda: policy(lab)["state"] == "ok", 120)
     assert policy(lab)["note"] == "earlier backups are damaged"
+    assert "damaged repository" in lab.ok("volume", "backup", "ls", "data").out
+    assert "--as" in lab("volume", "restore", "data", "--as", "../x").err
     for index in indexes:
         index.write_bytes(b"damage" + index.read_bytes()[6:])
     assert "missing or incomplete: large" in lab.ok(*restore, "--partial").err

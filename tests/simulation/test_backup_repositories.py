@@ -42,6 +42,7 @@ class Volume:
         status = await self.request("POST", "/v1/volumes/data/transfers", body)
         while status["state"] == "running":
             status = await self.request("GET", f"/v1/nodes/{status['node']}/transfers/{status['id']}?wait=1")
+        self.warnings = status["warnings"]
         return status["error"]
 
     def file(self, name="data"):
@@ -174,3 +175,39 @@ async def test_set_aside_volume_and_build_cache_are_not_listed_as_risks(cluster)
     copies = await volume.request("GET", "/v1/cluster/single-copies")
     assert [copy["name"] for copy in copies if copy["kind"] == "volume"] == ["ana/other"]
     assert 'fofoca_volumes{backup="none"} 1.0' in (await cluster.request("n1", "GET", "/metrics")).text
+
+
+@simulated
+async def test_backup_after_damage_is_whole_and_the_damaged_one_stays_marked(cluster):
+    volume = await Volume.create(cluster, 4)
+    for node in (await volume.back_up("one"))["nodes"]:
+        damage(cluster, node)
+    policy = await volume.back_up("one")
+    assert volume.warnings == ["earlier backups are damaged"]
+    assert await volume.history() == [None, "one"]
+    assert sum(len(repositories_of(cluster, node)) for node in cluster.hosts) == 4
+    backups = await volume.request("GET", "/v1/volumes/data/backups")
+    assert [backup["is_damaged"] for backup in backups] == [True, False]
+
+    for options, advice in (({"backup": backups[0]["id"]}, "--partial"), ({"to": "../x"}, '"field":"to"')):
+        body = {"volumes": ["data"], **options}
+        refusal = await cluster.request("n1", "POST", "/v1/volume-restores", user="ana", json=body)
+        assert refusal.is_client_error
+        assert advice in refusal.text
+
+    node = policy["nodes"][0]
+    repaired = f"damage on {node} was repaired"
+    for kind in ("verify", "backup"):
+        next(cluster.hosts[node].data_dir.glob(f"backups/{policy['repository_id']}/data/*/*")).unlink()
+        assert await volume.transfer(kind=kind) == ""
+        assert volume.warnings == [repaired]
+    assert (await volume.policy())["note"] == f"{repaired}; earlier backups are damaged"
+    assert repaired in str(await volume.request("GET", "/v1/events"))
+
+
+@simulated
+async def test_backup_does_not_verify_a_repository_whose_files_were_only_touched(cluster):
+    volume = await Volume.create(cluster, 2)
+    before = await volume.back_up("one")
+    next(cluster.hosts[before["repository"]].data_dir.glob("backups/*/data/*/*")).touch()
+    assert (await volume.back_up("two"))["verified_unix_s"] == before["verified_unix_s"]

@@ -19,7 +19,7 @@ class HostNameDocument(msgspec.Struct, frozen=True, kw_only=True):
     `shadowed` means that an older service has the same rule. `certificate` is `none` if no node could obtain one.
     `problem` is the reason why the ingress cannot serve the name, or empty. `certificate_error` is why the last
     ACME request failed, and `retry_unix_s` is the earliest time of the next one. `expires_soon` means that the
-    certificate's renewal is overdue.
+    certificate's renewal is overdue. A `pending` name with an expiry time still uses a former authority's certificate.
     """
 
     host: str
@@ -46,6 +46,8 @@ def host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocument
     settings = directory.settings
     uploaded = directory.uploaded()
     certificates = directory.issued() | uploaded
+    fallbacks = directory.fallbacks(certificates)
+    certificates = certificates | fallbacks | uploaded
     attempts = directory.current_attempts()
     rejected: dict[str, str] = {}
     for node, report in directory.current_reports().items():
@@ -56,13 +58,15 @@ def host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocument
         validity = validity_of(certificates[route.host]) if route.host in certificates else None
         problem = host_name_problem(route.host) or rejected.get(route.host + route.path, "")
         is_served = bool(route.service and settings.nodes and not problem)
-        absent: Literal["none", "pending"] = "pending" if is_served else "none"
+        state: Literal["none", "pending", "valid", "expired"] = "pending" if is_served else "none"
+        if validity is not None and (route.host in uploaded or route.host not in fallbacks):
+            state = "valid" if validity.end_unix_s > unix_s else "expired"
         attempt = attempts.get(route.host) if is_served and route.host not in uploaded else None
         document = HostNameDocument(
             **route._asdict(),
             shadowed=bool(route.service) and route not in active and not problem,
             problem=problem,
-            certificate=absent if validity is None else "valid" if validity.end_unix_s > unix_s else "expired",
+            certificate=state,
             issuer="operator" if route.host in uploaded else "acme" if settings.acme_url else "internal",
             expires_unix_s=validity.end_unix_s if validity else None,
             certificate_error=attempt.error if attempt else "",

@@ -13,6 +13,7 @@ from node.api.framework.parameters import OF_USER, OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.operations.tracking import OperationDocument, start
+from node.api.storage.volume_transfers import check_volume_name
 from node.api.storage.volumes import require_volume
 from node.base.errors import Conflict, InvalidValue
 from node.operations.restores import VOLUMES_MAX, RestoreBody, plan_restore
@@ -207,8 +208,12 @@ async def restore(context: RequestContext, body: RestoreBody) -> OperationDocume
         raise InvalidValue("volumes", len(body.volumes), f"Name either 1 to {VOLUMES_MAX} volumes or a lost host.")
     if (body.backup or body.to) and (len(body.volumes) != 1 or body.if_unavailable):
         raise InvalidValue("volumes", len(body.volumes), "A backup's ID or a new name applies to exactly one volume.")
-    if body.backup and (body.at_unix_s is not None or not re.fullmatch("[0-9a-f]{8,64}", body.backup)):
-        raise InvalidValue("backup", body.backup[:80], "Use an ID from `fofoca volume backup ls NAME`, and no time.")
+    if body.backup and not re.fullmatch("[0-9a-f]{8,64}", body.backup):
+        raise InvalidValue("backup", body.backup[:80], "Use an ID from `fofoca volume backup ls NAME`.")
+    if body.backup and body.at_unix_s is not None:
+        raise InvalidValue("backup", body.backup, "Select a backup either by its ID or by a time, not by both.")
+    if body.to:
+        check_volume_name("to", body.to)
     if body.to or body.partial:
         context.services.cluster_version.require(6, "A restore with --as or --partial")
     subject = abbreviate_list(body.volumes, 5) if body.volumes else f"the volumes of {body.lost_host[:100]}"

@@ -54,7 +54,7 @@ async def start(context: RequestContext, body: TransferBody) -> Any:
     if body.kind == "restore":
         node = await _restore_destination(context, body, owner, name)
     elif body.kind == "import" and not services.volumes.registry.get(owner, name):
-        _check_name("name", name)
+        check_volume_name("name", name)
         node = services.node if context.forwarded else await services.volumes.destination(owner, name, body.node)
     else:
         node = require_volume(context, owner, name).node
@@ -103,12 +103,12 @@ def _check(context: RequestContext, body: TransferBody) -> None:
     if is_beside or body.partial or body.kind == "verify":
         context.services.cluster_version.require(6, "A verification, or a restore with --as or --partial")
     if body.kind == "copy" or is_beside:
-        _check_name("to", body.to)
+        check_volume_name("to", body.to)
     elif body.to or body.replace:
         raise InvalidValue("to", body.to, "Only a copy has the field `replace`, and only a copy or a restore has `to`.")
 
 
-def _check_name(field: str, name: str) -> None:
+def check_volume_name(field: str, name: str) -> None:
     if NEW_NAME.fullmatch(name) is None:
         raise InvalidValue(field, name, "Use up to 200 letters, digits, periods, underscores or hyphens, such as data.")
 

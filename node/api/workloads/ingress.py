@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import ssl
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
@@ -14,12 +14,13 @@ from node.api.framework.ingress_documents import HostNameDocument, host_names, n
 from node.api.framework.parameters import OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
+from node.base.config.addresses import split_address
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.base.security.tokens import check_user_name
 from node.gateway.ingress.caddy_config import AccountBinding, Certificate
 from node.gateway.ingress.caddy_process import PORTS
 from node.gateway.ingress.directory import ACCOUNT_BINDINGS, ROOT_CERTIFICATE, UPLOADED, storage_group_of
-from scheduler.model.formatting import did_you_mean
+from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.spec.ingress import HOST_NAME
 
 if TYPE_CHECKING:
@@ -40,12 +41,14 @@ class IngressDocument(msgspec.Struct, frozen=True):
     """The settings of the ingress, why it is down on some nodes, and the internal CA's root certificate if any.
 
     `closing_websockets` lists the nodes whose Caddy is too old to keep WebSockets open during a change.
+    `warnings` describes unsafe settings to operators.
     """
 
     settings: IngressSettings
     problems: dict[str, str]
     root_certificate: str
     closing_websockets: list[str] = []
+    warnings: list[str] = []
 
 
 class IngressBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -129,7 +132,38 @@ async def show(context: RequestContext) -> IngressDocument:
     }
     root = directory.caddy_files().get(ROOT_CERTIFICATE, b"").decode()
     closing = [node for node, report in directory.current_reports().items() if not report.preserves_websockets]
-    return IngressDocument(msgspec.structs.replace(settings, domains=domains), problems, root, closing)
+    warnings = _proxy_warnings(context, settings) if caller.operator else []
+    return IngressDocument(msgspec.structs.replace(settings, domains=domains), problems, root, closing, warnings)
+
+
+def _proxy_warnings(context: RequestContext, settings: IngressSettings) -> list[str]:
+    hosts = {node: report.address for node, report in _directory(context).current_reports().items()}
+    services = context.services
+    for status in services.jobs.machine.nodes():
+        is_local = status.name == services.peers.name
+        address = services.address if is_local else services.peers.address_of(status.name)
+        if address:
+            hosts[status.name] = split_address("api.listen", address)[0]
+    warnings = []
+    for network in settings.trusted_proxies:
+        if network.endswith("/0"):
+            risk = "every address, so any visitor"
+        elif nodes := sorted(node for node, host in hosts.items() if _is_within(host, network)):
+            risk = f"the address of {abbreviate_list(nodes, 5)}, so any container there"
+        else:
+            continue
+        warnings.append(
+            f"The trusted network {network} includes {risk} can forge X-Forwarded-For. "
+            "List only your proxies in --trusted-proxies."
+        )
+    return warnings
+
+
+def _is_within(host: str, network: str) -> bool:
+    try:
+        return ip_address(host) in ip_network(network)
+    except ValueError:  # The host is a DNS name.
+        return False
 
 
 @route("PATCH /v1/ingress", operators="configure the ingress")

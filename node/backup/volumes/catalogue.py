@@ -34,6 +34,7 @@ from node.store.credentials import Credentials
 from node.store.tables import Kind, Table
 from node.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
 from scheduler.model.cluster_version import ActiveVersion
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 
 POLICIES, STATUSES = Kind("backup-policies", BackupPolicy), Kind("backup-statuses", BackupStatus)
 LAYOUTS = Kind("backup-layouts", Layout)
@@ -44,6 +45,7 @@ LIST_TIMEOUT_S, LOCATE_TIMEOUT_S = 20.0, 10.0
 CONFIRM_TIMEOUT_S = 10.0
 DAMAGE_ALERT_S = 86_400.0
 LOSS_SHOWN_S = 7 * 86_400.0
+EARLIER_DAMAGED = "earlier backups are damaged"
 
 log = logs.get("backups")
 
@@ -57,7 +59,7 @@ class BackupCatalogue:
     def __init__(
         self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
         hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool], is_cordoned: Callable[[str], bool],
-        restic_type: type[Restic], version: ActiveVersion,
+        restic_type: type[Restic], version: ActiveVersion, emit: Callable[[list[Notice]], object],
     ) -> None:  # fmt: skip
         self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
@@ -67,6 +69,7 @@ class BackupCatalogue:
         self.statuses.subscribe(self._forget_loads)
         self.node = peers.name
         self.version = version
+        self._emit = emit
         self._restic_type = restic_type
         self.work = directory / "work"
         self._registry, self._credentials, self._peers = registry, credentials, peers
@@ -165,6 +168,14 @@ class BackupCatalogue:
         except NodeError as error:
             log.warning("cannot record the damage of a repository", volume=key, why=str(error))
 
+    def report_damage(self, key: str, outcome: str) -> None:
+        """Record the outcome of a verification that found damage, in the status and as an event."""
+        log.warning("found damage in a backup repository", volume=key, outcome=outcome)
+        self.record(key, damage=outcome, damage_unix_s=time.time())
+        owner, _, name = key.partition("/")
+        text = format_notice_text(f"verified the backups of the volume {name}", outcome)
+        self._emit([Notice(NoticeKind.BACKUP_DAMAGED, text, node=self.node, owner=owner)])
+
     def latest(self, key: str) -> Backup | None:
         return None if self.layout(key).current.is_missing else self.status(key).latest
 
@@ -205,7 +216,10 @@ class BackupCatalogue:
 
     def note(self, key: str) -> str:
         """Explain a volume's backup state, or return "" if there is nothing to explain."""
-        return self.error(key) or self._placement_note(key) or self._history_note(key)
+        note = self.error(key) or self._placement_note(key) or self._history_note(key)
+        if note != EARLIER_DAMAGED and any(repository.is_damaged for repository in self.layout(key).retired):
+            return f"{note}; {EARLIER_DAMAGED}" if note else EARLIER_DAMAGED
+        return note
 
     def _placement_note(self, key: str) -> str:
         recorded = self.layout(key).current.nodes
@@ -353,7 +367,8 @@ class BackupCatalogue:
         for repository in (layout.current, *layout.retired):
             with trio.move_on_after(LIST_TIMEOUT_S) as scope:
                 async with self._listings:
-                    backups += await self._list(key, repository)
+                    listed = await self._list(key, repository)
+                backups += [msgspec.structs.replace(backup, is_damaged=repository.is_damaged) for backup in listed]
             if scope.cancelled_caught and not repository.retired_unix_s:
                 raise Conflict(f"The backup repository did not respond within {LIST_TIMEOUT_S:g} s. Try again.")
         return sorted(backups, key=lambda backup: backup.unix_s)

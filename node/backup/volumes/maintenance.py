@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cluster import volume_backups as rules
 from cluster.volume_backups import Layout, Repository
 from node.backup.volumes import copies
-from node.backup.volumes.catalogue import BackupCatalogue
+from node.backup.volumes.catalogue import EARLIER_DAMAGED, BackupCatalogue
 from node.backup.volumes.repositories import RemoteRepository
 from node.backup.volumes.restic import Listing, RepositoryDamaged, Restic
 from node.base import logs
@@ -130,6 +130,14 @@ class Maintenance:
                 copied, _ = await self._copy(repository, holders[0], deletes=False)
                 retired = tuple(copied if other == repository else other for other in self._layout.retired)
                 await catalogue.set_layout(self._key, replace(self._layout, retired=retired))
+                await self._delete_unlisted_copies(copied)
+
+    async def _delete_unlisted_copies(self, repository: Repository) -> None:
+        """Delete the copies that others have replaced, if all of those are present."""
+        catalogue = self._catalogue
+        holders, _ = await catalogue.locate(repository)
+        if len(holders) == rules.COPIES and tuple(holders) == repository.nodes:
+            await catalogue.destroy(repository, [node for node in catalogue.hosts() if node not in holders])
 
     async def _copy(self, repository: Repository, holder: str, *, deletes: bool) -> tuple[Repository, str]:
         """Return the repository with its new nodes, and the reason if it has too few."""
@@ -190,6 +198,19 @@ class Maintenance:
 
     # --- Verification
 
+    async def audit(self) -> None:
+        """Record a suspicion if a host finds that files of its copy were changed or deleted."""
+        catalogue = self._catalogue
+        current = self._layout.current
+        if not catalogue.version.allows(6):
+            return
+        for node in current.nodes:
+            try:
+                if node in catalogue.hosts() and await catalogue.remote(current, node).needs_verification():
+                    catalogue.record(self._key, suspicion=f"files of the repository on {node} have changed")
+            except (Conflict, PeerError, Busy) as error:
+                log.info("cannot check a repository for changed files", volume=self._key, node=node, why=str(error))
+
     async def verify(self) -> None:
         """Read all data, and repair it from the other copy. Raises RepositoryDamaged if that is impossible."""
         catalogue = self._catalogue
@@ -200,7 +221,7 @@ class Maintenance:
             else:
                 await self._verify_copies(current)
         except RepositoryDamaged as error:
-            self._report_damage("earlier backups are damaged")
+            catalogue.report_damage(self._key, EARLIER_DAMAGED)
             catalogue.record(self._key, error=str(error), error_code="", attempt_unix_s=0.0, suspicion=str(error))
             if catalogue.version.allows(6):
                 if current.nodes:
@@ -235,7 +256,7 @@ class Maintenance:
             if not await restic.exists():
                 await copies.copy_config(others[0], first)
             # A restore can interrupt the second check, and the next verification would find no damage.
-            self._report_damage(f"damage on {first.node} was repaired")
+            catalogue.report_damage(self._key, f"damage on {first.node} was repaired")
             await self._check(restic, accepts_loss=True)
         await self.distribute(is_pruned=True)
         nodes = self._layout.current.nodes
@@ -244,10 +265,10 @@ class Maintenance:
         for other in others:
             if other.node in nodes:
                 if await copies.repair(other, first):
-                    self._report_damage(f"damage on {other.node} was repaired")
+                    catalogue.report_damage(self._key, f"damage on {other.node} was repaired")
                 await copies.copy_config(first, other)  # This is the only file without a digest.
-        if len(nodes) == rules.COPIES:
-            await catalogue.destroy(current, [node for node in catalogue.hosts() if node not in nodes])
+        for repository in (self._layout.current, *self._layout.retired):
+            await self._delete_unlisted_copies(repository)
 
     async def _check(self, restic: Restic, *, accepts_loss: bool = False) -> None:
         await restic.check()
@@ -259,10 +280,6 @@ class Maintenance:
             raise RepositoryDamaged("the repository has lost the latest backup")
         if backups:
             self._catalogue.record(self._key, latest=backups[-1])
-
-    def _report_damage(self, text: str) -> None:
-        log.warning("found damage in a backup repository", volume=self._key, outcome=text)
-        self._catalogue.record(self._key, damage=text, damage_unix_s=time.time())
 
 
 async def report_local_copies(catalogue: BackupCatalogue) -> None:

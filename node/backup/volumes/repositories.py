@@ -5,7 +5,6 @@ The files are encrypted by restic, and travel in calls between nodes. No node op
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import shutil
@@ -16,7 +15,7 @@ from typing import Literal
 import msgspec
 import trio
 
-from node.base import logs
+from node.backup.volumes import fingerprints
 from node.base.errors import Conflict
 from node.base.host.durable_file import sync_directory
 from node.peers.method import Method, Response, msgpack
@@ -31,10 +30,8 @@ CONFIG = "config"
 DIRECTORIES = ("keys", "data", "index", "snapshots", "locks")
 NAME = re.compile(rf"{CONFIG}|({'|'.join(DIRECTORIES)})/([0-9a-f]{{64}})?")
 _REPOSITORY = re.compile(r"[0-9a-f]{32}")
-Action = Literal["size", "list", "read", "write", "delete", "destroy", "sweep", "verify"]
-"""`sweep` and `verify` need cluster version 6."""
-
-log = logs.get("backups")
+Action = Literal["size", "list", "read", "write", "delete", "destroy", "sweep", "verify", "audit"]
+"""`sweep`, `verify` and `audit` need cluster version 6."""
 
 
 class FileCall(msgspec.Struct, frozen=True):
@@ -73,7 +70,7 @@ class RepositoryHost:
         if not (_REPOSITORY.fullmatch(call.repository) and NAME.fullmatch(call.name)):
             raise Conflict("the name is not that of a repository's file")
         # A host that was given up can still be running, and must not add its outdated data as the newest backup.
-        if call.action in ("write", "delete", "sweep") and self._writer_of(call.repository) != sender:
+        if call.action in ("write", "delete", "sweep", "audit") and self._writer_of(call.repository) != sender:
             raise Conflict(f"the volume is no longer on {sender}")
         try:
             return await trio.to_thread.run_sync(self._perform, call)
@@ -103,7 +100,11 @@ class RepositoryHost:
             case "sweep":
                 return _sweep(root)
             case "verify":
-                return int(_is_intact(path))
+                return int(fingerprints.is_intact(path))
+            case "audit":
+                return int(fingerprints.needs_verification(root))
+        if call.action in ("write", "delete") and not call.data and directory not in ("", "locks"):
+            fingerprints.record(root, path)
         return None
 
 
@@ -112,15 +113,6 @@ def _sweep(root: Path) -> int:
         partial.unlink(missing_ok=True)
     root.parent.mkdir(parents=True, exist_ok=True)
     return shutil.disk_usage(root.parent).free - FREE_BYTES_MIN
-
-
-def _is_intact(path: Path) -> bool:
-    try:
-        with path.open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest() == path.name
-    except OSError as error:
-        log.info("cannot read a file of a repository", file=str(path), why=str(error))
-        return False
 
 
 def _write(root: Path, path: Path, call: FileCall) -> None:
@@ -189,6 +181,10 @@ class RemoteRepository:
     async def sweep(self) -> int:
         """Delete the files of interrupted writes. Return the free bytes above the reserve, which can be negative."""
         return await self._call(_NUMBER, "sweep", CONFIG)
+
+    async def needs_verification(self) -> bool:
+        """Return whether another program may have damaged or deleted a file since the last call."""
+        return await self._call(_NUMBER, "audit", CONFIG) == 1
 
     async def is_intact(self, name: str) -> bool:
         """Return whether a file exists and matches the digest in its name."""

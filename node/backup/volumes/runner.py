@@ -184,11 +184,23 @@ class VolumeBackups:
         if self.catalogue.status(entry.key).latest is None:
             raise Conflict(f"There is no backup to verify. Run `fofoca volume backup create {entry.name}`.")
 
-        async def work(_transfer: Transfer) -> None:
+        async def work() -> None:
             async with self._lock(entry.key), self._slots:
                 await self._verify(entry.key)
 
-        return self._transfers.start(entry.owner, entry.name, work)
+        return self._start_requested(entry, work)
+
+    def _start_requested(self, entry: UserVolume, work: Callable[[], Awaitable[None]]) -> Transfer:
+        """Run `work` as a transfer that warns about any damage found meanwhile."""
+
+        async def run(transfer: Transfer) -> None:
+            earlier = self.catalogue.status(entry.key)
+            await work()
+            status = self.catalogue.status(entry.key)
+            if status.damage_unix_s != earlier.damage_unix_s:
+                transfer.status.warnings.append(status.damage)
+
+        return self._transfers.start(entry.owner, entry.name, run)
 
     async def _verify_in_background(self, key: str) -> None:
         if not self._verification_slot.available_tokens:
@@ -232,7 +244,7 @@ class VolumeBackups:
     def start_backup(self, entry: UserVolume) -> Transfer:
         """Start a backup on request. Raises NotFound if the volume has no policy."""
         self.catalogue.require(entry.key)
-        return self._transfers.start(entry.owner, entry.name, lambda _: self.back_up(entry.key))
+        return self._start_requested(entry, partial(self.back_up, entry.key))
 
     async def back_up(self, key: str) -> None:
         """Back up a local volume, apply its retention, and record the outcome. Raises NodeError or OSError."""
@@ -264,6 +276,7 @@ class VolumeBackups:
 
     async def _back_up(self, key: str) -> None:
         self._require_local(key)
+        await Maintenance(self.catalogue, key).audit()
         if self.catalogue.status(key).suspicion:  # A new backup would share the damaged data.
             try:
                 await self._verify(key)

@@ -76,7 +76,7 @@ def _print_status(status: IngressDocument) -> None:
         print(f"Trusted proxies: {', '.join(proxies)}")
     if nodes := status.get("closing_websockets"):
         print(f"Any change closes all WebSockets on {', '.join(nodes)}. Caddy 2.7 or later keeps them open.")
-    _warn(_node_problems(status))
+    _warn([*_node_problems(status), *status.get("warnings", ())])
 
 
 def _node_problems(status: IngressDocument) -> list[str]:

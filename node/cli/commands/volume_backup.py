@@ -36,6 +36,7 @@ _print_backups = output.Table[BackupDocument](
     TIME=lambda backup: time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(int(backup["unix_s"]) + 1)),
     AGE=lambda backup: output.age(backup["unix_s"]),
     PAUSE=lambda backup: f"{backup['pause_s']:.2f}s",
+    NOTE=lambda backup: "damaged repository" if backup.get("is_damaged") else "",
 )  # The time is rounded up, so that `--at` with the printed time selects this backup.
 _print_policies = output.Table[BackupPolicyDocument](
     VOLUME=lambda policy: policy["name"],
@@ -229,5 +230,5 @@ def restore(
         body["to"] = new_name
     if partial:
         body["partial"] = True
-    with errors_named({"backup": "--backup"}):
+    with errors_named({"backup": "--backup", "to": "--as"}):
         operate(API.post_volume_restores(body, owner=owner))

@@ -105,7 +105,8 @@ class IngressController:
             news = await trio.to_thread.run_sync(self._caddy.news, stored)
             own = files_of_authority(await trio.to_thread.run_sync(self._caddy.shared_files), settings.acme_url) | news
         uploaded = directory.uploaded()
-        certificates = certificates_in(stored) | certificates_in(own) | uploaded
+        issued = certificates_in(stored) | certificates_in(own)
+        certificates = issued | directory.fallbacks(issued) | uploaded
         entries = []
         for route in active_routes(directory.requested_routes(), directory.names.get):
             is_self_issued = is_issuer and not settings.acme_url and route.host not in uploaded

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import time
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import lru_cache
@@ -31,6 +32,7 @@ REPORTS = Kind("ingress-reports", NodeReport)
 ATTEMPTS = Kind("certificate-attempts", Attempts)
 UPLOADED = "certificates"
 ACCOUNT_BINDINGS = "acme-bindings"
+STORAGE_PREFIX = "caddy-"
 ROOT_CERTIFICATE = "pki/authorities/local/root.crt"
 NAMES_PER_OWNER_MAX = 100
 
@@ -161,9 +163,22 @@ class IngressDirectory:
 
     def caddy_files(self) -> dict[str, bytes]:
         """Return the shared files of Caddy's storage by path."""
-        stored = self.credentials.group(self.storage_group).values()
-        files = {path: text.encode() for value in stored for path, text in msgspec.json.decode(value).items()}
+        files = self._files_in(self.storage_group)
         return files_of_authority(files, self.settings.acme_url)  # Release 0.5 also stored those of former servers.
+
+    def _files_in(self, group: str) -> dict[str, bytes]:
+        stored = self.credentials.group(group).values()
+        return {path: text.encode() for value in stored for path, text in msgspec.json.decode(value).items()}
+
+    def fallbacks(self, issued: Mapping[str, Certificate]) -> dict[str, Certificate]:
+        """Return the newest valid certificate of a former authority for each name without a valid one in `issued`."""
+        groups = {entry.owner for entry in self.credentials.of("") if entry.owner.startswith(STORAGE_PREFIX)}
+        candidates = []
+        for group in groups - {self.storage_group}:
+            for host, certificate in certificates_in(self._files_in(group)).items():
+                if _is_unexpired(certificate) and not _is_unexpired(issued.get(host)):
+                    candidates.append((validity_of(certificate), host, certificate))
+        return {host: certificate for _, host, certificate in sorted(candidates)}
 
     async def store_files(self, files: dict[str, bytes]) -> None:
         """Store the files that have changed. One value holds a directory, so a certificate never lacks its key."""
@@ -184,7 +199,7 @@ class IngressDirectory:
 
 
 def storage_group_of(acme_url: str) -> str:
-    return f"caddy-{hashlib.sha256(acme_url.encode()).hexdigest()[:8]}"
+    return f"{STORAGE_PREFIX}{hashlib.sha256(acme_url.encode()).hexdigest()[:8]}"
 
 
 def files_of_authority(files: Mapping[str, bytes], acme_url: str) -> dict[str, bytes]:
@@ -207,6 +222,11 @@ def certificates_in(contents: Mapping[str, bytes]) -> dict[str, Certificate]:
         if path.startswith("certificates/") and path.endswith(".crt")
     }
     return {host: each for host, each in pairs.items() if validity_of(each) is not None}
+
+
+def _is_unexpired(certificate: Certificate | None) -> bool:
+    validity = validity_of(certificate) if certificate else None
+    return validity is not None and validity.end_unix_s > time.time()
 
 
 def _claimed(host: str, owner: str, current: str | None) -> str:
