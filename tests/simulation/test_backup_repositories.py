@@ -94,6 +94,18 @@ async def test_daily_verification_repairs_one_copy_from_the_other(cluster, posit
 
 
 @simulated
+async def test_older_backup_that_the_first_copy_has_lost_returns_from_the_second(cluster):
+    volume = await Volume.create(cluster, 3)
+    first, _ = (await volume.back_up("one"))["nodes"]
+    (repository,) = repositories_of(cluster, first)
+    (oldest,) = (repository / "snapshots").iterdir()
+    await volume.back_up("two")
+    oldest.unlink()
+    assert (await volume.back_up("three"))["note"] == f"damage on {first} was repaired"
+    assert await volume.history() == ["one", "two", "three"]
+
+
+@simulated
 async def test_damaged_only_copy_is_replaced_and_expires_later(cluster):
     volume = await Volume.create(cluster, 2)
     (node,) = (await volume.back_up("one"))["nodes"]

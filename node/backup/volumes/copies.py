@@ -73,6 +73,14 @@ async def synchronize(
         await copy_config(source, target)
 
 
+async def require_snapshots(target: RemoteRepository, source: RemoteRepository) -> None:
+    """Raise RepositoryDamaged if `target` lacks a snapshot of `source`, which restic's own check cannot notice."""
+    present = await target.sizes("snapshots/")
+    for name in await source.sizes("snapshots/"):
+        if name not in present:
+            raise RepositoryDamaged(f"the repository on {target.node} has lost the backup {name[:8]}")
+
+
 async def repair(target: RemoteRepository, source: RemoteRepository) -> int:
     """Replace the damaged and missing files of `target` that are intact in `source`, and return their number."""
     count = 0

@@ -249,6 +249,8 @@ class Maintenance:
         restic = catalogue.restic(self._key, current, first.node)
         try:
             await self._check(restic)
+            for other in others:
+                await copies.require_snapshots(first, other)
         except RepositoryDamaged:
             if not others:
                 raise
