@@ -88,6 +88,7 @@ def services(
         host_names=base.hosts.names,
         is_known_host=base.hosts.is_known,
         host_profile=base.hosts.profile,
+        host_id=base.hosts.host_id,
         host_api_address=lambda name: base.hosts.api_address(base.gossip, name),
         runs_elsewhere=lambda name: base.hosts.runs_elsewhere(base.gossip, name),
         removed_hosts=base.hosts.removed(),

@@ -27,7 +27,7 @@ def wide_option(command: Any) -> Any:
     """Add --wide to a command."""
     import click
 
-    return click.option("--wide", is_flag=True, help="Show all rows and columns without truncating them.")(command)
+    return click.option("--wide", is_flag=True, help="Do not shorten tables to fit the terminal.")(command)
 
 
 def table_width(wide: bool) -> int | None:

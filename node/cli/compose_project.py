@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -22,7 +24,7 @@ from node.cli.compose.service import normalize_name
 from node.cli.deployment import Deployment
 from node.cli.image_build import check_build, run_build
 from node.cli.operating import operate
-from node.cli.options.project import ENV_FILES, PROFILES, VARIABLE, checked_project
+from node.cli.options.project import ENV_FILES, PROFILES, VARIABLE, checked_project, project_of_file
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.operations import projects
@@ -163,6 +165,37 @@ class Project:
         )
         plan = {"start": projects.plan_start, "stop": projects.plan_stop, "remove": projects.plan_removal}[action]
         operate(API.control_project(self.name, action, msgspec.to_builtins(body)), plan(self.name, None, body))
+
+
+def intended_project(context: click.Context) -> str:
+    """Return the name of the project that a failed command was meant for, even if some of its files are unreadable."""
+    name = context.meta.get(PROJECT, "")
+    if not name:
+        name = _project_of_readable_files(context)
+    return truncate_with_hash(name, PROJECT_LENGTH_MAX)
+
+
+def _project_of_readable_files(context: click.Context) -> str:
+    paths = [path for path in context.meta.get(FILES, ()) if os.path.isfile(path)] or find_files()
+    env_files = [path for path in context.meta.get(ENV_FILES, ()) if os.path.isfile(path)]
+    for count in range(len(paths), 0, -1):
+        for tried_env_files in (env_files, []):
+            # A separate context leaves the command's own options unchanged.
+            with click.Context(context.command) as trial, suppress(CommandError):
+                trial.meta.update(context.meta)
+                trial.meta[ENV_FILES] = tried_env_files
+                return Outline(paths[:count], "").project
+    first = paths[0] if paths else DEFAULT_FILES[0]
+    return project_of_file(first, _declared_name(first), os.environ)
+
+
+def _declared_name(path: str) -> str:
+    """Return the top-level `name` of a file that may not be valid YAML, or "" if it has none or is unreadable."""
+    with suppress(OSError), open(path, encoding="utf-8-sig", errors="replace") as file:
+        for line in file:
+            if match := re.match(r"""name: +["']?([\w.-]+)""", line):
+                return match[1]
+    return ""
 
 
 def _has_image(image: str) -> bool:

@@ -59,6 +59,11 @@ class HostList:
         host = self.get(name)
         return host.profile if host is not None else None
 
+    def host_id(self, name: str) -> str:
+        """Return the recorded ID of a host's data directory, or "" if it is unknown."""
+        host = self.get(name)
+        return host.host_id if host is not None else ""
+
     def runs_elsewhere(self, gossip: GossipService, name: str) -> bool:
         """Return whether a member is away from its host. This identifies a failover agent before its first report."""
         profile = self.profile(name)

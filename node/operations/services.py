@@ -272,6 +272,8 @@ def display_state(status: ServiceDocument) -> str:
     The API reports `degraded` even if no instance is ready, which is shown as `down`. It reports `healthy` for a
     stopped service.
     """
+    if not status["replicas"] and "final_failure" in status:
+        return "failed"
     if not status["replicas"] and status["state"] != "failed":
         return "stopping" if _is_stopping(status) else "stopped"
     return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])

@@ -70,6 +70,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The most instances that run if the current rollout fails, because the policy forbids more of version `proven`."""
     stopped_replicas: int = 0
     """The number of instances before a user stopped the service, or 0 if it is not stopped."""
+    final_failure: str = ""
+    """The failure of an instance that `no_restart` left stopped. The next change by a user clears it."""
 
     @property
     def key(self) -> str:

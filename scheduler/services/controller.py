@@ -349,6 +349,7 @@ class ServiceController(Component):
             progress.completed += 1
         if progress.completed:
             fewer, progress.completed = replace(service, replicas=max(0, service.replicas - progress.completed)), 0
+            fewer = replace(fewer, final_failure=progress.final_failure or service.final_failure)
             self.definitions.write(fx, key, fewer, status_only=True)
             _report_completion(fx, service, progress)
             return

@@ -248,6 +248,7 @@ class ServiceRequests(Component):
         if old is not None:
             stopped_replicas = 0 if new.replicas else old.replicas or old.stopped_replicas
             new = replace(new, fallback_replicas=self._fallback_replicas(old, new), stopped_replicas=stopped_replicas)
+            new = replace(new, final_failure="")
         emit_change_event(fx, old, new, by)
         return self._definitions.propose(fx, new.key, new, answer)
 

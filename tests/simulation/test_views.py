@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from node.cli.commands.nodes import _node_row
 from tests.simulation.cluster import IMAGE, HostSpec, simulate
 
 
@@ -17,6 +18,8 @@ def test_failed_host_keeps_its_own_description_throughout_a_failover():
         await cluster.start([HostSpec(config={"node": {"labels": {"rack": rack}}}) for rack in "abc"], ha=True)
         await cluster.request("n3", "POST", "/v1/jobs", json={"argv": ["serve"], "image": IMAGE})
         node = before = await listed(cluster, "n1", "/v1/nodes", "n3")
+        host_id = (await listed(cluster, "n2", "/v1/members", "n3"))["host_id"]
+        assert host_id
         cluster.hosts["n3"].power_cut()
         has_failed = False
         with trio.fail_after(90):
@@ -27,6 +30,8 @@ def test_failed_host_keeps_its_own_description_throughout_a_failover():
                 assert (node["address"], node["capacity"]) == (before["address"], before["capacity"])
                 assert node["labels"]["rack"] == "c"
                 assert member["host"] == cluster.hosts["n3"].address
+                assert member["host_id"] == host_id
+                assert "cordoned" not in _node_row(node)[-1]
                 is_failed = node["state"] == member["state"] == "failed"
                 assert is_failed or not has_failed
                 has_failed = is_failed
@@ -48,5 +53,19 @@ def test_all_nodes_list_the_same_reason_for_a_service():
         first, second = [await listed(cluster, node, "/v1/services", "web") for node in cluster.hosts]
         assert first["doing"]
         assert first == second
+
+    simulate(1, scenario)
+
+
+def test_takeover_is_shown_after_the_failover_node_restarts():
+    async def scenario(cluster):
+        await cluster.start([HostSpec()] * 4, ha=True)
+        await cluster.request("n3", "POST", "/v1/jobs", json={"argv": ["serve"], "image": IMAGE})
+        cluster.hosts["n3"].power_cut()
+        await trio.sleep(60)
+        failover_node = (await listed(cluster, "n1", "/v1/nodes", "n3"))["stand_in"]
+        cluster.hosts[failover_node].crash()
+        await trio.sleep(70)
+        assert (await listed(cluster, "n1", "/v1/nodes", "n3"))["stand_in"]
 
     simulate(1, scenario)

@@ -216,7 +216,8 @@ def _failed_host(services: Services, name: str, report: Report | None) -> HostPr
 def members(services: Services) -> list[MemberDocument]:
     """Return the gossip members. Each failover agent is replaced by the failed host whose name it uses."""
     documents = []
-    for member in msgspec.convert(services.members(), list[MemberDocument]):
+    for gossiped in msgspec.convert(services.members(), list[MemberDocument]):
+        member = msgspec.structs.replace(gossiped, host_id=gossiped.host_id or services.host_id(gossiped.name))
         node = services.jobs.machine.node_status(member.name)
         failed_host = _failed_host(services, member.name, node.report if node is not None else None)
         if failed_host is None:

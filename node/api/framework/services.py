@@ -135,6 +135,7 @@ class Services:
     is_known_host: Callable[[str], bool] = lambda name: False
     """Returns whether a host belongs or has belonged to the cluster."""
     host_profile: Callable[[str], HostProfile | None] = lambda name: None
+    host_id: Callable[[str], str] = lambda _name: ""
     host_api_address: Callable[[str], str] = lambda _name: ""
     runs_elsewhere: Callable[[str], bool] = lambda name: False
     """Returns whether gossip shows a failover agent under a node's name."""

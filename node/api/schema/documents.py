@@ -94,7 +94,7 @@ class NodeOrderDocument(msgspec.Struct, frozen=True, kw_only=True):
 class MemberDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A cluster member in one node's gossip view. `since_s` is the time that it has spent in its current state.
 
-    `host_id` is the random ID in its data directory. It is empty for failover agents.
+    `host_id` is the random ID in its data directory. It is empty if the ID is unknown.
     """
 
     name: str
@@ -700,6 +700,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     starts: int = 0
     changes: list[str] = []
     stopped_replicas: int | msgspec.UnsetType = msgspec.UNSET
+    final_failure: str | msgspec.UnsetType = msgspec.UNSET
     definition: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     would_fail: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET

@@ -373,6 +373,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         failed_version=service.failed or None,
         failed_reason=service.why,
         stopped_replicas=service.stopped_replicas or msgspec.UNSET,
+        final_failure=service.final_failure or msgspec.UNSET,
         instances=[_instance(context, each) for each in view.instances],
         warnings=warnings or msgspec.UNSET,
     )

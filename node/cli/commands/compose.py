@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Sequence
-from contextlib import redirect_stdout, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from typing import Any
 
@@ -29,14 +29,14 @@ from node.cli.compose.extension import STRICT_HINT
 from node.cli.compose.ingress_ports import move_ports_to_ingress
 from node.cli.compose.service import command_words
 from node.cli.compose.values import ComposeFieldError
-from node.cli.compose_project import PROJECT, Project, project_options
+from node.cli.compose_project import Project, intended_project, project_options
 from node.cli.deployment import Deployment, deploy_project
 from node.cli.operating import operate, wait_for_service
 from node.cli.options.environment import variables
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, TEMPORARY_FAILURE, CommandError
 from node.operations.services import display_state, ready_count
-from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
+from scheduler.services.projects import qualified_name
 
 services_argument = click.argument("services", nargs=-1, metavar="[SERVICE]...")
 orphans_option = click.option(
@@ -69,7 +69,36 @@ def compose() -> None:
     """
 
 
-@compose.command("up", short_help="Create or update the project's services.")
+@contextmanager
+def _recording_failure(context: click.Context, *, is_plan: bool) -> Iterator[None]:
+    """Keep a following rollback on the current version, even if the failed deployment never reached the cluster."""
+    try:
+        yield
+    except (CommandError, click.ClickException, ApiProblem, OSError) as error:
+        is_interrupted = isinstance(error, CommandError) and error.code in (INTERRUPTED, TEMPORARY_FAILURE)
+        if not is_plan and not is_interrupted:
+            with suppress(ClientError, CommandError, OSError):  # The deployment's own error is the one to print.
+                name = intended_project(context)
+                connect.agents().record_project_version(name, {"failed": True})
+        raise
+
+
+class UpCommand(click.Command):
+    """The `up` command, for which a usage error also counts as a failed deployment."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with _recording_failure(ctx, is_plan="--plan" in args or "--dry-run" in args):
+            try:
+                return super().parse_args(ctx, list(args))
+            except click.UsageError:
+                # The valid options still select the project and the cluster.
+                ctx.resilient_parsing = True
+                ctx.ignore_unknown_options = True
+                super().parse_args(ctx, args)
+                raise
+
+
+@compose.command("up", cls=UpCommand, short_help="Create or update the project's services.")
 @services_argument
 @project_options()
 @click.option("--detach", "-d", is_flag=True, help="Do not wait until the services are healthy.")
@@ -101,22 +130,8 @@ def up(
     The whole project is checked first. If any service would be refused, nothing changes. Services whose definition has
     not changed keep running.
     """
-    name = truncate_with_hash(click.get_current_context().meta.get(PROJECT, ""), PROJECT_LENGTH_MAX)
-    try:
-        project = Project.selected(needs_file=True)
-        name = project.name
-        _deploy(project, services, scale, ingress, plan, remove_orphans, flags)
-    except (CommandError, click.ClickException, ApiProblem) as error:
-        is_interrupted = isinstance(error, CommandError) and error.code in (INTERRUPTED, TEMPORARY_FAILURE)
-        if name and not plan and not is_interrupted:
-            _record_failure(name)
-        raise
-
-
-def _record_failure(project: str) -> None:
-    """Keep a following rollback on the current version, even if the failed deployment never reached the cluster."""
-    with suppress(ClientError, CommandError):  # The deployment's own error is the one to print.
-        connect.agents().record_project_version(project, {"failed": True})
+    with _recording_failure(click.get_current_context(), is_plan=plan):
+        _deploy(Project.selected(needs_file=True), services, scale, ingress, plan, remove_orphans, flags)
 
 
 def _deploy(
@@ -315,7 +330,7 @@ def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
         SERVICE=lambda service: service["service"],
         NAME=lambda service: service["name"],
         VERSION=lambda service: service["version"],
-        STATE=lambda service: display_state(service) if service["replicas"] else "stopped",
+        STATE=lambda service: display_state(service) if service["replicas"] or "final_failure" in service else "stopped",
         READY=ready_count,
         NODES=lambda service: " ".join(sorted({instance["node"] for instance in service["instances"]} - {""})),
         IMAGE=lambda service: service["image"],

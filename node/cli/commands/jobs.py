@@ -120,6 +120,7 @@ def jobs(owner: str | None, state: str | None, name: str | None, last: int | Non
     """List the jobs of all reachable home nodes. Nodes that do not respond are listed on stderr.
 
     On a terminal, running and pending jobs come first, followed by the 15 jobs that finished most recently.
+    Only a terminal gets the NODES column. In a script, read `nodes` from --json.
     """
     order = "newest" if last else None
     agents = connect.agents()

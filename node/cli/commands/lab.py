@@ -184,7 +184,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     A command that switches users (`runuser -u ana -- fofoca ...`, su, sudo, setpriv) gets no token, because the agent
     identifies local users by their account.
 
-    FOFOCA_DOOR is set to the gateway of the first running node. The command can act as that gateway's reverse proxy.
+    FOFOCA_DOOR is set to the node's gateway. The command can act as that gateway's reverse proxy.
     """
     from node.lab import administrator, host_process, layout
     from node.lab import status as looking
@@ -209,7 +209,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     if Path(command[0]).name not in SWITCH_USER_COMMANDS and "FOFOCA_TOKEN" not in environment:
         with suppress(InvalidConfig):
             environment["FOFOCA_TOKEN"] = administrator.new_token()
-    environment["FOFOCA_DOOR"] = looking.first_on(running).gateway_url
+    environment["FOFOCA_DOOR"] = node.gateway_url
     # The command must be able to find this `fofoca` on its PATH, regardless of how it was invoked.
     interpreter_directory, public_directory = str(Path(sys.executable).parent), str(users.parent / PROGRAMS_DIRECTORY)
     interpreter_is_public = is_public(interpreter_directory) and is_public(

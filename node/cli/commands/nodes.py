@@ -48,7 +48,8 @@ TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: bool, as_json: bool) -> None:
     """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks.
 
-    On a terminal, that includes its overcommit ratios and the measured usage of each task.
+    On a terminal, that includes its overcommit ratios and the measured usage of each task. In a script, use
+    --overcommit or --json for the ratios.
     """
     agents = connect.agents()
     if as_json:
@@ -304,7 +305,7 @@ def _node_row(node: NodeDocument) -> list[Any]:
         notes.append("queue leader")
     if node.get("draining"):
         notes.append("draining" if node.get("containers") else "drained")
-    elif not node.get("accepting", True) and not node.get("trouble"):
+    elif not node.get("accepting", True) and not node.get("trouble") and node["state"] not in ("failed", "left"):
         notes.append("cordoned")
     if node.get("trouble") and node.get("draining"):
         notes[-1] += f": {node['trouble']}"

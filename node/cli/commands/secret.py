@@ -30,7 +30,7 @@ def secret() -> None:
 @secret.command("create", short_help="Store a secret.")
 @click.argument("name")
 @click.argument("file", type=click.File("rb"))
-@click.option("--replace", is_flag=True, help="Replace an existing secret. Services get it at their next deploy.")
+@click.option("--replace", is_flag=True, help="Replace an existing secret. Deploy or restart services to apply it.")
 @owner_option
 @connect.connection_options
 def create(name: str, file: BinaryIO, replace: bool, owner: str | None) -> None:

@@ -359,7 +359,8 @@ def _describe_problem(agents: Agents, service: ServiceDocument) -> str:
         service = agents.get_service(service["name"], owner=service["owner"]).json()
     reasons = (each["reason"] for each in service["instances"])
     activity = service["doing"] if not service["instances"] and service["replicas"] else ""
-    return next(filter(None, (_describe_failed_deployment(service), *reasons, activity)), "")
+    final_failure = service.get("final_failure", "")
+    return next(filter(None, (_describe_failed_deployment(service), *reasons, activity, final_failure)), "")
 
 
 def _describe_failed_deployment(service: ServiceDocument) -> str:

@@ -61,6 +61,25 @@ def test_failed_up_is_recorded_for_the_next_rollback_unless_it_is_a_plan(compose
     assert agent.requests == [("POST", "/v1/projects/p/versions", {"failed": True})]
 
 
+@pytest.mark.parametrize(
+    ("text", "command", "project"),
+    [
+        (TWO, "-f compose.yaml -f absent.yaml up", "p"),
+        (TWO, "-f compose.yaml -f broken.yaml up", "p"),
+        (TWO, "-f absent.yaml up", "p"),
+        (TWO, "--env-file absent.env up", "p"),
+        (TWO, "up --scale", "p"),
+        (TWO, "up --misspelled -p other", "other"),
+        ("services: [", "up", "p"),
+    ],
+)
+def test_up_with_unreadable_input_is_recorded_as_failed(compose, agent, text, command, project):
+    Path("broken.yaml").write_text("services: [")
+    agent.prepare("POST", f"/v1/projects/{project}/versions", {})
+    assert compose(text, *command.split()).code
+    assert agent.requests == [("POST", f"/v1/projects/{project}/versions", {"failed": True})]
+
+
 def test_up_refuses_a_port_that_two_services_publish(compose: Compose, agent: Any) -> None:
     result = compose(TWO.replace("db: {", "db: {ports: ['80:81'], "), "up")
     assert ("db and web both publish port 80/tcp" in result.err, changes(agent)) == (True, [])

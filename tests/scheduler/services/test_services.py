@@ -254,6 +254,7 @@ def test_failed_instance_stays_stopped_with_no_restart_until_the_next_deployment
         exit_all(cluster, code)
         cluster.advance(30.0)
         assert (running(cluster), cluster.show().service.replicas) == ([], 0)
+        assert ("failed" in cluster.show().service.final_failure) == bool(code)
 
 
 def test_system_container_restarts_after_reboot_and_stops_after_poweroff():
