@@ -1058,6 +1058,7 @@ class ServiceDocument(TypedDict):
     starts: int
     changes: list[str]
     stopped_replicas: NotRequired[int]
+    final_failure: NotRequired[str]
     definition: NotRequired[dict[str, Any]]
     would_fail: NotRequired[str]
     warnings: NotRequired[list[str]]

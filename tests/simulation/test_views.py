@@ -65,7 +65,11 @@ def test_takeover_is_shown_after_the_failover_node_restarts():
         await trio.sleep(60)
         failover_node = (await listed(cluster, "n1", "/v1/nodes", "n3"))["stand_in"]
         cluster.hosts[failover_node].crash()
+        await trio.sleep(1)
+        cluster.hosts[failover_node].start()
         await trio.sleep(70)
-        assert (await listed(cluster, "n1", "/v1/nodes", "n3"))["stand_in"]
+        for viewer in ("n1", "n2", "n4"):
+            assert (await listed(cluster, viewer, "/v1/nodes", "n3"))["stand_in"]
+            assert (await cluster.request(viewer, "GET", "/v1/nodes/n3/tasks")).json() == []
 
     simulate(1, scenario)

@@ -669,6 +669,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `volumes`: the user volumes that the service mounts.
     - `project`: the Compose project that the service belongs to, or an empty string.
     - `stopped_replicas`: the number of instances that a stopped service had. It is absent while the service runs.
+    - `final_failure`: the failure of an instance that `no_restart` left stopped, if there is one.
     - `definition`: the body that deploys the current version. It is present when one service is read without `wait_s`.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
     - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.

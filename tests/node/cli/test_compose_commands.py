@@ -157,3 +157,11 @@ def test_down_deletes_neither_external_volumes_nor_copied_directories(compose: C
 def test_mistake_is_explained(compose: Compose, agent: Any, words: tuple[str, ...], message: str) -> None:
     result = compose(TWO, *words)
     assert (result.code, message in result.err, changes(agent)) == (2, True, [])
+
+
+def test_service_that_failed_without_a_restart_is_listed_as_failed(compose, fofoca, agent):
+    failed = service(name="p-db", project="p", replicas=0, instances=[], final_failure="exit code 3")
+    agent.prepare("GET", "/v1/services", [failed])
+    agent.prepare("GET", "/v1/services/p-db", failed)
+    assert "failed" in compose(TWO, "ps").out
+    assert "exit code 3" in fofoca("service", "ls").out
