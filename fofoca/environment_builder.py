@@ -11,7 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 SOURCE, PACKAGES = ".fofoca/build", ".fofoca/packages"
 REQUIREMENTS, CONSTRAINTS, VERSIONS = "requirements.in", "constraints.in", "versions.txt"
@@ -79,14 +79,20 @@ def _find_uv(index: str) -> str:
     python = _python_with_pip()
     for url in dict.fromkeys([os.environ.get(OPERATORS_INDEX) or index, index]):
         parts = urlsplit(url)
+        if parts.scheme == "file" and url == index and not os.path.isdir(unquote(parts.path)):
+            sys.exit(
+                f"error: The package index {url} does not exist in the task. "
+                "Correct its path, or use a directory that the tasks can read."
+            )
         trusted = ["--trusted-host", parts.netloc.rpartition("@")[2]] if parts.scheme == "http" else []  # as uv does
         variables = {**os.environ, "PIP_INDEX_URL": url} if url else None
         if subprocess.call([python, "-m", "pip", "install", *options, *trusted, "uv"], env=variables) == 0:
             return os.path.abspath("tools/bin/uv")
-    sys.exit(
+    is_users_index = index not in ("", os.environ.get(OPERATORS_INDEX))
+    setting = "the index that you have named" if is_users_index else "python_index in policy/default"
+    sys.exit(  # The node of a sealed lab appends its own advice.
         "error: The installer uv cannot be downloaded, because the package index is unreachable from the nodes or "
-        "lacks it. A lab has network access only after `fofoca lab up --online`. On a cluster, check python_index in "
-        f"policy/default, or add uv to the image. {_describe_index()}"
+        f"lacks it. Check {setting}, or add uv to the image. {_describe_index()}"
     )
 
 

@@ -96,7 +96,6 @@ class Jobs:
             uploads.append(self._upload(pack_bytes({layout.INITIALIZER: data})))
             self._modules.current(references.modules)
             self.initializer_objects = {blob.name for blob in references.blobs}
-            self._module_changes.initializer = data
             self._initialized_state = references.process_state
         return uploads
 
@@ -111,7 +110,7 @@ class Jobs:
             code = self._modules.current(references.modules, throttle=throttle)
             if self._initializer is None:  # An initializer may set up that state.
                 self._lost_state.check_generators(references.generators)
-            self._module_changes.check(self._modules.sources, throttle=throttle)
+            code = self._module_changes.add_state(code, self._modules.sources, throttle=throttle)
             if self._is_warm:
                 self._lost_state.check_reset(references.process_state - self._initialized_state)
             changed = self._upload_changes.changes(throttle=throttle)

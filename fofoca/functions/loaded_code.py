@@ -186,7 +186,7 @@ def _functions(module: ModuleType) -> Iterator[FunctionType]:
 
 def _has_literals(namespace: Mapping[str, Any], scope: ast.Module | ast.ClassDef) -> bool:
     """Return whether the literal variables and default arguments of a source have their values in a namespace."""
-    assigned = Counter(assigned_names(scope))
+    assigned = Counter(_assigned_names(scope))
     for statement in scope.body:
         is_same = True
         match statement:
@@ -206,7 +206,7 @@ def _has_literals(namespace: Mapping[str, Any], scope: ast.Module | ast.ClassDef
     return True
 
 
-def assigned_names(scope: ast.AST, *, is_local: bool = False) -> Iterator[str]:
+def _assigned_names(scope: ast.AST, *, is_local: bool = False) -> Iterator[str]:
     """Yield a variable of the scope for each statement that assigns or modifies it."""
     for node in ast.iter_child_nodes(scope):
         match node:
@@ -225,7 +225,7 @@ def assigned_names(scope: ast.AST, *, is_local: bool = False) -> Iterator[str]:
             case ast.Global(names):
                 yield from names
         is_scope = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
-        yield from assigned_names(node, is_local=is_local or is_scope)
+        yield from _assigned_names(node, is_local=is_local or is_scope)
 
 
 def _may_equal(expression: ast.expr | None, actual: object) -> bool:

@@ -36,10 +36,11 @@ def warn_if_writable_map(value: Any) -> None:
     array_type = getattr(sys.modules.get("numpy"), "ndarray", ())
     if not issubclass(type(value), array_type) or not value.flags.writeable:
         return
-    while isinstance(value.base, array_type):
-        value = value.base
-    if isinstance(value.base, mmap.mmap) and getattr(value, "mode", "") != "c":
-        target = getattr(value, "filename", "shared memory")
+    target = "a file or shared memory"
+    while isinstance(value, (array_type, memoryview)):
+        target = getattr(value, "filename", None) or target
+        value = value.obj if isinstance(value, memoryview) else value.base
+    if isinstance(value, mmap.mmap) and "ACCESS_COPY" not in repr(value):  # No attribute has the access mode.
         warn_caller(
             f"Each call gets a copy of the writable memory map (memmap) of {target}, "
             "so its writes are lost. Return the values instead. If the calls only read it, open it with mode='r'."

@@ -1,146 +1,80 @@
-"""Warn about the differences between a loaded module and the result of importing its source, which tasks get.
-
-The differences are not sent. Another module may have made them during its import, and would repeat them in the task.
-"""
+"""Send digests of the variables of the user's modules, which `worker/module_state.py` compares with its own import."""
 
 from __future__ import annotations
 
-import ast
+import pickle
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
-from importlib.util import resolve_name
-from types import FunctionType, ModuleType
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from importlib.machinery import SourceFileLoader
 
-from fofoca.functions.loaded_code import assigned_names
+from fofoca.functions.local_modules import Code
 from fofoca.functions.upload_changes import CHECK_TIME_FRACTION_MAX
-from fofoca.operations import warn_caller
+from fofoca.functions.worker import layout
+from fofoca.functions.worker.digests import digests_of
+from fofoca.functions.worker.module_state import ClientVariables
 
-_LITERALS = (bool, int, float, str, bytes, type(None), tuple, list, dict, set)
-_ASSIGN = "Pass it as an argument, or assign it in the Executor's initializer."
-
-
-class _Expectation(NamedTuple):
-    """A condition that the source guarantees for an attribute of a module or class."""
-
-    owner: Any
-    name: str
-    holds: Callable[[Any], bool]
-    advice: str = _ASSIGN
+CHANGES_MAX = 3
+"""The number of changes that are sent for one variable. Otherwise, a counter would cause an upload for every call."""
+QUICK_SCAN_S = 0.002
+"""A scan that needs more processor time than this is always throttled."""
 
 
 class ModuleChanges:
-    """The checks of one executor. A difference is reported again if it reappears or the attribute is replaced."""
+    """The state of the user's modules, as one executor has seen it."""
 
     def __init__(self) -> None:
-        self.initializer = b""
-        """The pickled initializer. It probably assigns the attributes whose names it contains."""
-        self._expectations: dict[str, tuple[bytes, object, list[_Expectation]]] = {}
-        self._reported: set[tuple[str, int]] = set()
-        self._next_check = 0.0
+        self._state: dict[str, ClientVariables] = {}
+        self._specs: dict[str, object] = {}
+        self._code: Code | None = None
+        self._code_with_state = Code({})
+        self._is_slow = False
+        self._next_scan = 0.0
 
-    def check(self, sources: Mapping[str, bytes], *, throttle: bool) -> None:
-        """Compare the loaded modules with their sources, which are given by path."""
-        if throttle and time.monotonic() < self._next_check:
-            return
-        expectations = [expectation for path in sources for expectation in self._of(path, sources)]
-        started = time.monotonic()
-        differences = {}
-        for owner, name, holds, advice in expectations:
-            namespace = vars(owner)
-            if name in namespace and not holds(namespace[name]) and not self._is_initialized(name):
-                differences[f"{owner.__name__}.{name}", id(namespace[name])] = advice
-        self._next_check = started + (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX
-        new = sorted(differences.keys() - self._reported)
-        self._reported = set(differences)
-        for key in new:
-            warn_caller(
-                f"{key[0]} differs from its value in the module's source, which is the one that tasks get. "
-                + differences[key]
-            )
+    def add_state(self, code: Code, paths: Iterable[str], *, throttle: bool) -> Code:
+        """Return the code with the digests of the modules at `paths`. It is the same object until either changes."""
+        if not code.files:
+            return code
+        if code is self._code and (throttle or self._is_slow) and time.monotonic() < self._next_scan:
+            return self._code_with_state
+        if code is not self._code:  # autoreload changes variables without a new spec, any number of times.
+            self._specs.clear()
+        started = time.thread_time()
+        state = self._scan(paths)
+        duration_s = time.thread_time() - started
+        self._is_slow = code is self._code and duration_s > QUICK_SCAN_S  # The first scan fills caches.
+        self._next_scan = time.monotonic() + duration_s / CHECK_TIME_FRACTION_MAX
+        if code is not self._code or state != self._state:
+            self._code = code
+            self._state = state
+            self._code_with_state = Code({**code.files, layout.MODULE_STATE: pickle.dumps(state)})
+        return self._code_with_state
 
-    def _is_initialized(self, name: str) -> bool:
-        encoded = name.encode()[:255]
-        return bytes([len(encoded)]) + encoded in self.initializer  # A pickled string follows its length.
-
-    def _of(self, path: str, sources: Mapping[str, bytes]) -> list[_Expectation]:
-        module = sys.modules.get(path.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
-        if not isinstance(module, ModuleType) or path.startswith("fofoca/"):
-            return []
-        known = self._expectations.get(path)
-        if known is None or known[0] != sources[path] or known[1] is not module.__spec__:
-            try:
-                expectations = list(_expect(module, ast.parse(sources[path]), sources))
-            except (SyntaxError, ValueError):  # The task reports this if it imports the module.
-                expectations = []
-            known = self._expectations[path] = sources[path], module.__spec__, expectations
-        return known[2]
-
-
-def _expect(owner: Any, scope: ast.Module | ast.ClassDef, sources: Mapping[str, bytes]) -> Iterator[_Expectation]:
-    """Yield the expectations for the names that a scope binds exactly once."""
-    bound = Counter(assigned_names(scope))
-    specific = {}
-    for statement in scope.body:
-        match statement:
-            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value) if value is not None:
-                try:
-                    literal = ast.literal_eval(value)
-                except (ValueError, TypeError):  # The value is computed.
-                    continue
-                if literal not in ([], {}, set()):  # An empty container is meant to be filled.
-                    specific[name] = _Expectation(owner, name, partial(_is_literal, literal, isinstance(owner, type)))
-            case ast.FunctionDef(name, _, _, []) if type(owner) in (type, ModuleType):
-                specific[name] = _Expectation(owner, name, partial(_is_function, name))
-            case ast.ClassDef(name) if bound[name] == 1 and isinstance(vars(owner).get(name), type):
-                yield from _expect(vars(owner)[name], statement, sources)
-            case ast.ImportFrom() if isinstance(owner, ModuleType):
-                specific |= {expectation.name: expectation for expectation in _imported(owner, statement, sources)}
-    for name, count in bound.items():
-        if count == 1:
-            yield specific.get(name) or _Expectation(owner, name, _is_not_a_patch)
+    def _scan(self, paths: Iterable[str]) -> dict[str, ClientVariables]:
+        own_paths = (path for path in paths if not path.startswith("fofoca/"))
+        names = [path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in own_paths]
+        packages = {name.partition(".")[0] for name in names}
+        state = {}
+        for name in names:
+            module = sys.modules.get(name)
+            # Other loaders, such as pytest's, transform the code.
+            if module is None or not isinstance(getattr(module, "__loader__", None), SourceFileLoader):
+                continue
+            digests = digests_of(module, packages)
+            if name in self._state and self._specs.get(name) is module.__spec__:
+                state[name] = _updated(self._state[name], digests)
+            else:
+                state[name] = {variable: (digest, 0) for variable, digest in digests.items()}
+            self._specs[name] = module.__spec__
+        return state
 
 
-def _imported(module: ModuleType, statement: ast.ImportFrom, sources: Mapping[str, bytes]) -> Iterator[_Expectation]:
-    origin = resolve_name("." * statement.level + (statement.module or ""), module.__package__)
-    path = origin.replace(".", "/")
-    if f"{path}.py" in sources or f"{path}/__init__.py" in sources:
-        advice = f"If you have reloaded or patched {origin}, also call importlib.reload({module.__name__})."
-        for alias in statement.names:
-            yield _Expectation(module, alias.asname or alias.name, partial(_is_current, origin, alias.name), advice)
-
-
-def _is_not_a_patch(value: Any) -> bool:
-    """Return False for mocks, and for the functions, classes and instances of the main script."""
-    if type(value) in (staticmethod, classmethod):
-        value = value.__func__
-    definition = value if issubclass(type(value), FunctionType | type) else type(value)
-    return definition.__module__ not in ("__main__", "unittest.mock")
-
-
-def _is_function(name: str, value: Any) -> bool:
-    return getattr(value, "__name__", "") == name and _is_not_a_patch(value)
-
-
-def _is_literal(literal: object, is_in_class: bool, value: object) -> bool:
-    if type(value) not in _LITERALS:
-        return is_in_class and _is_not_a_patch(value)  # Enumerations and slots replace a class's literals.
-    try:
-        return bool(value == literal)
-    except (ValueError, TypeError, RuntimeError):  # It contains an array, whose comparison has no truth value.
-        return False
-
-
-def _is_current(origin: str, name: str, value: Any) -> bool:
-    """Return whether a value is what `from origin import name` would provide now."""
-    current = getattr(sys.modules.get(origin), "__dict__", {}).get(name, value)
-    if current is value:
-        return True
-    if type(current) is type(value) is FunctionType:
-        return bool(current.__code__ == value.__code__) and _is_literal(current.__defaults__, False, value.__defaults__)
-    if issubclass(type(value), type):
-        return "IPython.extensions.autoreload" in sys.modules  # It updates the old class.
-    return _is_literal(current, False, value)
+def _updated(earlier: ClientVariables, digests: dict[str, int]) -> ClientVariables:
+    variables = {}
+    for name, digest in digests.items():
+        previous, change_count = earlier.get(name, (-1, 0))
+        if digest != previous and change_count < CHANGES_MAX:
+            variables[name] = digest, change_count + 1
+        else:
+            variables[name] = previous, change_count
+    return variables

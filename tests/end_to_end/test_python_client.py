@@ -369,18 +369,20 @@ def test_result_does_not_give_its_class_outdated_globals(client: library.Client)
         assert pool.submit(lambda each: each.limit(), stored).result(TIMEOUT_S) == 1
 
 
-def test_state_that_tasks_do_not_get_causes_warnings(client: library.Client, tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize("keep_warm", [None, "1m"])
+def test_state_that_tasks_do_not_get_causes_warnings(client: library.Client, tmp_path, monkeypatch, keep_warm) -> None:
     exec("import random\nrng = random.Random(0)\ndef draw(): return rng.random()", script := {"__name__": "__main__"})
     (tmp_path / "tuned.py").write_text("LIMIT = 1\ncalls = 0\ndef limit():\n global calls\n calls += 1\n return LIMIT")
     monkeypatch.syspath_prepend(tmp_path)
+    sys.modules.pop("tuned", None)
     tuned = importlib.import_module("tuned")
-    with library.Executor(client, cpu=0.1) as pool:
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm=keep_warm) as pool:
         with pytest.warns(library.ClusterWarning, match="random generator rng"):
-            pool.submit(script["draw"])
-        pool.submit(tuned.limit)
-        tuned.LIMIT = tuned.limit() + 1
+            pool.submit(script["draw"]).result(TIMEOUT_S)
+        pool.submit(tuned.limit).result(TIMEOUT_S)
+        tuned.LIMIT = 2
         with pytest.warns(library.ClusterWarning) as caught:
-            pool.submit(tuned.limit)
+            pool.submit(tuned.limit).result(TIMEOUT_S)
         assert [str(each.message).split()[0] for each in caught] == ["tuned.LIMIT"]
 
 

@@ -3,9 +3,9 @@
 import importlib
 import itertools
 import os
+import pickle
 import subprocess
 import sys
-import warnings
 from pathlib import Path
 
 import pytest
@@ -24,6 +24,7 @@ class Project:
     def __init__(self, directory):
         self.root = directory / "src"
         self.modules = LocalModules()
+        self.changes = ModuleChanges()
         self._numbers = itertools.count(1)
 
     def write(self, name, text):
@@ -33,10 +34,18 @@ class Project:
         os.utime(path, (next(self._numbers),) * 2)  # Python's bytecode cache compares whole seconds.
         importlib.invalidate_caches()
 
+    def code(self):
+        return self.changes.add_state(self.modules.current(["own"]), self.modules.sources, throttle=False)
+
+    def reported(self, task):
+        self.result(task)
+        notices = pickle.loads((task / layout.RESULT).read_bytes())[5]
+        return [notice.partition(" differ")[0] for notice in notices]
+
     def submit(self, function):
         task = self.root.parent / f"task{next(self._numbers)}"
         call = payload.calls_archive([(pickling.dumps((function, (), {})), [])], b"")
-        for archive in (payload.runtime_archive(), call, pack_bytes(self.modules.current(["own"]).files)):
+        for archive in (payload.runtime_archive(), call, pack_bytes(self.code().files)):
             extract(archive.chunks(), task)
         return task
 
@@ -153,26 +162,63 @@ def test_loaded_module_runs_after_its_file_was_removed(project, name):
     assert project.run(own.value) == 1
 
 
+STATEFUL = """
+import dataclasses, enum, logging, os, threading, time
+from .part import helper, PLUGINS, PID
+PLUGINS.append("own")
+STARTED = time.time()
+LABEL = f"{PID}-{STARTED}"
+LOG, LOCK = logging.getLogger("own"), threading.Lock()
+WORDS = {"a", "b", "c", "d"}
+RATE, TABLE, ITEMS, _cache = 1, {}, [], {}
+Color = enum.Enum("Color", "RED GREEN")
+@dataclasses.dataclass(slots=True)
+class Model:
+    rate: int = 1
+    def fit(self): pass
+model = Model()
+def value(number=1): pass
+def set_rate(rate):
+    global RATE
+    RATE = rate
+"""
+
+
+@pytest.fixture
+def own(project):
+    project.write("own/part.py", "import os\nPID = os.getpid()\nPLUGINS = []\ndef helper(): return 1")
+    project.write("own/__init__.py", STATEFUL)
+    return importlib.import_module("own")
+
+
 @pytest.mark.parametrize(
     ("change", "reported"),
     [
-        ("pass", []),
-        ("own.value = lambda: 77", ["own.value"]),
-        ("own.Model.fit = lambda self: 77", ["Model.fit"]),
+        ("own._cache[1] = 2; own.LOCK.acquire()", []),
+        ("own.RATE = 2; own.TABLE['a'] = 1; own.ITEMS.append(own.ITEMS)", ["own.ITEMS, own.RATE, own.TABLE"]),
+        ("own.model.rate = 2; own.value.__defaults__ = (2,)", ["own.model, own.value"]),
+        ("own.Model.fit = own.set_rate = lambda self: 77", ["own.Model.fit, own.set_rate"]),
         ("import unittest.mock; own.os = unittest.mock.Mock()", ["own.os"]),
-        ("own.SETTINGS['rate'] = 5", ["own.SETTINGS"]),
-        ("project.write('own/part.py', 'def helper(): return 2'); importlib.reload(own.part)", ["own.helper"]),
+        ("project.write('own/part.py', edited); importlib.reload(own.part)", ["own.helper"]),
     ],
 )
-def test_difference_from_the_source_causes_one_warning(project, change, reported):
-    project.write("own/part.py", "def helper(): return 1")
-    definitions = "SETTINGS = {'rate': 1}\ndef value(): pass\nclass Model:\n def fit(self): pass"
-    project.write("own/__init__.py", f"import os\nfrom .part import helper\n{definitions}")
-    script = {"__name__": "__main__", "own": importlib.import_module("own"), "project": project, "importlib": importlib}
-    changes = ModuleChanges()
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        for statement in ("pass", change, "pass"):
-            exec(statement, script)
-            project.modules.current(["own"])
-            changes.check(project.modules.sources, throttle=False)
-    assert [str(warning.message).split()[0] for warning in caught] == reported
+def test_difference_from_a_fresh_import_causes_a_warning(project, own, change, reported):
+    project.code()
+    edited = (project.root / "own/part.py").read_text().replace("return 1", "return 2")
+    exec(change, {"__name__": "__main__", "own": own, "project": project, "importlib": importlib, "edited": edited})
+    assert project.reported(project.submit(own.value)) == reported
+
+
+def test_change_before_the_first_call_is_reported_unless_the_initializer_sets_the_variable(project, own):
+    own.RATE = own.model.rate = 2
+    task = project.submit(own.value)
+    (task / layout.INITIALIZER).write_bytes(pickling.dumps((own.set_rate, (3,), {})))
+    assert project.reported(task) == ["own.model"]
+
+
+def test_counter_does_not_cause_an_upload_for_every_call(project, own):
+    versions = set()
+    for number in range(20):
+        own.set_rate(number)
+        versions.add(project.code())
+    assert 2 <= len(versions) <= 4

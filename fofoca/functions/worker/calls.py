@@ -13,6 +13,7 @@ from .events import events
 from .initializer import initializer
 from .layout import BATCHES, CALLS, CHUNK_BYTES, DIRECTORY, KEEP_GOING, OFFSET_BYTES, RESULT, ROOT, path_of
 from .loading import loads, run_initializer, stored
+from .module_state import module_state
 from .results import describe, dump_value, module_versions
 
 TYPE_CHECKING = False
@@ -41,6 +42,7 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
         pickled = dump_value(values, CHUNK_BYTES)
     except Exception as error:  # noqa: BLE001 (the client re-raises it)
         pickled, (exception, text) = dump_value([]), describe(error)
+    module_state.compare()
     record = (pickled, exception, text, seconds, module_versions() if has_versions else {}, *events.take())
     return pickle.dumps(record, pickle.HIGHEST_PROTOCOL), not text
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pickle
 import sys
 
+from .module_state import module_state
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -72,6 +74,7 @@ class _Initializer:
         if self._is_outdated:
             before = [(space, name, space[name]) for space in self._spaces for name in space]
             self._call[0](*self._call[1])
+            module_state.record_initializer()
             for space, name, value in before:
                 if name in space and space[name] is not value:
                     self._received.pop((id(space), name), None)

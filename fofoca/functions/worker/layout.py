@@ -5,6 +5,7 @@ These files are in `.fofoca/`, beside a copy of `start.py`:
 - `lib/`: this package, and the client's version of cloudpickle.
 - `packages/`: the environment of `pip=`.
 - `modules/`: the user's own modules. `origins` has the pickled path of each top-level one in the client.
+- `module-state`: the pickled digests of those modules' variables in the client.
 - `objects/`: large arguments and the values of `put`, each named after its content.
 - `initializer`: the pickled function that runs before the first call, its arguments, and their names in the script.
 - `batches`, for `map`: a table of offsets, the pickled dependencies, the pickled function, and one pickled list of
@@ -35,6 +36,7 @@ PACKAGES = DIRECTORY + "/packages"
 INITIALIZER = DIRECTORY + "/initializer"
 SOCKET = DIRECTORY + "/socket"
 ORIGINS = DIRECTORY + "/origins"
+MODULE_STATE = DIRECTORY + "/module-state"
 LIBRARY = DIRECTORY + "/lib"
 PACKAGE_NAME = "_fofoca_worker"
 OFFSET_BYTES = 8

@@ -14,6 +14,7 @@ import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
 from .layout import DIRECTORY, MODULES, ORIGINS, PACKAGE_NAME, ROOT, path_of
+from .module_state import module_state
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,6 +30,10 @@ class _Loader(SourceFileLoader):
         super().__init__(name, path)
         self.sent_path = sent_path
         self.source = _read(sent_path)
+
+    def exec_module(self, module: Any) -> None:
+        super().exec_module(module)
+        module_state.record_import(module, self.source, _finder.origins)
 
     def get_code(self, fullname: str) -> Any:
         # Tracebacks and `inspect` read the file that the code names.
@@ -103,6 +108,7 @@ def activate() -> None:
     if not os.path.exists(path_of(ORIGINS)):
         return
     _install_finder()
+    module_state.read_client_state()
     for name in _finder.origins:
         _write(f"{_STUBS}/{name}.py", _STUB)
     if path_of(_STUBS) not in sys.path:
