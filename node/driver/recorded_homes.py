@@ -69,6 +69,8 @@ class RecordedHomes:
         self._images = images
         self._removed = {} if removed is None else removed
         self._loads: dict[str, _Load] = {}
+        self.absent: set[str] = set()
+        """The home nodes that had no ledger in etcd at the last successful read."""
 
     async def jobs_of(self, home: str) -> HomeService | None:
         """Return a recent view of a home node's jobs, or None if its ledger cannot be read from etcd in time."""
@@ -99,6 +101,10 @@ class RecordedHomes:
         try:
             with trio.move_on_after(READ_TIMEOUT_S):
                 rows = await self._read(home)
+                if rows is None:
+                    self.absent.add(home)
+                else:
+                    self.absent.discard(home)
         except LedgerError as error:
             log.warning("cannot read the ledger of an unreachable home node", home=home, why=str(error))
         has_read.set()

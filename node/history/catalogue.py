@@ -17,6 +17,7 @@ class Expired(msgspec.Struct, frozen=True, array_like=True):
 
     last_id: int = 0
     ended_unix_s: float = 0.0
+    home: str = ""
 
 
 SEGMENTS = Kind("history-segments", Segment)
@@ -54,9 +55,9 @@ class Catalogue:
         return expired if expired is not None and job_id <= expired.last_id else None
 
     @property
-    def expired_until_unix_s(self) -> float:
-        """The latest finish time of any expired job, or 0 if none has expired."""
-        return max((expired.ended_unix_s for expired in self._expired.entries()), default=0.0)
+    def latest_expiry(self) -> Expired:
+        """The expiry with the latest finish time. That time is 0 if no job has expired."""
+        return max(self._expired.entries(), key=lambda expired: expired.ended_unix_s, default=Expired())
 
     async def add(self, segment: Segment, replaced: Sequence[Segment] = ()) -> Receipt:
         removals = [self._segments.change(old.digest, lambda _: None) for old in replaced if old != segment]
@@ -65,7 +66,8 @@ class Catalogue:
     async def expire(self, segment: Segment) -> None:
         def extend(old: Expired | None) -> Expired:
             old = old or Expired()
-            return Expired(max(old.last_id, segment.last_id), max(old.ended_unix_s, segment.last_ended_unix_s))
+            ended_unix_s = max(old.ended_unix_s, segment.last_ended_unix_s)
+            return Expired(max(old.last_id, segment.last_id), ended_unix_s, segment.home)
 
         await self.store.commit(
             self._expired.change(str(home_number(segment.first_id)), extend),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 import hashlib
 import json
+import os
 import sqlite3
 import zlib
 from collections.abc import Iterable, Sequence
@@ -19,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from cluster.history import Segment
-from node.base.host.durable_file import write_durably
+from node.base.host.durable_file import sync_directory, write_durably
 from scheduler.home.archived import FinishedJob, encode_job, last_id
 from scheduler.home.jobs import Job
 from scheduler.job_list import EVERY_JOB, JobFilter
@@ -77,8 +78,31 @@ class Entry(NamedTuple):
     block: int
 
 
-def digest_of(content: bytes) -> str:
+def digest_of(content: bytes | bytearray) -> str:
     return hashlib.sha256(content).hexdigest()[:DIGEST_LENGTH]
+
+
+def digest_of_file(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()[:DIGEST_LENGTH]
+
+
+def append_piece(download: Path, piece: bytes) -> None:
+    """Add a piece to a download, which is created if necessary. Raises OSError."""
+    download.parent.mkdir(mode=0o700, exist_ok=True)
+    with os.fdopen(os.open(download, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab") as file:
+        file.write(piece)
+
+
+def finish_download(download: Path, digest: str) -> bool:
+    """Store a download durably under its digest. Returns False if it does not match the digest. Raises OSError."""
+    if digest_of_file(download) != digest:
+        return False
+    with download.open("rb") as file:
+        os.fsync(file.fileno())
+    download.replace(download.with_name(digest))
+    sync_directory(download.parent)
+    return True
 
 
 def store(directory: Path, content: bytes) -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from itertools import count
 from math import inf
 from pathlib import Path
 from typing import TypeVar
@@ -78,6 +79,7 @@ class Segments:
         self._missed_s: dict[str, float] = {}
         self._failed_s: dict[str, float] = {}
         self._writing = trio.Lock()
+        self._download_numbers = count()
         for unfinished in directory.glob("*.new"):
             unfinished.unlink()
         peers.register(LIST, self._on_list)
@@ -98,7 +100,7 @@ class Segments:
             content += piece
             if len(piece) < PIECE_BYTES:
                 break
-        if block is None and await trio.to_thread.run_sync(segment_file.digest_of, bytes(content)) != digest:
+        if block is None and await trio.to_thread.run_sync(segment_file.digest_of, content) != digest:
             raise SegmentUnavailable
         return bytes(content)
 
@@ -170,8 +172,27 @@ class Segments:
     async def fetch(self, digest: str) -> Path:
         """Return the path of an intact local copy, which is downloaded if necessary. Raises NodeError."""
         if not await self.verify(digest):
-            await self.store(await self.read(digest))
+            await self._download(digest)
         return self._directory / digest
+
+    async def _download(self, digest: str) -> None:
+        """Copy a segment to this node, with one piece in memory at a time."""
+        self._require_space()
+        download = self._directory / f"download-{next(self._download_numbers)}.new"
+        try:
+            for offset in count(0, PIECE_BYTES):
+                piece = await self._call_holder(digest, READ, (digest, None, offset))
+                await trio.to_thread.run_sync(segment_file.append_piece, download, piece)
+                if len(piece) < PIECE_BYTES:
+                    break
+            if not await trio.to_thread.run_sync(segment_file.finish_download, download, digest):
+                raise SegmentUnavailable
+        except OSError as error:
+            raise DiskFull(f"Cannot write to {self._directory}: {error.strerror}.") from None
+        finally:
+            if download.exists():
+                download.unlink()
+        self.local.add(digest)
 
     # --- Local files
 
@@ -208,7 +229,7 @@ class Segments:
 
         def check_and_read() -> T:
             modified_ns = path.stat().st_mtime_ns
-            if self._verified.get(digest) != modified_ns and segment_file.digest_of(path.read_bytes()) != digest:
+            if self._verified.get(digest) != modified_ns and segment_file.digest_of_file(path) != digest:
                 set_aside(path, "it does not match its digest")
                 raise FileNotFoundError(path)
             self._verified[digest] = modified_ns

@@ -311,6 +311,8 @@ class JobRow:
     @property
     def exit_code(self) -> str:
         """The exit code as `CODE:SIGNAL`, where at least one part is 0."""
+        if self.state == "REQUEUED" and not self.result.get("signal"):  # The attempt exited, as before a retry.
+            return self.step_exit_code
         if self.state in ("CANCELLED", "TIMEOUT", "PREEMPTED", "REQUEUED"):  # as in Slurm, only steps show the code
             return "0:0"
         if any(each in self.result.get("last_lines", "") for each in NO_FILE):

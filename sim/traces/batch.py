@@ -31,7 +31,9 @@ def read_batch(
             "This filter requires an SWF trace, because only SWF has both requested and allocated processors.",
         )
     if is_history:
-        return mapped.read_jobs(path, history.mapping_of(head, history.BATCH), processors, strict)
+        trace = mapped.read_jobs(path, history.mapping_of(head, history.BATCH), processors, strict)
+        history.report_note(head, trace.bad)
+        return trace
     if mapping is not None:
         return mapped.read_jobs(path, mapped.read_mapping(mapping), processors, strict)
     return (

@@ -18,7 +18,7 @@ from scheduler.home.history import EndedTask
 from sim.errors import BadTrace
 from sim.replay.tasks import Visit
 from sim.replay.workload import Job, Workload
-from sim.tables import first_lines, has_columns
+from sim.tables import first_lines, has_columns, open_table
 from sim.text_files import Findings
 from sim.traces import openb
 from sim.traces.mapped import Keep, Mapping, TraceColumn, read_mapping
@@ -30,6 +30,7 @@ COLUMNS = (
     "gang", "cpu_used_s", "memory_peak_bytes", "ran", "partition", "nodes", "gpus", "job_memory_bytes", "job_gpus",
     "qos", "held_s",
 )  # fmt: skip
+NOTE_COLUMN = "export_note"
 BATCH = Mapping(
     submit=TraceColumn("submit_unix_s", unit="s"),
     start=TraceColumn("start_unix_s", unit="s"),
@@ -73,10 +74,24 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
     return replace(base, qos=qos, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
 
 
-def write_history(out: IO[str], tasks: Iterable[EndedTask]) -> None:
+def write_history(out: IO[str], tasks: Iterable[EndedTask], note: str = "") -> None:
+    """Write tasks as CSV. CSV has no comments, so a note about missing jobs is an extra cell of the first task."""
     writer = csv.writer(out, lineterminator="\n")
-    writer.writerow(COLUMNS)
-    writer.writerows(map(_row, tasks))
+    if note:
+        writer.writerow((*COLUMNS, NOTE_COLUMN))
+        writer.writerows((*_row(task), "" if position else note) for position, task in enumerate(tasks))
+    else:
+        writer.writerow(COLUMNS)
+        writer.writerows(map(_row, tasks))
+
+
+def report_note(head: Sequence[str], findings: Findings) -> None:
+    """Add the export's note about missing jobs to the findings, if the header in `head` has that column."""
+    if not has_columns(head, [NOTE_COLUMN]):
+        return
+    with open_table(Findings(findings.path), {"note": [NOTE_COLUMN]}) as table:
+        for note in table.read(lambda row: row[table.columns["note"]].strip() or None):
+            findings.assume(f"the export reported: {note}")
 
 
 def to_workload(tasks: Iterable[EndedTask], name: str) -> tuple[Workload, list[float]]:
@@ -110,7 +125,9 @@ def read_tasks(path: str | Path, mapping: str | None = None, strict: bool = Fals
     if mapping is not None:
         return read_mapped_visits(path, read_mapping(mapping), strict)
     if matches_format(head := first_lines(path)):
-        return read_mapped_visits(path, mapping_of(head, TASKS), strict)
+        visits, findings = read_mapped_visits(path, mapping_of(head, TASKS), strict)
+        report_note(head, findings)
+        return visits, findings
     return openb.read_visits(path, strict)
 
 

@@ -38,6 +38,8 @@ FOFOCA_HEADER = [";", "Computer:", "fofoca"]
 
 Its first version wrote the size of the largest job as the cluster size.
 """
+EXPORT_NOTE = "; Note: fofoca: "
+"""The start of a header line about jobs that an export lacks."""
 PARTIAL_STATUSES = frozenset(("2", "3", "4"))
 """The statuses of the partial records of a swapped-out job: to be continued, last part completed, last part failed."""
 MACHINE = re.compile(r";\s*Max(Procs|Nodes)\s*:\s*(\d{1,3}(?:[ ,.']\d{3})+(?!\d)|\d+)", re.IGNORECASE)
@@ -169,6 +171,8 @@ class _Reader:
 
     def _header(self, line: str) -> None:
         self.is_fofoca_history = self.is_fofoca_history or (line.split() == FOFOCA_HEADER and not self.processors)
+        if line.startswith(EXPORT_NOTE):
+            self.bad.assume(f"the export reported: {line.removeprefix(EXPORT_NOTE).strip()}")
         match = MACHINE.match(line)
         if match and match[1].lower() == "procs":
             self.processors = self.processors or int(re.sub(r"\D", "", match[2]))
@@ -258,9 +262,13 @@ def _parse_localized(text: str) -> float:
         return read_number(text, ",")
 
 
-def write_swf(out: IO[str], workload: Workload, processors: int, starts: Iterable[float | None]) -> None:
+def write_swf(
+    out: IO[str], workload: Workload, processors: int, starts: Iterable[float | None], note: str = ""
+) -> None:
     """Write a workload as SWF with the given start times. Jobs that never started have a wait of -1 and status 5."""
     out.write(f"; Version: 2.2\n; Computer: {workload.name}\n; MaxJobs: {len(workload)}\n; MaxProcs: {processors}\n")
+    if note:
+        out.write(f"{EXPORT_NOTE}{note}\n")
     lines = []
     for (job, submit_s, run_s, estimate_s, need, user), start_s in zip(workload, starts, strict=True):
         wait_s, status = (-1, CANCELLED) if start_s is None else (start_s - submit_s, COMPLETED)

@@ -93,6 +93,20 @@ def test_history_without_batch_tasks_is_rejected() -> None:
         to_workload([task(2, kind="service")], "x")
 
 
+def test_note_about_expired_jobs_is_reported_and_changes_no_job(history: Path, tmp_path: Path) -> None:
+    note = "The history is incomplete until 2027-01-31 10:00:00 UTC, because jobs have expired."
+    with (tmp_path / "noted.csv").open("w") as out:
+        write_history(out, TASKS, note)
+    with (tmp_path / "noted.swf").open("w") as out:
+        work, starts = to_workload(TASKS, "fofoca")
+        write_swf(out, work, 16, starts, note)
+    for name in ("noted.csv", "noted.swf"):
+        trace = read_batch(tmp_path / name, strict=True)
+        assert f"the export reported: {note}" in trace.bad.assumed
+        assert trace.workload.needs == read_batch(history).workload.needs
+    assert f"the export reported: {note}" in read_tasks(tmp_path / "noted.csv")[1].assumed
+
+
 def test_history_starts_with_identifying_header() -> None:
     out = io.StringIO()
     write_history(out, [])

@@ -13,6 +13,7 @@ from node.backup import archive
 from node.backup.merge import merge
 from node.history.catalogue import Catalogue
 from node.history.segment_file import digest_of
+from node.slurm.accounting import records
 from scheduler.home.job_ids import stored_timelines
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.timeline import timeline_of
@@ -127,6 +128,19 @@ async def test_dependencies_reruns_and_keys_use_archived_jobs(cluster):
     assert await states(cluster, *dependents) == ["succeeded", "succeeded", "cancelled"]
     assert len((await call(cluster, "n2", "POST", f"jobs/{bad}/rerun", {"failed": True}))["dependents"]) == 1
     assert list((await call(cluster, "n2", "POST", f"jobs/{workflow['a']}/rerun", {"failed": True}))["jobs"]) == ["b"]
+
+
+@simulated
+async def test_sacct_has_the_exit_code_of_a_retried_attempt_but_not_of_a_stopped_one(cluster):
+    await cluster.start([HOST])
+    await submit(cluster, "n1", "exit 3", retries=2)
+    requeued = await submit(cluster, "n1", "sleep 10")
+    await trio.sleep(5)
+    await call(cluster, "n1", "POST", f"jobs/{requeued}/requeue")
+    await trio.sleep(30)
+    jobs = await call(cluster, "n1", "GET", "jobs?tasks=all")
+    rows = [f"{record.line.state} {record.line.exit_code}" for record in records(jobs, None, duplicates=True)]
+    assert rows == ["REQUEUED 3:0", "REQUEUED 3:0", "FAILED 3:0", "REQUEUED 0:0", "COMPLETED 0:0"]
 
 
 @simulated
@@ -245,7 +259,8 @@ async def test_expired_jobs_are_reported_and_their_files_deleted(cluster, monkey
     await trio.sleep(50)
     assert await listed(cluster, "n1") == recent
     assert not segment_files(cluster, "n1")
-    assert "has expired" in (await cluster.request("n1", "GET", f"/v1/jobs/{jobs[0]}")).text
+    refusal = await cluster.request("n1", "GET", f"/v1/jobs/{jobs[0]}")
+    assert "has expired: the job history no longer has the jobs of home node n1 " in refusal.text
     for path in ("jobs", f"jobs?ids={jobs[0]}", "nodes/n1/history", "usage?by=job", "usage?first=2001-01-01"):
         assert "expired" in (await cluster.request("n1", "GET", f"/v1/{path}")).headers["x-fofoca-history"], path
     assert "x-fofoca-history" not in (await cluster.request("n1", "GET", "/v1/jobs?active_since=now")).headers

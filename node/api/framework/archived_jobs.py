@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from cluster.history import Segment
 from fofoca.transport.agents import HISTORY_HEADER
+from node.api.framework import node_documents
 from node.api.framework.request import RequestContext
 from node.api.framework.services import Services
 from scheduler.core.clock import format_time
@@ -32,7 +33,10 @@ def unknown_job(services: Services, id_: int, reason: str = "") -> UnknownJob:
     expired = archive.catalogue.expiry_of(id_) if archive is not None else None
     if expired is not None:
         until = format_time(expired.ended_unix_s)
-        return UnknownJob(f"Job {id_} has expired: the job history no longer has the jobs that finished by {until}.")
+        return UnknownJob(
+            f"Job {id_} has expired: the job history no longer has the jobs of home node {expired.home} "
+            f"that finished by {until}."
+        )
     return UnknownJob(f"Job {id_} not found: {reason}." if reason else f"Job {id_} not found.")
 
 
@@ -44,9 +48,22 @@ def add_note(context: RequestContext, sentence: str) -> None:
 def note_expiry(context: RequestContext, since_unix_s: float) -> None:
     """Add a note if a request for the jobs since some time reaches past the retained period."""
     archive = context.services.jobs.archive
-    until_unix_s = archive.catalogue.expired_until_unix_s if archive is not None else 0.0
-    if since_unix_s < until_unix_s:
-        add_note(context, f"The history is incomplete until {format_time(until_unix_s)}, because jobs have expired.")
+    expired = archive.catalogue.latest_expiry if archive is not None else None
+    if expired is not None and since_unix_s < expired.ended_unix_s:
+        until = format_time(expired.ended_unix_s)
+        reason = f"jobs have expired, most recently those of home node {expired.home}"
+        add_note(context, f"The history is incomplete until {until}, because {reason}.")
+
+
+def note_unread_ledgers(context: RequestContext, homes: Iterable[str]) -> None:
+    """Report removed hosts whose ledgers could not be read, unless the archive has their jobs or no ledger exists.
+
+    Call this before searching the archive, which may receive the jobs during the search.
+    """
+    recorded = context.services.recorded
+    if recorded is not None:
+        unarchived = set(node_documents.archived_homes(context.services)) - recorded.absent
+        context.missing += sorted(unarchived.intersection(homes))
 
 
 def note_unavailable(context: RequestContext, segments: Sequence[Segment]) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.history import Segment
 from fofoca.transport.agents import TRUNCATED_HEADER
 from node.api.framework import node_documents
-from node.api.framework.archived_jobs import add_note, note_expiry, note_unavailable, unknown_job
+from node.api.framework.archived_jobs import add_note, note_expiry, note_unavailable, note_unread_ledgers, unknown_job
 from node.api.framework.forward import at_node
 from node.api.framework.parameters import OWNER, Parameter
 from node.api.framework.redaction import redact_for_caller
@@ -120,6 +120,7 @@ async def _at_node_or_archive(context: RequestContext, handle_locally: LocalHand
             raise
     if name in node_documents.states(context.services):
         context.missing.append(name)
+    note_unread_ledgers(context, [name])
     return await handle_locally()
 
 

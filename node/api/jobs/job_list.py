@@ -18,6 +18,7 @@ import trio
 from starlette.responses import Response
 
 from node.api.framework import node_documents
+from node.api.framework.archived_jobs import note_unread_ledgers
 from node.api.framework.forward import fan_out, from_records, issuing_home, wait_for_busy
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.node_documents import REACHABLE_STATES
@@ -113,6 +114,7 @@ async def list_jobs(context: RequestContext) -> Response:
     responses, missing = await fan_out(context, [name for name, state in others.items() if state in REACHABLE_STATES])
     unreachable = [name for name, state in others.items() if state not in REACHABLE_STATES]
     responses |= await from_records(context, [*unreachable, *archived])
+    note_unread_ledgers(context, set(archived) - responses.keys())
     lists, unreachable = (
         {name: reply.body for name, reply in responses.items()},
         [each for each in unreachable if each not in responses],

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from node.api.framework import node_documents
-from node.api.framework.archived_jobs import add_note
+from node.api.framework.archived_jobs import add_note, note_unread_ledgers
 from node.api.framework.forward import collect_from_all
 from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.request import RequestContext
@@ -76,17 +76,19 @@ async def show(context: RequestContext) -> list[UsageDocument]:
         return rows
     rows += await collect_from_all(context, UsageDocument)
     states = node_documents.states(context.services)
+    responded = states.keys() - context.missing
+    context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
     if not by_job:
-        rows += _rows_by_day(context, machine.usage_without(states.keys() - context.missing), first, last)
+        rows += _rows_by_day(context, machine.usage_without(responded), first, last)
         _note_expired_days(context, first)
     else:
         if (recorded := context.services.recorded) is not None:
             ledgers = await call_all(node_documents.archived_homes(context.services), recorded.jobs_of)
+            note_unread_ledgers(context, (name for name, jobs in ledgers.items() if jobs is None))
             for jobs in filter(None, ledgers.values()):
                 rows += _rows_by_job(context, jobs.machine.usage_of_jobs())
         async for finished in newest_archived(context, {row.job for row in rows}):
             rows += _rows_by_job(context, job_usage(finished.job, finished.usage))
-    context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
     return sum_rows(rows)
 
 
@@ -97,7 +99,7 @@ def _note_expired_days(context: RequestContext, first: int) -> None:
     if archive is None or first >= oldest:
         return
     ends = [segment.first_ended_unix_s for segment in archive.catalogue.segments()]
-    if any(0 < unix_s < oldest * DAY_S for unix_s in (*ends, archive.catalogue.expired_until_unix_s)):
+    if any(0 < unix_s < oldest * DAY_S for unix_s in (*ends, archive.catalogue.latest_expiry.ended_unix_s)):
         add_note(context, f"The daily totals before {EPOCH + timedelta(days=oldest)} have expired.")
 
 

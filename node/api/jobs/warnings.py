@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cluster.ingress import host_name_problem
-from node.api.framework.forward import home_of, job_may_exist
+from node.api.framework.forward import get_from, home_of, issuing_home, job_may_exist
+from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.request import RequestContext
 from node.api.framework.services import Services
 from node.base.errors import WouldWait
@@ -26,11 +27,10 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
 
     Raises WouldWait if there are warnings and the request is strict.
     """
-    jobs = context.services.jobs
     warnings: list[str] = []
     for index, spec in enumerate([work] if isinstance(work, JobSpec) else work):
         job_warnings = [
-            *jobs.warnings(owner, spec),
+            *await _scheduler_warnings(context, owner, spec),
             *await dependency_warnings(context, [spec]),
         ]
         job_warnings.append(context.services.notify_warning(spec))
@@ -44,6 +44,21 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
     if warnings and context.declares("strict") and context.flag("strict"):
         raise WouldWait(warnings[:WARNINGS_MAX])
     return warnings[:WARNINGS_MAX]
+
+
+async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec) -> list[str]:
+    """Return the scheduler's warnings, except those about a removed home node whose job is still readable."""
+    services = context.services
+    warnings = list(services.jobs.warnings(owner, spec))
+    for dependency in spec.queueing.after:
+        home = issuing_home(services, dependency.job)
+        if home not in services.removed_hosts:
+            continue
+        if await get_from(context, home, f"{PREFIX}jobs/{dependency.job}?count=0") is None:
+            break  # Each further request could wait for a timeout.
+        prefix = f"{format_dependency(dependency)}: "
+        warnings = [warning for warning in warnings if not warning.startswith(prefix)]
+    return warnings
 
 
 def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarning]:

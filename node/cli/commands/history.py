@@ -51,7 +51,9 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     nodes = agents.list_nodes().json()
     export = TaskExport(agents, owner=owner, active_since=_as_bound(days[0]), until=_as_bound(days[1] + CLOCK_SKEW_S))
     tasks = export.tasks([node["name"] for node in nodes])
-    _write((task for task in tasks if days[0] <= task.ended_unix_s < days[1]), output, _processors(nodes))
+    selected = (task for task in tasks if days[0] <= task.ended_unix_s < days[1])
+    # The first page of each home node has been read, and has reported any expiry.
+    _write(selected, output, _processors(nodes), " ".join(export.notes))
     for note in export.notes:
         print(f"fofoca: {note}", file=sys.stderr)
     if export.never_placed:
@@ -132,7 +134,7 @@ class TaskExport:
         return msgspec.json.decode(response.body, type=EndedPage)
 
 
-def _write(tasks: Iterable[EndedTask], output: str | None, processors: int) -> None:
+def _write(tasks: Iterable[EndedTask], output: str | None, processors: int, note: str) -> None:
     """Write the tasks as CSV or SWF.
 
     SWF also records the machine size, which is the larger of the cluster's core count and the peak number of cores in
@@ -143,15 +145,15 @@ def _write(tasks: Iterable[EndedTask], output: str | None, processors: int) -> N
     from sim.traces.swf import write_swf
 
     if output is None:
-        write_history(sys.stdout, tasks)
+        write_history(sys.stdout, tasks, note)
         return
     if not output.endswith(".swf"):
         with open_result(output) as out:
-            write_history(out, tasks)
+            write_history(out, tasks, note)
         return
     work, starts = to_workload(tasks, "fofoca")
     ran = (
         (start_s, start_s + run_s, need) for start_s, run_s, need in zip(starts, work.run_s, work.needs, strict=True)
     )
     with open_result(output) as out:
-        write_swf(out, work, max(processors, peak_processors(ran)), starts)
+        write_swf(out, work, max(processors, peak_processors(ran)), starts, note)
