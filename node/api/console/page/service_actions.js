@@ -16,6 +16,7 @@ export const serviceLink = ({ owner, name }) => link(`services/${encodeURICompon
 
 /** Return the state to display. The API reports `degraded` even if no instance is ready. */
 export function serviceState(service) {
+  if (!service.replicas && service.final_failure) return 'failed';
   if (!service.replicas) return service.leaving || service.instances.length ? 'stopping' : 'stopped';
   if (isContainer(service)) return service.ready ? 'running' : service.version ? 'starting' : 'failed';
   return service.state === 'degraded' && !service.ready ? 'down' : service.state;

@@ -26,10 +26,11 @@ export function service(context, owner, name) {
     if (data === null) return [back, h('p', { class: 'note' }, 'Loading ...')];
     if (data === undefined) return [back, h('h1', {}, name), h('p', {}, 'Service not found.')];
     queueMicrotask(() => tail?.paint());
+    const readiness = data.replicas ? `${data.ready} of ${plural(data.replicas, 'instance')} ready` : serviceState(data);
     return [
       back,
       h('h1', {}, `${data.name} `, badge(serviceState(data))),
-      h('p', { class: 'note' }, `${data.version ? `Version ${data.version}` : 'No healthy version yet'}, ${data.replicas ? `${data.ready} of ${plural(data.replicas, 'instance')} ready` : serviceState(data)}, owner ${data.owner}`),
+      h('p', { class: 'note' }, `${data.version ? `Version ${data.version}` : 'No healthy version yet'}, ${readiness}, owner ${data.owner}`),
       serviceProblem(data) && h('section', { class: `card${isUnhealthy(data) ? ' critical' : ''}`, 'aria-label': 'Status', 'data-key': 'status' }, h('p', {}, serviceProblem(data))),
       failureCard(failure),
       h('p', { class: 'buttons', 'data-key': 'actions' }, actions.filter(([, { when }]) => when(data)).map(([act, { label, critical }]) => button(act, label, { critical }))),
