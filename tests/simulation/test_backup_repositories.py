@@ -106,6 +106,17 @@ async def test_older_backup_that_the_first_copy_has_lost_returns_from_the_second
 
 
 @simulated
+async def test_loss_of_all_copies_is_reported_despite_an_earlier_repair(cluster):
+    volume = await Volume.create(cluster, 3)
+    damage(cluster, (await volume.back_up("one"))["nodes"][0])
+    for node in (await volume.back_up("two"))["nodes"]:
+        shutil.rmtree(*repositories_of(cluster, node))
+    await trio.sleep(90)
+    assert (await volume.back_up("three"))["note"].endswith("were lost")
+    assert "were lost" in (await cluster.request(volume.node, "GET", "/v1/events", user="ana")).text
+
+
+@simulated
 async def test_damaged_only_copy_is_replaced_and_expires_later(cluster):
     volume = await Volume.create(cluster, 2)
     (node,) = (await volume.back_up("one"))["nodes"]

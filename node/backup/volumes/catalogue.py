@@ -46,6 +46,7 @@ CONFIRM_TIMEOUT_S = 10.0
 DAMAGE_ALERT_S = 86_400.0
 LOSS_SHOWN_S = 7 * 86_400.0
 EARLIER_DAMAGED = "earlier backups are damaged"
+EARLIER_LOST = "earlier backups on {} were lost"
 
 log = logs.get("backups")
 
@@ -176,6 +177,11 @@ class BackupCatalogue:
         text = format_notice_text(f"verified the backups of the volume {name}", outcome)
         self._emit([Notice(NoticeKind.BACKUP_DAMAGED, text, node=self.node, owner=owner)])
 
+    def report_loss(self, key: str, nodes: str) -> None:
+        """Record that no copy of the repository is left. Unlike other damage, a later repair does not replace this."""
+        self.record(key, lost_with=nodes, lost_unix_s=time.time())
+        self.report_damage(key, EARLIER_LOST.format(nodes))
+
     def latest(self, key: str) -> Backup | None:
         return None if self.layout(key).current.is_missing else self.status(key).latest
 
@@ -238,10 +244,10 @@ class BackupCatalogue:
         status = self.status(key)
         if status.copy_error:
             return f"the repository has no second copy: {status.copy_error}"
+        if time.time() - status.lost_unix_s < LOSS_SHOWN_S:
+            return EARLIER_LOST.format(status.lost_with)
         if time.time() - status.damage_unix_s < LOSS_SHOWN_S:
             return status.damage
-        if time.time() - status.lost_unix_s < LOSS_SHOWN_S:
-            return f"earlier backups were lost with {status.lost_with}"
         for repository in self.layout(key).retired:
             if repository.nodes and set(repository.nodes).isdisjoint(self.hosts()):
                 return f"earlier backups are on {repository.nodes[0]}, which is unreachable"

@@ -77,7 +77,7 @@ class Maintenance:
         if former.nodes and catalogue.status(self._key).latest is not None:
             _, unreachable = await catalogue.locate(former)
             if not unreachable:
-                catalogue.record(self._key, lost_with=former.nodes[0], lost_unix_s=time.time())
+                catalogue.report_loss(self._key, " and ".join(former.nodes))
         if former.nodes and catalogue.version.allows(6):
             await self._retire(is_damaged=False)
         catalogue.record(self._key, latest=None)
@@ -254,11 +254,12 @@ class Maintenance:
         except RepositoryDamaged:
             if not others:
                 raise
-            await copies.repair(first, others[0])
+            outcome = "repaired" if await copies.repair(first, others[0]) else "found"
             if not await restic.exists():
                 await copies.copy_config(others[0], first)
+                outcome = "repaired"
             # A restore can interrupt the second check, and the next verification would find no damage.
-            catalogue.report_damage(self._key, f"damage on {first.node} was repaired")
+            catalogue.report_damage(self._key, f"damage on {first.node} was {outcome}")
             await self._check(restic, accepts_loss=True)
         await self.distribute(is_pruned=True)
         nodes = self._layout.current.nodes
