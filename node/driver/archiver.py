@@ -69,6 +69,7 @@ class Archiver:
         start_supervised(nursery, self._replicator.run)
         start_supervised(nursery, self._repeat, self._archive_jobs, INTERVAL_S)
         start_supervised(nursery, self._repeat, self._free_space, RETRY_S)
+        start_supervised(nursery, self._repeat, self._segments.replace_lost, RETRY_S)
         start_supervised(nursery, self._repeat, self._verify_one, VERIFY_INTERVAL_S)
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], interval_s: float) -> None:

@@ -49,7 +49,7 @@ class SegmentUnavailable(Busy):
     def __init__(self) -> None:
         super().__init__(
             "Cannot read a part of the job archive, because no reachable host has a copy of it. "
-            "Run `fofoca cluster` to check the hosts."
+            "Run `fofoca cluster` to check the hosts. If all are running, their logs name the damaged file."
         )
 
 
@@ -75,6 +75,8 @@ class Segments:
         self.local = {path.name for path in directory.glob("?" * DIGEST_LENGTH)}
         self._verified: dict[str, int] = {}
         """The modification time of each local file when it last matched its digest."""
+        self._lost: set[str] = set()
+        """The local files that were found to be damaged or missing."""
         self._remote: dict[str, set[str]] = {}
         self._missed_s: dict[str, float] = {}
         self._failed_s: dict[str, float] = {}
@@ -175,6 +177,19 @@ class Segments:
             await self._download(digest)
         return self._directory / digest
 
+    async def replace_lost(self) -> None:
+        """Replace this node's lost copies before another holder counts them. Raises DiskFull."""
+        for digest in sorted(self._lost):
+            if (self._directory / digest).exists():  # An operator has put the file back.
+                self.local.add(digest)
+            try:
+                if digest in self._catalogue:
+                    await self.fetch(digest)
+            except SegmentUnavailable:
+                log.debug("no reachable host can replace a lost segment", segment=digest)
+            else:
+                self._lost.discard(digest)
+
     async def _download(self, digest: str) -> None:
         """Copy a segment to this node, with one piece in memory at a time."""
         self._require_space()
@@ -231,7 +246,7 @@ class Segments:
             modified_ns = path.stat().st_mtime_ns
             if self._verified.get(digest) != modified_ns and segment_file.digest_of_file(path) != digest:
                 set_aside(path, "it does not match its digest")
-                raise FileNotFoundError(path)
+                raise FileNotFoundError("it does not match its digest")
             self._verified[digest] = modified_ns
             return read(path)
 
@@ -243,6 +258,7 @@ class Segments:
             self._verified.pop(digest, None)
             if isinstance(error, FileNotFoundError):
                 self.local.discard(digest)
+                self._lost.add(digest)
         raise NotFound("This node has no intact copy of the segment.")
 
     async def _on_list(self, _sender: str, _request: None) -> list[str]:

@@ -225,8 +225,7 @@ async def test_history_survives_the_replacement_of_every_host(cluster, monkeypat
 
 
 @simulated
-async def test_damaged_copy_is_replaced_and_a_lost_segment_is_reported(cluster, monkeypatch):
-    monkeypatch.setattr("node.driver.archiver.RECOUNT_S", 10)
+async def test_damaged_copy_is_replaced_and_a_lost_segment_is_reported(cluster):
     await cluster.start([HOST] * 2)
     jobs = await run_jobs(cluster, "n1")
     (path,) = segment_files(cluster, "n1")
@@ -243,6 +242,19 @@ async def test_damaged_copy_is_replaced_and_a_lost_segment_is_reported(cluster, 
     cluster.hosts["n1"].destroy()
     await trio.sleep(20)
     assert "abandoned-history" in (await call(cluster, "n2", "DELETE", "nodes/n1", user=None))["warning_codes"]
+
+
+@simulated
+async def test_lost_segment_that_an_operator_puts_back_is_used(cluster):
+    await cluster.start([HOST])
+    jobs = await run_jobs(cluster, "n1")
+    (path,) = segment_files(cluster, "n1")
+    content = path.read_bytes()
+    path.unlink()
+    assert "x-fofoca-history" in (await cluster.request("n1", "GET", "/v1/jobs")).headers
+    path.write_bytes(content)
+    await trio.sleep(20)
+    assert await listed(cluster, "n1", user="bob") == jobs
 
 
 @simulated
