@@ -310,7 +310,7 @@ class Executor(concurrent.futures.Executor):
 
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""
-        text = call_id if isinstance(call_id, str) else str(int(call_id))
+        text = str(int(call_id)) if isinstance(call_id, SupportsInt) else str(call_id)
         if not (match := re.fullmatch(r"([0-9]+)(?::([0-9]+))?", text.strip())):
             raise InvalidArgument("call", call_id, "Pass the `id` of a call's future, such as '12001' or '12001:7'.")
         job = self._existing(int(match[1]), is_map=False)

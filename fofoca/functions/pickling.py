@@ -154,8 +154,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, MethodType | BuiltinMethodType) and value.__self__ is random.random.__self__:  # type: ignore[attr-defined]
             return getattr, (random, value.__name__)  # A copy of the generator would repeat its numbers in each task.
-        if isinstance(value, CACHED) and value.__module__ == "__main__":  # pickle would refer to it by name.
-            if self._references is not None:
+        if isinstance(value, CACHED) and not _is_importable(value):  # pickle would refer to it by name.
+            if self._references is not None and value.__module__ == "__main__":
                 self._references.process_state.add(f"the cache of {value.__name__}")
             return reduce_cached(value)
         if isinstance(value, CodeType):
@@ -181,6 +181,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return function, tuple(
             code.co_filename if flag else each for each, flag in zip(arguments, is_placeholder, strict=True)
         )
+
+
+def _is_importable(function: Any) -> bool:
+    """Return whether a function's name leads to it in a task. After a reload, the name belongs to its successor."""
+    target = sys.modules.get(function.__module__)
+    for name in getattr(function, "__qualname__", "").split("."):
+        target = getattr(target, name, None)
+    return target is function and function.__module__ != "__main__"
 
 
 def _is_importable_warning(kind: type) -> bool:

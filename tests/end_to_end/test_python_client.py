@@ -422,6 +422,24 @@ def test_call_runs_the_loaded_module_and_reports_its_events(client, tmp_path, mo
     assert capsys.readouterr().err == "text\n" * 3
 
 
+def test_subclass_on_a_warm_worker_follows_its_reloaded_base(client, tmp_path, monkeypatch) -> None:
+    template = "import functools\nclass Base:\n def value(self): return {0}\n@functools.cache\ndef cached(): return {0}"
+    source = tmp_path / "edited_base.py"
+    source.write_text(template.format(1))
+    monkeypatch.syspath_prepend(tmp_path)
+    module = importlib.import_module(source.stem)
+    cached = module.cached
+
+    class Derived(module.Base):
+        pass
+
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m") as pool:
+        assert pool.submit(lambda: Derived().value()).result(TIMEOUT_S) == 1
+        source.write_text(template.format(22))
+        Derived.__bases__ = (importlib.reload(module).Base,)  # IPython's autoreload also keeps the subclass.
+        assert pool.submit(lambda: (Derived().value(), cached())).result(TIMEOUT_S) == (22, 1)
+
+
 def test_warning_of_a_background_submission_points_to_the_call(client: library.Client) -> None:
     with pytest.warns(library.ClusterWarning, match="cpu|cores") as caught:
         library.Executor(client, cpu=999).submit(abs, 1).job.cancel()

@@ -149,6 +149,13 @@ class ValueUnpickler(Unpickler):
         return target
 
 
+def forget_classes() -> None:
+    """Make cloudpickle define the client's classes again. It would reuse them with the bases of unloaded modules."""
+    module = sys.modules.get("cloudpickle.cloudpickle")
+    if module is not None:
+        module._DYNAMIC_CLASS_TRACKER_BY_ID.clear()
+
+
 def loads(data: bytes, needs: list[int | bytes]) -> Any:
     return Unpickler(io.BytesIO(data), needs).load()
 

@@ -21,7 +21,7 @@ from .calls import run_batch, run_calls
 from .events import events
 from .initializer import initializer
 from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, ROOT, SOCKET, path_of
-from .loading import stored
+from .loading import forget_classes, stored
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -120,6 +120,7 @@ def _update_modules(files: dict[str, bytes]) -> None:
         )
     stored.discard(stored.values)
     initializer.reset()
+    forget_classes()
 
 
 def _handle(source: IO[bytes]) -> list[bytes]:
