@@ -36,7 +36,12 @@ from node.agent.failover import FailoverManager
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
 from node.agent.history import start_archiving
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
-from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host, refuse_removed_host
+from node.agent.host_id import (
+    ensure_host_id,
+    refuse_copy_of_running_host,
+    refuse_host_removed_in_etcd,
+    refuse_removed_host,
+)
 from node.agent.network import join_cluster
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.ssh_logins import SshLogins
@@ -59,6 +64,7 @@ from node.driver.members import Members
 from node.gateway.ingress.container_access import ContainerAccess
 from node.gateway.ingress.controller import IngressController
 from node.gateway.ingress.directory import IngressDirectory
+from node.ledger.etcd.objects import EtcdObjects
 from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
 from node.ledger.home_record import HomeRecord, RecordLocator
 from node.ledger.managed_etcd.ha_status import KEY as PROTECTION
@@ -191,6 +197,8 @@ class Agent:
             await trio.to_thread.run_sync(self._managed_etcd.start)
             if not await self._wait_for_etcd(self._managed_etcd):
                 return
+        objects = EtcdObjects(self._location, self._config.ledger.etcd_prefix, self._config.cluster.name)
+        await refuse_host_removed_in_etcd(self._directory.host_id, self._name, objects)
         reserve = SpaceReserve(self._directory.ledger_spare)
         owner = RecordOwner(cluster=self._config.cluster.name, home=self._name, node=self._name)
         used = self._directory.was_used

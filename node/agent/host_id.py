@@ -9,15 +9,21 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 
+import trio
+
+from cluster.hosts import Host
+from cluster.store.quorum import Read
 from node.base import logs
 from node.base.config.addresses import join_address
 from node.base.errors import IdentityTaken
 from node.base.host.durable_file import write_durably
-from node.driver.host_list import HostList
+from node.driver.host_list import HOSTS, HostList
 from node.peers.gossip import HOST_ID_KEY, GossipService
+from node.store.authority import Quorum
 from scheduler.core.clock import format_time
 
 ID_BYTES = 8
+REMOVAL_CHECK_TIMEOUT_S = 3.0
 
 log = logs.get("agent")
 
@@ -62,7 +68,37 @@ async def refuse_copy_of_running_host(path: Path, gossip: GossipService) -> None
 async def refuse_removed_host(path: Path, name: str, host_id: str, hosts: HostList) -> None:
     """Raise IdentityTaken as soon as this node receives the record of its own final removal."""
     record = await hosts.wait_until_excluded(name, host_id)
-    raise IdentityTaken(
+    raise _removal_error(path, name, record)
+
+
+async def refuse_host_removed_in_etcd(path: Path, name: str, etcd: Quorum) -> None:
+    """Raise IdentityTaken if etcd has the record of this host's final removal. This call closes `etcd`.
+
+    Call this before opening the ledger, which stops the host's failover agent. If etcd does not respond,
+    `refuse_removed_host` stops the agent later.
+    """
+    host_id = read_host_id(path)
+    if host_id is None or not etcd.is_enabled:
+        return
+    stored = None
+    try:
+        with trio.move_on_after(REMOVAL_CHECK_TIMEOUT_S):
+            result = await etcd.execute(Read((HOSTS.key(name),)))
+            stored = result.records[0] if result.records else None
+    finally:
+        with trio.CancelScope(shield=True):
+            await etcd.close()
+    try:
+        record = HOSTS.decode(stored) if stored is not None else None
+    except ValueError as error:
+        log.warning("cannot check whether this host was removed, because its record is invalid", why=str(error))
+        return
+    if record is not None and record.excludes(host_id.decode()):
+        raise _removal_error(path, name, record)
+
+
+def _removal_error(path: Path, name: str, record: Host) -> IdentityTaken:
+    return IdentityTaken(
         "node.name",
         name,
         f"This host was removed from the cluster on {format_time(record.since_unix_s)}. Run "

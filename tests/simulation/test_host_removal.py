@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.simulation.cluster import HostSpec, simulate, simulated
+from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 
 
 async def remove_n3(cluster):
@@ -52,3 +52,24 @@ def test_host_returns_after_a_final_removal_only_with_a_new_id(ha):
         assert (await show_n3(cluster))["state"] == "alive"
 
     simulate(1, scenario)
+
+
+@simulated
+async def test_refused_host_does_not_interrupt_its_failover_agent(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    await cluster.request("n1", "PUT", "/v1/settings/safety/default", json={"final_removal": True})
+    job = await cluster.request("n3", "POST", "/v1/jobs", json={"argv": ["sleep", "900"], "image": IMAGE})
+    assert job.is_success, job.text
+    await remove_n3(cluster)
+    await trio.sleep(20)
+    events = (await cluster.request("n1", "GET", "/v1/events")).json()
+    assert events
+    cluster.hosts["n3"].start()
+    with trio.fail_after(60):
+        while not cluster.exits:
+            await trio.sleep(0.5)
+    cluster.hosts["n3"].crash()
+    assert "was removed from the cluster" in str(cluster.exits[0].error)
+    await trio.sleep(20)
+    later = (await cluster.request("n1", "GET", "/v1/events")).json()
+    assert [event["text"] for event in later if event not in events] == []
