@@ -55,7 +55,7 @@ JSON document. Write CPU as `250m` or `1.5` (cores), sizes as `64M` or `2G` (pow
 | 0 | Success. For `wait`, every task succeeded. |
 | 1 | For `wait`, a task did not succeed. For other commands, the request was valid but failed. |
 | 2 | Refused: unknown ID or option, invalid value, permission denied, or no agent or quorum. |
-| 3 | For `agent`, a live node has the same [name or data directory](recovery.md#name-and-number-conflicts). |
+| 3 | For `agent`, a [name or data directory conflict](recovery.md#name-and-number-conflicts), or a final removal. |
 | 70 | Internal error. Set `FOFOCA_DEBUG=1` for a traceback. |
 | 74 | Some task output is missing (`logs`, `run`), or output cannot be written. The reason is on stderr. |
 | 75 | The agent, or the only node that has the information, did not respond. Retry later. |

@@ -277,7 +277,7 @@ FILES = (
            "A job can have up to 16 tmpfs mounts. A mount at `/tmp` replaces the one that the node provides.",
            needs=("files", "tmpfs"), fast=TEMPLATE),
     Option("", "files.external_volumes", API_ONLY, "Names of user volumes that must exist already.",
-           "A task fails instead of creating such a volume.", since=4),
+           "If one is missing, the task stays pending and is retried until the volume exists.", since=4),
     Option("scratch", "files.scratch", Value("scratch", "SIZE[:TARGET]"),
         "Give each task private scratch space on the node's disk, mounted at TARGET or /scratch.",
            "The space is deleted when the attempt finishes.", needs=("files", "scratch"), fast=RANGE),

@@ -149,7 +149,8 @@ def _check_batch_options(spec: JobSpec) -> None:
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."
-    _require(is_batch, "kind", spec.kind.value, expected)
+    for field in ("uploads", "artifacts", "inputs"):
+        _require(is_batch or not getattr(spec.files, field), f"files.{field}", f"{field} for a service", expected)
     _require(not spec.reuse, "reuse", True, "Tasks with uploads or artifacts cannot share a container.")
     if spec.script is not None and spec.user is None and not spec.script.has_text:
         expected = "A task with uploads or artifacts starts in its own work directory. Use `cd` in the command."

@@ -215,7 +215,7 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
 @click.option("--segment", "segments", multiple=True, hidden=True, help="A network of a Compose file.")
 @click.option("--isolated", type=bool, hidden=True, help="Whether a Compose project is isolated.")
 @click.option("--secret-access", multiple=True, hidden=True, help="NAME:[UID]:[GID]:all|owner, from Compose.")
-@click.option("--anew", is_flag=True, help="Do not inherit any settings from the previous version.")
+@click.option("--anew", is_flag=True, help="Inherit only --replicas and --at-once from the previous version.")
 @click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")
 @shared_option
 @detach_option

@@ -225,6 +225,8 @@ def _app(name: str, table: Mapping[str, Any]) -> App:
     except msgspec.ValidationError as error:
         field, expected = describe_field_error(error)
         value = table.get(re.split(r"[.\[]", field)[0])
+        if value is None:
+            raise InvalidConfig("gateway.catalogue", f"app.{name}", f"Add the required key `{field}`.") from None
         raise InvalidConfig(f"gateway.catalogue: app.{name}.{field}", value, expected) from None
 
 
