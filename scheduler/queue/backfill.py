@@ -6,7 +6,7 @@ according to their estimates. The *shadow time* is the earliest time at which en
 go on the nodes that become free last before that time, so that nodes which are free now stay usable.
 
 Another job may start on a node if it is expected to finish before the shadow time of every better-ranked hold there, or
-if it fits beside those holds. Short jobs prefer held nodes, which leaves the other nodes for long jobs.
+if it fits beside those holds at their shadow times. Short jobs prefer held nodes, which leaves the others to long jobs.
 
 With more than one reservation, this becomes conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001) for the
 first few jobs. Each reservation is planned without the capacity that better-ranked holds take.
@@ -26,7 +26,7 @@ from typing import NamedTuple
 from sortedcontainers import SortedList
 
 from scheduler.model.job import Constraint
-from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.resources import NOTHING, WHOLE_NODE, Resources
 from scheduler.placement.affinity import RUNNING_TAGS
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes, earliest_assignment
@@ -370,7 +370,7 @@ class BackfillPlan:
         eq_class = queued.eq_class
         if len(self.free_nodes) < eq_class.nodes:
             return {}
-        self.usable = self._usable_capacity(queued, now + eq_class.estimate_s)
+        self.usable = self._usable_capacity(queued, now, now + eq_class.estimate_s)
         if len(self.usable) < max(1, eq_class.nodes):
             return {}
         if len(self.usable) == count == 1 and not eq_class.nodes:  # In a full cluster, there is usually no choice.
@@ -389,9 +389,11 @@ class BackfillPlan:
 
     def beside_holds(self, queued: QueuedJob, node: str, free: Resources, now: float) -> Resources:
         """Return the part of the capacity `free` on a node that a job could use without delaying better-ranked jobs."""
-        return _free_beside_holds(queued, self.holds.get(node, []), free, now + queued.eq_class.estimate_s)
+        for hold in _overlapping_holds(queued, self.holds.get(node, []), now + queued.eq_class.estimate_s):
+            free = free - hold.amount
+        return free
 
-    def _usable_capacity(self, queued: QueuedJob, end_s: float) -> dict[str, Resources]:
+    def _usable_capacity(self, queued: QueuedJob, now: float, end_s: float) -> dict[str, Resources]:
         """Return the unreserved capacity of each node that can run its part of a job from now until `end_s`."""
         amount, constraints = queued.eq_class.amount, queued.eq_class.constraints
         cpu_milli, memory_bytes = amount.cpu_milli, amount.memory_bytes
@@ -403,12 +405,24 @@ class BackfillPlan:
             if amount.extra and not fits(amount, free):
                 continue
             held = self.holds.get(node.name)
-            if held is not None and (beside := _free_beside_holds(queued, held, free, end_s)) is not free:
-                free = beside
+            if held is not None and (overlapping := _overlapping_holds(queued, held, end_s)):
+                free = self._surplus(node, overlapping, now)
                 if not fits(amount, free):
                     continue
             usable[node.name] = free
         return usable
+
+    def _surplus(self, node: Node, holds: list[NodeReservation], now: float) -> Resources:
+        """Return the part of a node's free capacity that the jobs of `holds` will not need at their shadow times."""
+        surplus = node.free
+        unheld = node.free
+        for hold in holds:
+            unheld = unheld - hold.amount
+            at_shadow = unheld
+            if not hold.amount.get(WHOLE_NODE):  # An exclusive job also needs the capacity that it did not request.
+                at_shadow = unheld + self._releases.released_by(node, now, hold.shadow_s)
+            surplus = _minimum(surplus, at_shadow)
+        return surplus
 
     def _free_eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:
         if not constraints:
@@ -427,9 +441,11 @@ def _depends_on_tasks(constraints: tuple[Constraint, ...]) -> bool:
     return any(one.label == RUNNING_TAGS for each in constraints for one in (each, *each.others))
 
 
-def _free_beside_holds(queued: QueuedJob, held: list[NodeReservation], free: Resources, end_s: float) -> Resources:
-    """Return a node's free capacity minus the amounts held for better-ranked jobs that start before `end_s`."""
-    for each in held:
-        if end_s > each.shadow_s and each.rank < queued.rank and each.job != queued.job:
-            free = free - each.amount
-    return free
+def _overlapping_holds(queued: QueuedJob, held: list[NodeReservation], end_s: float) -> list[NodeReservation]:
+    """Return the holds of better-ranked jobs that start before `end_s`."""
+    return [hold for hold in held if end_s > hold.shadow_s and hold.rank < queued.rank and hold.job != queued.job]
+
+
+def _minimum(first: Resources, second: Resources) -> Resources:
+    extra = tuple((name, min(amount, second.get(name))) for name, amount in first.extra)
+    return Resources(min(first.cpu_milli, second.cpu_milli), min(first.memory_bytes, second.memory_bytes), extra)

@@ -13,7 +13,7 @@ from math import inf
 from typing import NamedTuple
 
 from scheduler.model.report import Report
-from scheduler.model.resources import Resources
+from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
@@ -60,6 +60,10 @@ class ReleaseEstimates:
             releases += [(end.at_ms / 1000 + offset_s, end.amount) for end in node.report.ends]
         releases.sort(key=lambda release: release[0])
         return releases
+
+    def released_by(self, node: Node, now: float, until_s: float) -> Resources:
+        """Return the capacity that a node will release by `until_s`. Overdue tasks may never exit, and do not count."""
+        return sum((amount for time_s, amount in self.releases(node) if now < time_s <= until_s), NOTHING)
 
     def earliest_free_s(self, node: Node, amount: Resources) -> float:
         """Return when a node is expected to have `amount` free: -inf for now, and inf for never.

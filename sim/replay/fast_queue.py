@@ -326,7 +326,7 @@ class FastQueue(JobResolver):
                     continue
             if self._block(kind):
                 self._dequeue(entry)
-            elif nodes := self._place(shape, is_short=now_s + kind.estimate_s <= self._shadow_s):
+            elif nodes := self._place(now_s, shape, is_short=now_s + kind.estimate_s <= self._shadow_s):
                 started.append(self._start(now_s, entry, nodes))
             else:
                 if nodes is not None and (short := self._first_short(shape, now_s)) is not None:
@@ -338,7 +338,7 @@ class FastQueue(JobResolver):
     def _first_short(self, shape: _Shape, now_s: float) -> _Entry | None:
         return next((each for each in shape.entries if now_s + each[2].estimate_s <= self._shadow_s), None)
 
-    def _place(self, shape: _Shape, *, is_short: bool) -> list[int] | None:
+    def _place(self, now_s: float, shape: _Shape, *, is_short: bool) -> list[int] | None:
         """Return the nodes for a backfilled job. A short job finishes before the shadow time and can ignore the holds.
 
         The result is empty if only a short job would fit, and None if no job of this shape fits.
@@ -347,7 +347,9 @@ class FastQueue(JobResolver):
         free, amount, mask = self._nodes.free, shape.amount, shape.mask
         usable = held = [index for index in self._held if (free[index] - amount) & mask == mask]
         if held and not is_short:
-            usable = [index for index in held if (free[index] - self._reserved.amount - amount) & mask == mask]
+            free_at = self._nodes.free_at
+            both = self._reserved.amount + amount
+            usable = [index for index in held if (free_at(index, now_s, self._shadow_s) - both) & mask == mask]
         usable.sort(key=free.__getitem__)
         if len(usable) >= shape.nodes:
             return usable[: shape.nodes]

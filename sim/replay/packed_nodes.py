@@ -87,6 +87,10 @@ class PackedNodes:
                     break
         return nodes
 
+    def free_at(self, index: int, now_s: float, time_s: float) -> int:
+        """Return the expected free resources of a node at `time_s`, assuming that overdue jobs keep running."""
+        return self.free[index] + sum(amount for end_s, amount in self._releases[index] if now_s < end_s <= time_s)
+
     def earliest_s(self, index: int, amount: int, mask: int) -> float:
         """Return when a request is expected to fit on a node: -infinity for now, and infinity for never."""
         left = self.free[index] - amount

@@ -72,7 +72,7 @@ class PoolPlan(BackfillPlan):
         super().__init__(view, releases)
         self._pool = releases
 
-    def _usable_capacity(self, queued: QueuedJob, end_s: float) -> dict[str, Resources]:
+    def _usable_capacity(self, queued: QueuedJob, now: float, end_s: float) -> dict[str, Resources]:
         """Return the pool if the job fits.
 
         A job that runs past a reservation's start can use only the surplus at that time.

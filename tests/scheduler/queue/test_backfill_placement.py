@@ -56,3 +56,18 @@ def test_unsatisfiable_preference_does_not_disable_later_ones(gang_nodes):
     view = view_of(report("n1", 1, Resources(500, 500)), report("n2", 1))
     preferences = (Constraint("ssd", soft=True), Constraint("node", Operator.IN, ("n2",), soft=True))
     assert view.place(Resources(100, 100), preferences, 1, 0, gang_nodes=gang_nodes) == {"n2": 1}
+
+
+@pytest.mark.parametrize(
+    ("head_cpu", "now", "expected"),
+    [(525, 0.0, {"n1": 4}), (800, 0.0, {"n1": 2}), (1000, 0.0, {}), (525, 200.0, {})],
+    ids=["all-free-capacity", "only-the-surplus", "no-surplus", "overdue-task"],
+)
+def test_long_job_uses_capacity_that_the_head_will_not_need(head_cpu, now, expected):
+    view = view_of(report("n1", 1))
+    view.claim("running", "n1", Resources(525, 10), 100.0)
+    plan = BackfillPlan(view, ReleaseEstimates(view))
+    plan.refresh(["n1"])
+    plan.reserve(now, [QueuedJob(1, rank(0, 0.0, 1), EquivalenceClass(Resources(head_cpu, 10), (), 0, inf))])
+    small = QueuedJob(2, rank(0, 1.0, 2), EquivalenceClass(Resources(100, 10), (), 0, inf))
+    assert plan.place(small, 10, now) == expected
