@@ -281,13 +281,13 @@ def test_mapping_without_user_keeps_memory_and_fractional_cores(fofoca: Fofoca) 
 def test_slurm_conf_follows_slurm_syntax_and_reports_other_keys() -> None:
     site = read_slurm_conf(
         "NodeName=a[1-2] Gres=gpu\nNodeName=b1 State=FUTURE\nNodeName=c1\nDownNodes=c1\nSlurmdPort=6818\n"
-        "PartitionName=p PriorityTier=2000 DefaultTime=60 MaxTime=30 PreemptMode=OFF Nodes=a1,\\\na2\n"
+        "PartitionName=p PriorityTier=2000 DefaultTime=60 MaxTime=30 MaxNodes=4 Nodes=a1,\\\na2\n"
     )
     assert [(each.names, each.gpus) for each in site.nodes] == [(("a1", "a2"), 1)]
     partition = site.settings[0]
     assert (partition["constraints"], partition["time_limit_default_s"]) == (["node in (a1, a2)"], 1800)
     assert partition["tier"] == 0
-    assert [each.split(" (")[0] for each in site.not_taken] == ["partition p: preemptmode=OFF", "2 nodes such as b1"]
+    assert [each.split(" (")[0] for each in site.not_taken] == ["partition p: maxnodes=4", "2 nodes such as b1"]
 
 
 def test_long_trace_uses_the_fast_queue_and_finds_the_same_purchase(
