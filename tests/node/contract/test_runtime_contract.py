@@ -842,7 +842,7 @@ async def test_exec_has_own_exit_code_and_output(backend: Backend) -> None:
     runtime = backend.open()
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "enter" not in runtime.features:
-        with pytest.raises(UnsupportedError, match="does not support running commands"):
+        with pytest.raises(UnsupportedError, match="does not support entering a running task"):
             runtime.access.attach_command("1.1.1")
         return
     entrance = runtime.access.attach_command("1.1.1")
