@@ -177,3 +177,14 @@ def test_every_accepted_option_survives_an_export():
         assert not {field: change for field, change in changes.items() if change}
 
     simulate(1, scenario)
+
+
+def test_project_with_an_unnamed_service_is_refused():
+    async def scenario(cluster):
+        await cluster.start([HostSpec()])
+        body = {"services": [{"name": "", "definition": {}}]}
+        response = await cluster.request("n1", "PUT", "/v1/projects/shop", json=body)
+        assert response.is_client_error
+        assert "empty" in response.json()["detail"]
+
+    simulate(0, scenario)
