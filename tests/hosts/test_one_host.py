@@ -268,7 +268,7 @@ def test_unreachable_file_server_affects_only_jobs_that_use_it(host: Host) -> No
 def test_service_keeps_running_through_agent_restart(host: Host) -> None:
     deploy_web(host)
     server = host.run("pgrep -f '^httpd'")
-    lookup = f"nsenter --target {server.split()[0]} --net --mount /bin/nslookup -type=a web.fofoca"
+    lookup = f"nsenter --target {server.split()[0]} --net --mount /bin/busybox nslookup -type=a web.fofoca"
     response = host.wait_until(lookup)
     host.wait_until("grep -q /web /var/lib/fofoca/dns/names")
     host.run("systemctl stop fofoca")
