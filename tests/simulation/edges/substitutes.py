@@ -70,6 +70,8 @@ def _time(clock: Clock) -> dict[str, object]:
         "trio:sleep_until": clock.sleep_until,
         "trio.to_thread:run_sync": clock.run_in_thread,
         "trio.from_thread:check_cancelled": nothing,
+        # The real process's CPU time and memory would make the length of /metrics differ between runs.
+        "prometheus_client:ProcessCollector": returning(None),
         "concurrent.futures:ThreadPoolExecutor": returning(SimpleNamespace(submit=_call)),
     }
 
