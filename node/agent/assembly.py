@@ -226,7 +226,7 @@ class Assembly:
             registries=SharedRegistries(allowed, client),
             secrets=StoredSecrets(store, box),
             credentials=Credentials(store, box),
-            operations=Operations(store, SecretBox(gossip.key_ring, OPERATIONS.name), peers.name),
+            operations=Operations(store, SecretBox(gossip.key_ring, OPERATIONS.name), peers.name, hosts.removed()),
             volumes=volumes,
             instance_volumes=instance_volumes,
             volume_transfers=VolumeTransfers(volumes, peers),

@@ -14,6 +14,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from cluster.hosts import Host
 from cluster.operations import (
     DEPLOYMENT,
     Line,
@@ -27,7 +28,7 @@ from cluster.operations import (
 )
 from fofoca.api import Request
 from node.base import logs
-from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, TooLarge
+from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnreachable, TooLarge
 from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, restores
@@ -45,6 +46,8 @@ PAYLOAD_BYTES_MAX = 256 << 10
 UNFINISHED_PER_OWNER_MAX = 100
 CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
 LINES_PER_CLAIM = 10**6
+HOST_PATHS = ("/v1/volumes/", "/v1/nodes/")
+"""The requests that need a host itself, for which a failover agent is no substitute."""
 T = TypeVar("T")
 
 log = logs.get("operations")
@@ -147,9 +150,13 @@ OPERATIONS = Kind(
 
 
 class Operations:
-    """The cluster's operations and projects, as one node sees them. Keep `run` running."""
+    """The cluster's operations and projects, as one node sees them. Keep `run` running.
 
-    def __init__(self, store: Store, box: SecretBox, node: str) -> None:
+    `removed_hosts` is a live view of the hosts that were removed from the cluster.
+    """
+
+    def __init__(self, store: Store, box: SecretBox, node: str, removed_hosts: Mapping[str, Host] = {}) -> None:
+        self._removed_hosts = removed_hosts
         self.projects = Table(store, PROJECTS)
         self._table = Table(store, OPERATIONS, box)
         self._store, self._box, self._node = store, box, node
@@ -264,6 +271,7 @@ class Operations:
         def is_mine(operation: Operation) -> bool:
             return operation.may_claim(self._node, leader(), alive())
 
+        send = partial(self._send_unless_futile, send)
         async with trio.open_nursery() as nursery:
             while True:
                 changed, operations = self._changed, self.all()
@@ -276,6 +284,23 @@ class Operations:
                     self._table.offer_soon(each.id, None)
                 with trio.move_on_after(CHECK_S if unfinished else EXPIRY_CHECK_S):
                     await changed.wait()
+
+    async def _send_unless_futile(self, send: Send, caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
+        """Send a request. If it needs a removed host, raise a permanent error, so that the step is not retried."""
+        try:
+            return await send(caller, request)
+        except ApiProblem as error:
+            name = error.document.get("node", "")
+            host = self._removed_hosts.get(name)
+            if host is None or error.code != PeerUnreachable.error_code:
+                raise
+            if host.has_work and not request.target.startswith(HOST_PATHS):
+                raise  # A failover agent will take over its jobs.
+            raise problem(
+                f"The operation needs the host {name}, which was removed from the cluster. Run `fofoca volume ls` to "
+                "check for lost volumes, restore or delete them, and repeat the command.",
+                FAILED,
+            ) from None
 
     async def _run_one(self, id_: str, send: Send, is_mine: Callable[[Operation], bool]) -> None:
         output, claimed = self._outputs[id_], list[Operation]()

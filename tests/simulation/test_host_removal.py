@@ -1,4 +1,4 @@
-"""Hosts that start under the name of a removed host."""
+"""Operations that need a removed host, and hosts that start under its name."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
+from tests.simulation.test_persistent_data import SERVER, WITH_QUOTA, operate, send
 
 
 async def remove_n3(cluster):
@@ -73,3 +74,19 @@ async def test_refused_host_does_not_interrupt_its_failover_agent(cluster):
     await trio.sleep(20)
     later = (await cluster.request("n1", "GET", "/v1/events")).json()
     assert [event["text"] for event in later if event not in events] == []
+
+
+@pytest.mark.parametrize(("path", "body"), [("containers/box/move", {"node": "n2"}), ("drains", {"nodes": ["n3"]})])
+def test_operation_fails_once_its_host_is_removed(path, body):
+    async def scenario(cluster):
+        await cluster.start([WITH_QUOTA] * 3)
+        await operate(cluster, "PUT", "containers/box", SERVER | {"constraints": ["node=n3"]})
+        operation = await send(cluster, "POST", path, body, role="operator")
+        cluster.hosts["n3"].power_cut()
+        await remove_n3(cluster)
+        await trio.sleep(30)
+        operation = await send(cluster, "GET", f"operations/{operation['id']}")
+        assert operation["state"] == "failed"
+        assert "needs the host n3, which was removed" in str(operation)
+
+    simulate(1, scenario)
