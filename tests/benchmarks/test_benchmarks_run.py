@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import os
 import shlex
 import shutil
@@ -10,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import islice
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -101,7 +99,6 @@ def recordings(tmp_path: Path) -> Path:
         ),
         ("sim/site_week.py --jobs 10 --load 0.001", {}),
         ("sim/plan_month.py --jobs 20 --days 1", {"LOAD": 0.001}),
-        ("sim/synthetic_sites.py --first 5 --sites 1", {"WEEKS": 1, "FRESH_WORKLOADS": 1}),
         ("gateway/compare.py --only warm --rounds 3", {"WARM_UP": 1}),
         ("gateway/sleeping.py 3", {"REST_S": 0.1, "SETTLE_S": 0}),
         ("runtime/agent_start.py --runs 1", {"REST_S": 0.1}),
@@ -123,11 +120,9 @@ def test_replay_benchmark_runs(tmp_path):
     run("sim/bench_replay.py --only own", {"FOFOCA_TRACES": str(tmp_path)}, OWN_JOBS=20)
 
 
-@needs_traces
-def test_backtest_benchmark_runs(tmp_path):
-    with gzip.open(KTH) as trace:
-        (tmp_path / "start.swf").write_bytes(b"".join(islice(trace, 2500)))
-    run(f"sim/backtest.py {tmp_path}/start.swf:100")
+def test_purchase_benchmark_runs(tmp_path):
+    command = f"sim/purchase_advice.py --only campus-memory --cache {tmp_path}"
+    assert "| Planner |" in run(command, benchmarks__sim__sites__workloads__JOBS_PER_WEEK=20)
 
 
 @pytest.mark.parametrize(
