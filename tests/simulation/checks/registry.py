@@ -21,6 +21,7 @@ class Evidence:
         self.submissions = session.history.submissions()
         self.all_runs = session.cluster.runs()
         self.runs = [run for run in self.all_runs if run.allocation is not None]
+        self._periods = [(run.started_unix_s, end_of(run), run) for run in self.runs]
         self.runs_of: defaultdict[int, list[Any]] = defaultdict(list)
         for run in self.all_runs:
             self.runs_of[run.job].append(run)
@@ -29,7 +30,7 @@ class Evidence:
         return self.machines[host].labels | {"node": host}
 
     def running(self, unix_s: float) -> list[Any]:
-        return [run for run in self.runs if run.started_unix_s <= unix_s < end_of(run)]
+        return [run for start_unix_s, end_unix_s, run in self._periods if start_unix_s <= unix_s < end_unix_s]
 
     def is_calm(self, start_unix_s: float = 0.0, end_unix_s: float = math.inf) -> bool:
         return not self.history.faults_between(start_unix_s, end_unix_s)
