@@ -10,6 +10,8 @@ from tests.simulation.checks.registry import Evidence, check, end_of
 from tests.simulation.workload.history import SPREAD_S, Exchange
 from tests.simulation.workload.plan import ADMIN, USERS
 
+RESERVATION_RETENTION_S = 30 * 86_400.0
+
 
 def _key(exchange: Exchange) -> tuple[str, ...]:
     request = exchange.request
@@ -30,12 +32,22 @@ def _listings(evidence: Evidence):
                 yield listing, items, [change for change in changes if change.sent_unix_s <= listing.received_unix_s]
 
 
+def _has_expired(change: Exchange, unix_s: float) -> bool:
+    """Return whether a change has stored a reservation that ended so long ago that the cluster deletes it."""
+    if change.request.method == "DELETE" or _key(change)[0] != "reservation":
+        return False
+    fields = change.request.body | (change.document if isinstance(change.document, dict) else {})
+    return fields.get("end_unix_s", math.inf) + RESERVATION_RETENTION_S <= unix_s
+
+
 @check
 def acknowledged_changes_are_durable(evidence: Evidence):
     if evidence.history.wiped and not evidence.plan.ha:
         return
     for listing, items, changes in _listings(evidence):
         for key, last in {_key(change): change for change in changes}.items():
+            if _has_expired(last, listing.received_unix_s):
+                continue
             exists = last.request.method != "DELETE"
             rivals = [c for c in changes if _key(c) == key and (c.request.method != "DELETE") != exists]
             is_ordered = all(
