@@ -19,7 +19,8 @@ from scheduler.executor.task_health import is_checked, is_healthy, restarts_when
 from scheduler.model.condition import HealthState
 from scheduler.model.config import SITE_LINGER_S
 from scheduler.model.messages import NodeInstances, NodeInstancesAck
-from scheduler.model.service import INSTANCES_MAX, Instance, InstanceState, ServedPort, service_key
+from scheduler.model.service import INSTANCES_MAX, FinalExit, Instance, InstanceState, ServedPort, service_key
+from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.settings.shared import Component, Shared
 
@@ -28,6 +29,7 @@ ALL = ""
 REROUTE_S = 3.0
 """The time that a node needs to change its routes after it has acknowledged an announcement."""
 LINGER_MAX_S = 30.0
+EXITS_MAX = 100
 
 
 @dataclass(slots=True)
@@ -58,6 +60,7 @@ class InstanceAnnouncer(Component):
         self._dirty: dict[str, None] = {}
         self._unconfirmed: set[AllocationId] = set()
         self._departures: dict[AllocationId, _Departure] = {}
+        self._exits: dict[str, tuple[FinalExit, ...]] = {}
         self._reset_sent = False
         self._messages = self._retransmitter("instances", self._send_pending, follows_load=True)
         self._peers = peers
@@ -85,6 +88,9 @@ class InstanceAnnouncer(Component):
         else:
             ids.pop(allocation.id, None)
             self._departures.pop(allocation.id, None)
+            # An older controller does not record the exits that it has counted.
+            if self._cluster_version.allows(6) and (exit_ := _final_exit(local)):
+                self._exits[key] = (*self._exits.get(key, ()), exit_)[-EXITS_MAX:]
         if local.result is not None or _is_state_known(local):
             self._unconfirmed.discard(allocation.id)
         self._dirty[key] = None
@@ -168,7 +174,7 @@ class InstanceAnnouncer(Component):
         announced = self._announced.get(key)
         if instances != (announced.instances if announced is not None else ()):
             self._sequence += 1
-            self._announce(NodeInstances(key, self._boot_epoch, self._sequence, instances))
+            self._announce(NodeInstances(key, self._boot_epoch, self._sequence, instances, self._exits.get(key, ())))
 
     def _announce(self, announcement: NodeInstances) -> None:
         self._announced[announcement.service] = announcement
@@ -185,6 +191,21 @@ class InstanceAnnouncer(Component):
 def _key(allocation: Allocation) -> str:
     assert allocation.spec.service is not None
     return service_key(allocation.owner, allocation.spec.service.name)
+
+
+def _final_exit(local: LocalAllocation) -> FinalExit | None:
+    """Return the record of an instance's exit, or None if the instance must be restarted or was stopped by Fofoca."""
+    spec = local.allocation.spec
+    result = local.result
+    if spec.service is None or result is None or result.unfit:
+        return None
+    if not result.unhealthy and (result.stopped or result.exit_code is None):
+        return None
+    is_powered_off = bool(spec.files.root_volume) and result.exit_code == POWEROFF_EXIT_CODE
+    if not is_powered_off and spec.life.should_restart(result.success):
+        return None
+    failure = "" if result.success or is_powered_off else result.describe()
+    return FinalExit(local.allocation.id, spec.service.born, spec.service.version, failure)
 
 
 def _is_state_known(local: LocalAllocation) -> bool:

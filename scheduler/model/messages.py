@@ -21,7 +21,7 @@ from scheduler.model.condition import Condition
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
-from scheduler.model.service import Instances
+from scheduler.model.service import FinalExit, Instances
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
 from scheduler.model.task_range import Indices, RangeId, RangeProgress
 
@@ -638,6 +638,8 @@ class NodeInstances(Item, frozen=True, tag="instances"):
     boot_epoch: int
     sequence: int
     instances: Instances = ()
+    exits: tuple[FinalExit, ...] = ()
+    """The latest final exits. A controller that has adopted an instance does not have its job's result."""
 
 
 class NodeInstancesAck(Item, frozen=True, tag="instances!"):

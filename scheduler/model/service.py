@@ -72,6 +72,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The number of instances before a user stopped the service, or 0 if it is not stopped."""
     final_failure: str = ""
     """The failure of an instance that `no_restart` left stopped. The next change by a user clears it."""
+    finished_jobs: tuple[int, ...] = ()
+    """The latest instances that have been subtracted from `replicas`, so that no controller subtracts them again."""
 
     @property
     def key(self) -> str:
@@ -158,6 +160,16 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def is_healthy(self) -> bool:
         """Whether the instance is ready and has completed its startup."""
         return self.state is InstanceState.READY and self.reported is not HealthState.STARTING
+
+
+class FinalExit(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The exit of an instance that must stay stopped, as reported by its node."""
+
+    id: AllocationId
+    born: int
+    version: int
+    failure: str = ""
+    """Why the instance failed, or "" if it succeeded or was powered off."""
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):

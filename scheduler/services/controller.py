@@ -87,10 +87,8 @@ class ServiceProgress:
     """The instances whose home is this node."""
     failures: dict[int, int] = field(default_factory=dict)
     """The failures of finished jobs, by version."""
-    completed: int = 0
-    """The number of instances that stay stopped and still count as replicas."""
-    final_failure: str = ""
-    """Why one of them failed, or "" if all succeeded."""
+    finished: dict[int, str] = field(default_factory=dict)
+    """The jobs that stay stopped and still count as replicas, each with its failure or ""."""
     failure_reason: str = ""
     pause_until_s: float = 0.0
     activity: str = ""
@@ -297,6 +295,7 @@ class ServiceController(Component):
         if service.keeper != self._me:
             # Only the controller starts instances, so cancel local jobs that are waiting for a container.
             self._jobs.cancel_unfinished(fx, *(job.id for job in local if phase_of(job.task(0)) is Phase.WAITING))
+            self.progress(key).finished.clear()
             self.definitions.schedule_failover(fx, service)
         elif service.owner in self._job_policy.suspended:
             self._stop_all(fx, service)
@@ -342,16 +341,34 @@ class ServiceController(Component):
         if instances:
             self._timers.set(("service", service.key), fx.now + RECONCILE_INTERVAL_S)
 
+    def _subtract_finished(self, fx: Effects, service: Service, progress: ServiceProgress) -> bool:
+        """Lower the replicas by the instances that must stay stopped. Return whether the definition changed."""
+        for job in self.local_jobs(service.key):
+            if _has_powered_off(job):
+                self._jobs.cancel_unfinished(fx, job.id)
+                progress.finished[job.id] = ""
+        for exit_ in self.table.take_exits(service):
+            if self._jobs.get(exit_.id.job) is None:
+                _record_exit(service, progress, exit_.id.job, exit_.version, exit_.failure)
+        new_jobs = sorted(progress.finished.keys() - service.finished_jobs)
+        failure = next(filter(None, map(progress.finished.get, new_jobs)), "")
+        progress.finished.clear()
+        if not new_jobs:
+            return False
+        fewer = replace(
+            service,
+            replicas=max(0, service.replicas - len(new_jobs)),
+            final_failure=failure or service.final_failure,
+            finished_jobs=(*service.finished_jobs, *new_jobs)[-REPLICAS_MAX:],
+        )
+        self.definitions.write(fx, service.key, fewer, status_only=True)
+        kind = NoticeKind.SERVICE_FAILED if failure else NoticeKind.SERVICE_STEP
+        emit_service_event(fx, service, kind, failure or "an instance completed successfully and will not be restarted")
+        return True
+
     def _advance_rollout(self, fx: Effects, service: Service) -> None:
         key, progress = service.key, self.progress(service.key)
-        if powered_off := [job.id for job in self.local_jobs(key) if _has_powered_off(job)]:
-            self._jobs.cancel_unfinished(fx, *powered_off)
-            progress.completed += 1
-        if progress.completed:
-            fewer, progress.completed = replace(service, replicas=max(0, service.replicas - progress.completed)), 0
-            fewer = replace(fewer, final_failure=progress.final_failure or service.final_failure)
-            self.definitions.write(fx, key, fewer, status_only=True)
-            _report_completion(fx, service, progress)
+        if self._subtract_finished(fx, service, progress):
             return
         instances = self.observer.instances(service, self.local_jobs(key), fx.now)
         if progress.version != service.version:
@@ -551,25 +568,25 @@ class ServiceController(Component):
         self.observer.forget(job.id)
         if job.record.cancelled or job.spec.service is None:
             return
-        version = job.spec.service.version
-        is_deployed = service is not None and version == service.version == service.proven
-        if job.task(0).state is State.SUCCEEDED:
-            progress.completed += job.spec.deploy.can_finish
-        elif job.spec.deploy.no_restart and is_deployed:
-            progress.completed += 1
-            progress.final_failure = f"instance {job.id} failed and will not be restarted: {job.task(0).reason}"
-        else:
-            progress.failures[version] = progress.failures.get(version, 0) + FAILURES_MAX
-            progress.failure_reason = job.task(0).reason
+        task = job.task(0)
+        if task.state is not State.SUCCEEDED:
+            _record_exit(service, progress, job.id, job.spec.service.version, task.reason or task.state.value)
+        elif job.spec.deploy.can_finish:
+            progress.finished[job.id] = ""
 
 
-def _report_completion(fx: Effects, service: Service, progress: ServiceProgress) -> None:
-    if progress.final_failure:
-        emit_service_event(fx, service, NoticeKind.SERVICE_FAILED, progress.final_failure)
-        progress.final_failure = ""
+def _record_exit(service: Service | None, progress: ServiceProgress, job: int, version: int, failure: str) -> None:
+    """Record the final exit of an instance. A failure during a deployment counts against that deployment."""
+    deployed = None
+    if service is not None and version == service.version == service.proven:
+        deployed = service.spec_of(version)
+    if not failure:
+        progress.finished[job] = ""
+    elif deployed is not None and deployed.deploy.no_restart:
+        progress.finished[job] = f"instance {job} failed and will not be restarted: {failure}"
     else:
-        text = "an instance completed successfully and will not be restarted"
-        emit_service_event(fx, service, NoticeKind.SERVICE_STEP, text)
+        progress.failures[version] = progress.failures.get(version, 0) + FAILURES_MAX
+        progress.failure_reason = failure
 
 
 def _replicas_now(service: Service, *, in_place: bool) -> int:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from scheduler.core.effects import Effects
 from scheduler.model.condition import HealthState
 from scheduler.model.messages import NodeInstances, NodeInstancesAck
-from scheduler.model.service import Instance, InstanceState
+from scheduler.model.service import FinalExit, Instance, InstanceState, Service
 from scheduler.model.task import AllocationId
 from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
@@ -28,6 +28,8 @@ WARM_UP_S = 2.0
 """Time that an instance without a health check must run before it counts as serving, since it may not be listening
 yet.
 """
+TAKEOVER_S = 120.0
+"""How long a final exit is stored for a new controller, in addition to the grace period of the old one."""
 GONE = (Membership.FAILED, Membership.UNHEARD)
 
 
@@ -46,7 +48,9 @@ class InstanceTable(Component):
         self.changed: dict[str, None] = {}
         self._warming_up: dict[AllocationId, str] = {}
         """The instances that have run for less than `WARM_UP_S`, with their service keys."""
-        self._timers.handle(instance_steady=self._on_steady)
+        self._exits: dict[str, dict[int, FinalExit]] = {}
+        """The recent final exits, by service and job."""
+        self._timers.handle(instance_steady=self._on_steady, instance_exit=self._on_exit_expired)
 
     def start(self, now: float) -> None:
         """Start waiting for the other nodes' announcements after startup."""
@@ -85,11 +89,33 @@ class InstanceTable(Component):
         if old is None or (old.boot_epoch, old.sequence) < (announcement.boot_epoch, announcement.sequence):
             announced[node] = announcement
             self.changed[announcement.service] = None
+            if old is not None:
+                self._record_exits(fx, old, announcement)
             known = {each.id for each in old.instances if each.state is InstanceState.READY} if old is not None else ()
             for each in announcement.instances if self.settled else ():
                 if each.state is InstanceState.READY and not each.checked and each.id not in known:
                     self._warming_up[each.id] = announcement.service
                     self._timers.set(("instance_steady", each.id), fx.now + WARM_UP_S)
+
+    def _record_exits(self, fx: Effects, old: NodeInstances, new: NodeInstances) -> None:
+        former = {instance.id for instance in old.instances}
+        for exit_ in new.exits:
+            if exit_.id in former:
+                self._exits.setdefault(new.service, {})[exit_.id.job] = exit_
+                expiry_s = fx.now + self._config.lost_grace_s + TAKEOVER_S
+                self._timers.set(("instance_exit", (new.service, exit_.id.job)), expiry_s)
+
+    def _on_exit_expired(self, _: Effects, key_and_job: tuple[str, int]) -> None:
+        key, job = key_and_job
+        exits = self._exits.get(key, {})
+        exits.pop(job, None)
+        if not exits:
+            self._exits.pop(key, None)
+
+    def take_exits(self, service: Service) -> list[FinalExit]:
+        """Remove and return the recent final exits of a service's desired version."""
+        exits = self._exits.pop(service.key, {}).values()
+        return [exit_ for exit_ in exits if (exit_.born, exit_.version) == (service.born, service.version)]
 
     def _on_steady(self, _: Effects, id_: AllocationId) -> None:
         self.changed[self._warming_up.pop(id_)] = None
