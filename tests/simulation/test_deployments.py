@@ -179,12 +179,13 @@ def test_every_accepted_option_survives_an_export():
     simulate(1, scenario)
 
 
-def test_project_with_an_unnamed_service_is_refused():
+def test_unnamed_service_or_clone_fails_validation():
     async def scenario(cluster):
         await cluster.start([HostSpec()])
-        body = {"services": [{"name": "", "definition": {}}]}
-        response = await cluster.request("n1", "PUT", "/v1/projects/shop", json=body)
-        assert response.is_client_error
-        assert "empty" in response.json()["detail"]
+        for name in ("", "web/"):
+            problem = await send(cluster, "PUT", "projects/shop", {"services": [{"name": name, "definition": {}}]})
+            assert (problem["status"], problem["field"]) == (400, "services[0].name")
+            problem = await send(cluster, "POST", "containers/box/copy", {"to": name})
+            assert (problem["status"], problem["field"]) == (400, "to")
 
     simulate(0, scenario)

@@ -17,7 +17,6 @@ from fofoca.transport.agents import CONSENT_HEADER, HISTORY_HEADER, RISKS_HEADER
 from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER
 from node.base.errors import NotFound
 from node.base.security.tokens import Principal, Role
-from node.operations.program import problem
 from node.operations.runner import Caller
 
 PREFIX = "/v1/"
@@ -70,8 +69,6 @@ async def run_forwarded(app: ASGIApp, request: ForwardedRequest) -> ForwardedRes
 async def send_delegated(app: ASGIApp, caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
     """Run an operation's request as if its caller had sent it to this node. See `runner.Send`."""
     path, _, query = request.target.partition("?")
-    if path.endswith("/"):  # The router would redirect this to the list of all objects.
-        raise problem("The request contains a name that is empty or ends with a slash. Pass a valid name.")
     body, principal = b"" if request.body is None else msgspec.json.encode(request.body), caller.principal
     local = ForwardedRequest(
         request.method, unquote(path), query.encode(), principal.name, principal.role, body, caller.consent,

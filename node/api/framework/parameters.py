@@ -101,6 +101,12 @@ def _seconds_since_1970(name: str, text: str, now_unix_s: float) -> str:
     return f"{max(0.0, parse_since(text, now_unix_s, name)):.3f}"
 
 
+def check_path_name(field: str, name: str) -> None:
+    """Raise InvalidValue if a name from a request's body cannot be one segment of an operation's request paths."""
+    if not name or "/" in name:
+        raise InvalidValue(field, name, "A name must not be empty or contain a slash.")
+
+
 def whole_number(name: str, text: str, low: int, high: int) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 30 and low <= int(text) <= high):
         raise InvalidValue(name, text, f"Use a whole number from {low} to {high}.")

@@ -69,7 +69,7 @@ class Route:
     admins: str
     """Like `operators`, but for administrators."""
     door: bool
-    """Whether tokens with the role `door` may use the route."""
+    """Whether tokens with the role `gateway` may use the route."""
 
     @cached_property
     def types(self) -> Mapping[str, Any]:
@@ -229,7 +229,7 @@ class Resource:
             principal = self._services.authenticator.principal(request.headers, request.scope.get("state") or {})
         self._services.authenticator.check_not_suspended(principal)
         if principal.role is Role.DOOR and not route.door:
-            raise NotPermitted("A token with the role `door` can be used only for the gateway.")
+            raise NotPermitted("A token with the role `gateway` can be used only for the gateway.")
         if route.operators and not principal.operator:
             raise NotPermitted(f"Only operators can {route.operators}.")
         if route.admins and not principal.admin:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from node.api.framework.parameters import OF_USER, OWNER, Parameter
+from node.api.framework.parameters import OF_USER, OWNER, Parameter, check_path_name
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.operations.tracking import OperationDocument, evaluate, start
@@ -137,6 +137,7 @@ async def move(context: RequestContext, body: MoveBody) -> OperationDocument:
 async def copy(context: RequestContext, body: CopyBody) -> OperationDocument:
     """Create a stopped clone of a container or of its snapshot, with a new host name, address and machine ID."""
     owner, name = owner_and_name(context)
+    check_path_name("to", body.to)
     return await start(context, "copy", name, containers.plan_copy(name, owner, body.to, body.snapshot))
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from cluster.operations import DEPLOYMENT
-from node.api.framework.parameters import OF_USER, OWNER, YES, Parameter
+from node.api.framework.parameters import OF_USER, OWNER, YES, Parameter, check_path_name
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.operations.tracking import STARTED, OperationDocument, evaluate, operations, start
@@ -93,6 +93,7 @@ async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument
     if len({each.name for each in body.services}) < len(body.services):
         raise InvalidValue("services", [each.name for each in body.services], "List each service only once.")
     for number, each in enumerate(body.services):
+        check_path_name(f"services[{number}].name", each.name)
         _check_definition(f"services[{number}].definition", each.definition, name)
     body = replace(
         body, services=[replace(each, definition=each.definition | {"project": name}) for each in body.services]

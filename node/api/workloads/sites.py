@@ -1,7 +1,7 @@
 """Endpoints for sites, which are containers that the gateway starts on demand, and for their applications.
 
 Any node serves requests for all sites. Another user's site is indistinguishable from a missing one. Tokens with the
-role `door` can create, view and wake the sites of every user, as reverse proxies require, but can do nothing else.
+role `gateway` can create, view and wake the sites of every user, as reverse proxies require, but can do nothing else.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ async def _apply_action(
     context: RequestContext, action: Callable[[SiteDirectory, str], Awaitable[SiteView]]
 ) -> SiteDocument:
     if context.principal.role is Role.DOOR:
-        raise NotPermitted("A token with the role `door` can only create, view and wake sites.")
+        raise NotPermitted("A token with the role `gateway` can only create, view and wake sites.")
     view = await _visible(context)
     return document(await action(context.services.sites, view.key))
 
