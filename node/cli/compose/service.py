@@ -500,8 +500,6 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
     rules = [_constraint(each) for each in constraints if not _ALWAYS_MET.fullmatch(each)]
     file.ignored += [f"the constraint {each}" for each in constraints if each.startswith("node.role")]
     spread = [str(each.get("spread")).removeprefix("node.labels.") for each in placement.get("preferences") or ()]
-    if placement.get("max_replicas_per_node") not in (None, "0", "1"):
-        file.ignored.append("deploy.placement.max_replicas_per_node above 1")
     at_once = update.get("parallelism")
     stop_first = one_of(update.get("order") or "start-first", ("start-first", "stop-first")) == "stop-first"
     file.ignored += [f"the spread over {label}" for label in spread[1:]]

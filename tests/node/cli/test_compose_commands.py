@@ -111,6 +111,12 @@ def test_internal_networks_and_restart_policy_apply_in_strict_mode_and_warn_othe
     assert result.err.count("strict: true") == (0 if strict else 2)
 
 
+def test_limit_of_replicas_per_node_is_applied_and_not_reported_as_ignored(compose, agent):
+    result = compose("services: {web: {image: x, deploy: {placement: {max_replicas_per_node: 2}}}}", "up")
+    assert [body["placement"]["per_node"] for method, _, body in agent.requests if method == "PUT"] == [2]
+    assert "Ignoring" not in result.err
+
+
 def test_port_can_move_from_an_orphan_to_another_service(compose: Compose, agent: Any) -> None:
     agent.prepare("PUT", "/v1/services/web?plan=1", ApiProblem(409, {"detail": "Published."}), service(name="p-web"))
     assert compose(TWO, "up", "--remove-orphans").code == 0
