@@ -23,11 +23,9 @@ class LedgerSection(
 ):
     kind: str = setting(
         "sqlite",
-        "The storage backend: a file in the data directory (sqlite) or an etcd cluster (etcd). "
-        "With etcd, jobs survive the permanent loss of their home node.",
-        trade_off="sqlite is faster and has no dependencies. etcd needs maintenance, and no new jobs are accepted "
-        "while it "
-        "is unavailable.",
+        "With `sqlite`, the ledger is a file in the data directory, and moves to the managed etcd while the cluster is "
+        "highly available. With `etcd`, it is in the external etcd of `etcd_urls`.",
+        trade_off="You must maintain an external etcd, and no new jobs are accepted while it is unavailable.",
         choices=("sqlite", "etcd"),
     )
     etcd_urls: tuple[str, ...] = setting(
@@ -84,7 +82,8 @@ class LedgerSection(
     )
     member_away_s: float = setting(
         3_600.0,
-        "How long the host of a managed etcd member may be unreachable or drained before another host replaces it.",
+        "How long the host of a managed etcd member may be unreachable or drained before a spare host replaces it. "
+        "After a failover of its jobs, it is replaced sooner.",
         trade_off="A shorter time restores fault tolerance sooner. A longer one avoids copying data for hosts that are "
         "only "
         "under repair.",

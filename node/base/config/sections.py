@@ -45,7 +45,7 @@ class NodeSection(Section, name="node", about="This node's name, address and dat
     data_dir: str = setting(
         "/var/lib/fofoca",
         "Directory for the ledger, images, containers and the local socket. "
-        "It is created with mode 0700 if it is missing.",
+        "The agent creates it, and sets its mode to 0711.",
         trade_off="Acknowledged jobs are only as durable as this disk.",
         **PATH,
     )
@@ -187,7 +187,7 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
     )
     pids_max: int = setting(
         512,
-        "Maximum number of processes and threads per task, unless it requests fewer. "
+        "Maximum number of processes and threads that a task can request with `--pids`. "
         "Jobs of local accounts can have up to 4,096 per core.",
         low=8,
         high=1 << 22,
@@ -201,8 +201,8 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
     )
     tmpfs_bytes: int | None = setting(
         None,
-        "Mount a tmpfs of this size at each container's /tmp. Its files count as the task's memory, and it is limited "
-        "to half of that memory.",
+        "Mount a tmpfs of this size at /tmp, except in jobs that run as a local account. Its files count as the "
+        "task's memory, and it is limited to half of that memory.",
         unset="the root file system holds /tmp; with a read-only root, `--reuse` or systemd it is a tmpfs of half "
         "the task's memory",
         low=1 << 20,
@@ -339,7 +339,7 @@ class FilesSection(
         "Total disk space on this node for named volumes that users create. One user can use at most half of it.",
         trade_off="If project quotas (ext4, XFS) or qgroups (btrfs) are enabled, the file system enforces the per-user "
         "limit. Otherwise the limit is checked only when a volume is created, and existing volumes can grow beyond it.",
-        unset="users can use only the volumes in files.volumes",
+        unset="only the quotas of the cluster settings `volumes/NAME` apply",
         low=0,
         high=1 << 50,
     )
@@ -389,8 +389,7 @@ class SecuritySection(
         (),
         'Linux capabilities that jobs can add to the default set, such as ["net_raw", "sys_nice"]. '
         "They apply only inside the container's user namespace.",
-        trade_off="Each capability exposes more kernel code to untrusted users. "
-        "With net_raw, a container can impersonate its neighbours.",
+        trade_off="Each capability exposes more kernel code to untrusted users.",
         pattern="|".join(sorted(CAPABILITIES)),
         expected="lowercase capability names without the CAP_ prefix",
     )
@@ -421,9 +420,7 @@ class ImagesSection(Section, name="images", about="How this node stores and buil
     )
     unnamed_keep_s: float = setting(
         86_400.0,
-        "How long an image that has lost its name is kept after its last use.",
-        trade_off="Jobs that were submitted before the name moved still refer to the old image, and fail if no node "
-        "has it.",
+        "How long an image that has lost its name is kept after its last use, unless a workload needs it.",
         low=0,
         high=366 * 86_400,
     )
@@ -439,12 +436,12 @@ class ImagesSection(Section, name="images", about="How this node stores and buil
     )
     build_mirror: str | None = setting(
         None,
-        "URL of the package mirror for `fofoca image build`.",
+        "URL of the package mirror for `fofoca image build --suite`.",
         unset="the host's package sources if they have the suite, otherwise mmdebstrap's default",
         pattern=r"(https?|copy|file):/[!-~]{1,500}",
         expected="a URL without spaces",
     )
-    build_timeout_s: float = setting(1_800.0, "How long an image build may take.", low=10, high=86_400)
+    build_timeout_s: float = setting(1_800.0, "Time limit of `fofoca image build --suite`.", low=10, high=86_400)
 
 
 @dataclass(frozen=True, kw_only=True)
