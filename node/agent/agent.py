@@ -335,7 +335,10 @@ class Agent:
         if self._managed_etcd is None or self._managed_etcd.has_external_etcd:
             return False
         location = self._managed_etcd.place
-        status = decode_status((await gossip.query_name(self._name)).state.get(PROTECTION))
+        known = await gossip.query_name(self._name)
+        if self._is_new and known.alive_at is not None and HOST_ID_KEY in known.latest_keys:
+            return False  # The ledger belongs to a running host, because a failover agent has no host ID.
+        status = decode_status(known.state.get(PROTECTION))
         return status is not None and await location.adopt(status.place) and location.etcd is not None
 
     async def _start_scheduler(

@@ -39,6 +39,8 @@ class NameInfo(msgspec.Struct, frozen=True):
     """The address of a live node with this name."""
     state: Mapping[str, bytes] = msgspec.field(default_factory=dict)
     """The gossip state that was published under this name."""
+    latest_keys: frozenset[str] = frozenset()
+    """The keys of `state` that the name's latest boot has published."""
 
 
 class NameCheck:
@@ -60,11 +62,13 @@ class NameCheck:
         records = sorted(
             (each for each in responses.values() if each is not None), key=lambda each: each.alive.boot_epoch
         )
+        latest_entries = records[-1].entries if records else ()
         return NameInfo(
             response_count=len(responses),
             boot_epoch=records[-1].alive.boot_epoch if records else 0,
             alive_at=await self.find(name, {(each.alive.host, each.alive.port) for each in records}),
             state={entry.key: entry.value for each in records for entry in each.entries if entry.value is not None},
+            latest_keys=frozenset(entry.key for entry in latest_entries if entry.value),
         )
 
     async def find(self, name: str, addresses: Iterable[Address]) -> Address | None:
