@@ -705,6 +705,7 @@ class PartialResultDocument(TypedDict, total=False):
     artifacts: ReadOnly[str]
     frozen_s: ReadOnly[float]
     mean_request: ReadOnly[list[int]]
+    billing_weights: ReadOnly[dict[str, float]]
     asked: ReadOnly[TermsDocument]
 
 class PartialTaskDocument(TypedDict, total=False):
@@ -968,6 +969,7 @@ class ResultDocument(TypedDict):
     artifacts: str
     frozen_s: NotRequired[float]
     mean_request: NotRequired[list[int]]
+    billing_weights: NotRequired[dict[str, float]]
     asked: NotRequired[TermsDocument]
 
 class RevokedTokenDocument(TypedDict):

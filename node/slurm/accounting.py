@@ -14,7 +14,7 @@ from node.base.notation.quantities import format_elapsed
 from node.slurm.cluster_name import cluster_name
 from node.slurm.columns import Column, Field, by_widths, normalize_name
 from node.slurm.job_columns import allocated, format_timestamp, group_name, requested, sort_tres
-from node.slurm.jobs import JobRow, ListedJob, earlier_attempts, lines
+from node.slurm.jobs import CRASHES, JobRow, ListedJob, earlier_attempts, lines
 
 DEFAULT = "jobid,jobname,partition,account,alloccpus,state,exitcode"
 BRIEF = "jobid,state,exitcode"
@@ -91,7 +91,7 @@ def _steps(line: JobRow, task_reports: Sequence[TaskStepsDocument]) -> Iterator[
 
 def _batch(line: JobRow) -> JobRow:
     """Return the row for the batch script, which runs on the job's first node."""
-    killed = line.state == "FAILED" and line.result.get("signal") == signal.SIGKILL
+    killed = line.state == "FAILED" and line.result.get("signal") in (signal.SIGKILL, *CRASHES) and not line.crash
     state = "CANCELLED" if killed or line.state in ("PREEMPTED", "REQUEUED") else line.state
     return line.replace(state=state, nodes=line.nodes[:1])
 

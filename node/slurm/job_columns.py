@@ -148,7 +148,8 @@ def requested(line: JobRow) -> str:
 def _tres(line: JobRow, cpus: int, memory_bytes: int, extra: dict[str, int]) -> str:
     counts, billing = tuple(sorted(extra.items())), cpus
     former = line.job.get("former_billing_weights", {})
-    if weights := former.get(line.asked.get("partition", ""), line.job.get("billing_weights")):
+    current_weights = former.get(line.asked.get("partition", ""), line.job.get("billing_weights"))
+    if weights := line.result.get("billing_weights", current_weights):
         from scheduler.model.resources import Resources  # imported lazily: slow, and few clusters have weights
 
         billing = int(round(Resources(1000 * cpus, memory_bytes, counts).weighted_sum(weights), 3))  # Slurm truncates

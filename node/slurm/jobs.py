@@ -323,9 +323,11 @@ class JobRow:
     def crash(self) -> int:
         """The signal with which the script's last program crashed, or 0.
 
-        Releases before 0.6 recorded exit code 128 + n as signal n. A crash is attributed to the program, because shells
-        rarely crash.
+        Releases before 0.6, whose results have no billing weights, recorded exit code 128 + n as signal n. Their
+        crashes are attributed to the program, because shells rarely crash.
         """
+        if "billing_weights" in self.result:
+            return 0
         signal = self.result.get("signal") or 0
         return signal if self.state == "FAILED" and signal in CRASHES and self.asked.get("directory") else 0
 

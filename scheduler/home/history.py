@@ -13,6 +13,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import FINAL, phase_of
 from scheduler.model.allocated import occupied, task_request
 from scheduler.model.job import terms_at
+from scheduler.model.resources import Resources
 from scheduler.model.task import Result
 
 TASKS_PER_PAGE_MAX = 10_000
@@ -129,15 +130,20 @@ def _make_row(job: Job, index: int) -> EndedTask:
         memory_peak_bytes=result.memory_peak_bytes,
         partition=payer.partition,
         nodes=spec.gang.nodes if spec.gang is not None else 1,
-        gpus=(terms or spec).request.get("gpu"),
+        gpus=_request(job, index, result).get("gpu"),
         qos=payer.qos,
         held_s=held_s,
     )
 
 
+def _request(job: Job, index: int, result: Result) -> Resources:
+    """Return the request with which an attempt started."""
+    terms = terms_at(job.record.former_terms, result.started_unix_s)
+    if terms and terms.request != job.spec.request:  # A heterogeneous job cannot be resized.
+        return terms.request
+    return task_request(job.spec, index)
+
+
 def _size(job: Job, index: int, result: Result) -> tuple[int, int]:
     """Return the mean millicores and memory that an attempt held."""
-    request, terms = task_request(job.spec, index), terms_at(job.record.former_terms, result.started_unix_s)
-    if terms and terms.request != job.spec.request:  # A heterogeneous job cannot be resized.
-        request = terms.request
-    return result.mean_request or occupied(job.spec, request, result.whole_node)
+    return result.mean_request or occupied(job.spec, _request(job, index, result), result.whole_node)

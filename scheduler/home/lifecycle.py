@@ -146,7 +146,7 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
     if record.result is None and (record.attempt, record.node) == (attempt, node):
         if record.state is State.LOST:  # Its outcome is discarded, but its time is charged.
             times = {name: getattr(result, name) for name in ("started_unix_s", "ended_unix_s", "stood", "whole_node")}
-            return msgspec.structs.replace(record, result=Result(error=record.reason, **times))
+            return msgspec.structs.replace(record, result=Result(error=record.reason, weights=result.weights, **times))
         if record.state is State.CANCELLED:
             return msgspec.structs.replace(record, result=result)
         if record.state is State.SUCCEEDED:  # It only held a node for a batch script, so its own exit means nothing.

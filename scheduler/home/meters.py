@@ -152,8 +152,9 @@ class Meters(Component):
             offset_core_s = (meter.cpu_milli_s - meter.counted_s * request.cpu_milli) / 1000
             job.resizes[id_.index] = Resize(request.cpu_milli, request.memory_bytes, offset_core_s)
 
-    def with_mean_request(self, job: Job, id_: AllocationId, result: Result) -> Result:
-        """Return a result with the attempt's mean request, if the attempt was resized."""
+    def with_terms(self, job: Job, id_: AllocationId, result: Result) -> Result:
+        """Return a result with the attempt's billing weights, and with its mean request if it was resized."""
+        result = replace(result, weights=tuple(self._weights_of(_payer(job, result)).items()))
         meter = self._live.get(id_) or self._awaited.get(job.id, {}).get(id_, _UNSTARTED)
         if meter.request is None or not result.held_s:
             return result
@@ -175,7 +176,7 @@ class Meters(Component):
         result = Result(
             error=reason, started_unix_s=meter.started_unix_s, ended_unix_s=ended_unix_s, stood=stood, estimated=True
         )
-        return self.with_mean_request(job, id_, result)
+        return self.with_terms(job, id_, result)
 
     def without_outage(self, job: Job, id_: AllocationId, result: Result) -> Result:
         """End a lost attempt when its home gave it up. Its node reports the time at which it returned."""

@@ -127,6 +127,8 @@ class TaskActions(Component):
         A task that has finished keeps its outcome, unless that would change the job's final state, on which dependent
         jobs and clients may have acted.
         """
+        id_ = AllocationId(job.id, index, FIRST_ATTEMPT)
+        result = result and self._meters.with_terms(job, id_, result)
         job_state = job.state
         job.uncancel(index)
         put_job(fx, job.record)
@@ -135,7 +137,7 @@ class TaskActions(Component):
         if job_state.final and job.state is not job_state:
             job.put(index, cancelled)
         put_task(fx, job.id, index, job.tasks[index])
-        self._meters.ended(fx, job, AllocationId(job.id, index, FIRST_ATTEMPT), node, 0.0, result)
+        self._meters.ended(fx, job, id_, node, 0.0, result)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
@@ -195,7 +197,7 @@ class TaskActions(Component):
         old = job.task(index)
         id_ = AllocationId(job.id, index, old.attempt)
         held_s = self._meters.held_s(fx.now, job, id_)
-        result = result and self._meters.with_mean_request(job, id_, result)
+        result = result and self._meters.with_terms(job, id_, result)
         is_resumed = index in job.resumed and old.state is not State.RUNNING
         boot_epoch = self._view.boot_epoch(node)
         follows = job.spec.gang is not None and index > 0
@@ -242,7 +244,7 @@ class TaskActions(Component):
             job.stopping.remove(id_.index)
             if not job.stopping:
                 self._timers.set(("stopped", job.id), fx.now)
-        new = with_late_result(old, id_.attempt, node, self._meters.with_mean_request(job, id_, result))
+        new = with_late_result(old, id_.attempt, node, self._meters.with_terms(job, id_, result))
         if new is not old:
             job.put(id_.index, new)
             put_task(fx, job.id, id_.index, new)

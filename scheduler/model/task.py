@@ -117,6 +117,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """The final millicores and memory of an attempt that was resized."""
     not_started: bool = False
     """Whether the attempt certainly failed before its command started, so that a retry cannot run it twice."""
+    weights: tuple[tuple[str, float], ...] | None = None
+    """The billing weights at the end of the attempt. Its home sets this field, except in releases before 0.6."""
 
     @property
     def success(self) -> bool:

@@ -144,7 +144,8 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     `frozen_s` is the time that was not charged because of suspension or preemption. `mean_request` has the mean
     millicores and bytes of memory of an attempt that was resized. If the job was updated after the attempt had started,
     `asked` has the attempt's own `account`, `partition` and `qos` and its `cpu_milli`, `memory_bytes` and `extra`.
-    For an attempt that was resized, these amounts are its last ones.
+    For an attempt that was resized, these amounts are its last ones. `billing_weights` has the weights at the end of
+    the attempt, unless a release before 0.6 recorded it.
     """
 
     exit_code: int | None
@@ -161,6 +162,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     artifacts: str = ""
     frozen_s: float | msgspec.UnsetType = msgspec.UNSET
     mean_request: tuple[int, int] | msgspec.UnsetType = msgspec.UNSET
+    billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
 
 

@@ -202,7 +202,12 @@ def _result(result: Result | None, former: Sequence[FormerTerms]) -> ResultDocum
         asked["cpu_milli"], asked["memory_bytes"] = result.last_request
     mean_request = result.mean_request or msgspec.UNSET
     return to_document(
-        ResultDocument, result, frozen_s=frozen_s, mean_request=mean_request, asked=asked or msgspec.UNSET
+        ResultDocument,
+        result,
+        frozen_s=frozen_s,
+        mean_request=mean_request,
+        asked=asked or msgspec.UNSET,
+        billing_weights=msgspec.UNSET if result.weights is None else dict(result.weights),
     )
 
 

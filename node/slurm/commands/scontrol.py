@@ -41,8 +41,6 @@ ALTERNATIVES = {
     ),
     "gres": "Set resources.extra in the node's agent.toml and restart its agent. Running jobs continue.",
     "weight": "Nodes have no weights. Use a placement policy, or put the preferred nodes in the default partition.",
-    "qos": "Cancel the job and submit it again with --qos.",
-    "account": "Cancel the job and submit it again with --account.",
 }
 """The advice for fields that `update` cannot change."""
 MORE_HELP = (

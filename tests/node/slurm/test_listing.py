@@ -346,6 +346,17 @@ def test_sacct_subtracts_128_from_script_exit_code_like_slurm() -> None:
         assert [column.column.value(record) for record in script_records] == [expected, expected]
 
 
+def test_crash_of_the_script_differs_from_that_of_its_last_program() -> None:
+    """The expected values are those of Slurm 22.05."""
+    for signal, expected in ((None, "FAILED 11:0 FAILED 11:0"), (11, "FAILED 0:11 CANCELLED 0:11")):
+        crashed = task(0, "failed", exit_code=139, signal=signal, billing_weights={})
+        script = job("failed", listed=[crashed], asked={"directory": "/home/ana"})
+        cells = [
+            field.column.value(row) for row in records([script], lambda _: ()) for field in fields("State,ExitCode")
+        ]
+        assert " ".join(cells) == expected
+
+
 def test_job_cancelled_before_start_ends_at_cancellation_time() -> None:
     (end,) = fields("End")
     array = job("cancelled", started_unix_s=0.0, untried={"cancelled": "0-9"}, asked={"array": "0-9"})

@@ -14,9 +14,10 @@ from node.api.schema import render
 from node.slurm.job_columns import allocated
 from node.slurm.jobs import JobRow, lines
 from scheduler.core.effects import Effects
+from scheduler.home.history import ended_tasks
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.errors import InvalidSpec, JobBusy, OperationNotAllowed
-from scheduler.model.events import UpdateJob
+from scheduler.model.events import CancelJob, UpdateJob
 from scheduler.model.job import ArrayRange, Constraint, JobSpec, Operator
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources
@@ -199,3 +200,26 @@ def test_listings_include_qos_priority_and_billing_weights() -> None:
     cluster.run(5.0)
     row = cluster.row(job)
     assert (row.priority, allocated(row).split(",")[3]) == (7, "billing=34")
+
+
+def run_and_cancel(cluster: MixedCluster) -> int:
+    job = cluster.submit("n1", MIXED)
+    cluster.run(5.0)
+    cluster.world.hosts["n1"].request(CancelJob(job, 0.0), lambda _: None)
+    cluster.run(10.0)
+    return job
+
+
+@pytest.mark.parametrize(("weights", "billing"), [({}, "billing=9"), ({"cpu": 2, "gpu": 16}, "billing=34")])
+def test_new_billing_weights_do_not_change_finished_jobs(weights: dict[str, float], billing: str) -> None:
+    cluster = MixedCluster({"ranking/default": Ranking(billing=weights)})
+    job = run_and_cancel(cluster)
+    cluster.set({"ranking/default": Ranking(billing={"cpu": 100})})
+    assert billing in allocated(cluster.row(job)).split(",")
+
+
+def test_history_has_the_gpus_of_each_component() -> None:
+    cluster = MixedCluster({})
+    run_and_cancel(cluster)
+    rows, _ = ended_tasks(cluster.agent("n1").parts.home.jobs, None, (0, 0), 10)
+    assert [row.gpus for row in rows] == [1, 0, 0]
