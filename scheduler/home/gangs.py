@@ -214,7 +214,8 @@ class Gangs(HomeComponent):
         elif may_retry and not job.has_finished_task:
             for each in () if is_setup_failure else list(job.live):
                 job.put(each, msgspec.structs.replace(job.tasks[each], retried=job.tasks[each].retried + 1))
-            pause_s = min(self._config.restart_s * 2 ** min(job.tasks[index].tries, 30), self._config.restart_max_s)
+            tries = job.tasks[index].tries
+            pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
             self._requeue_all(fx, job, result.describe(), pause_s, {index: result})
         else:
             self._task_actions.advance(fx, job, index, Transition.FAIL, reason=result.describe(), result=result)

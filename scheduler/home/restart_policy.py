@@ -98,6 +98,15 @@ def workload_kind(spec: JobSpec, result: Result) -> WorkloadKind:
     return WorkloadKind.SERVICE if spec.life.should_restart(result.success) else WorkloadKind.FINAL_SERVICE
 
 
+def _quick_exits(record: TaskRecord, result: Result) -> int:
+    """Return the number of a service's attempts since the last stable one, or all tries if the history has none."""
+    newest_first = (result, *(attempt.result for attempt in reversed(record.previous)))
+    for count, earlier in enumerate(newest_first):
+        if earlier is not None and earlier.run_s >= STABLE_S:
+            return count
+    return record.tries
+
+
 class RestartPolicy(HomeComponent):
     def __init__(
         self,
@@ -137,12 +146,12 @@ class RestartPolicy(HomeComponent):
             case NextStep.WITH_GANG:
                 self._gangs.ended(fx, job, index, result, self._may_repeat(job, index, result))
             case NextStep.RESTART:
-                self._restart_after_backoff(fx, job, index, result, result.run_s >= STABLE_S)
+                self._restart_after_backoff(fx, job, index, result, _quick_exits(record, result))
             case NextStep.RETRY if self._may_repeat(job, index, result):
-                self._restart_after_backoff(fx, job, index, result, False)
+                self._restart_after_backoff(fx, job, index, result, record.tries)
             case NextStep.RETRY_COMMAND if record.retried < job.spec.retries:
                 job.put(index, msgspec.structs.replace(record, retried=record.retried + 1))
-                self._restart_after_backoff(fx, job, index, result, False)
+                self._restart_after_backoff(fx, job, index, result, record.tries)
             case NextStep.SUCCEED:
                 self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             case _:
@@ -228,8 +237,7 @@ class RestartPolicy(HomeComponent):
         has_attempts = bool(record.leaving) or record.tries - record.retried + 1 < job.spec.attempts_max
         return job.spec.on_lost is not OnLost.FAIL and has_attempts
 
-    def _restart_after_backoff(self, fx: Effects, job: Job, index: int, result: Result, stable: bool) -> None:
-        tries = 0 if stable else min(job.tasks[index].tries, 30)
+    def _restart_after_backoff(self, fx: Effects, job: Job, index: int, result: Result, tries: int) -> None:
         pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
         has_no_better_node = result.not_started and job.spec.kind is JobKind.BATCH
         if result.error is not None and result.exit_code is None and not has_no_better_node:

@@ -11,6 +11,7 @@ from scheduler.model.job import ArrayRange, JobKind, State
 from scheduler.model.messages import Ended, Gone, PlaceTasks, Started
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
+from scheduler.model.spec.life import Life
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, Result, TaskRecord
 from tests.scheduler.home.test_home_properties import CAPACITY, NODES, Dispatcher
 
@@ -41,7 +42,7 @@ def test_recent_attempts_of_crashing_service_survive_home_restart():
         view = home.machine.job(job)
         previous = view.tasks[0].previous
         assert [each.attempt for each in previous] == list(range(3, 3 + ATTEMPT_HISTORY_MAX))
-        assert previous[-1].result == failed(10.0 + ATTEMPT_HISTORY_MAX + 1)
+        assert previous[-1].result == failed(10.0 + ATTEMPT_HISTORY_MAX + 1, weights=())
         assert view.last_failure == home.machine.explain(job).last_failure
         assert (view.last_failure.attempt, view.last_failure.unix_s) == (
             ATTEMPT_HISTORY_MAX + 2,
@@ -79,7 +80,8 @@ def test_cancelled_task_keeps_timestamps_and_usage():
         home.receive(node, Ended(id_, stopped))
     home.boot()
     task = home.machine.job(job).tasks[0]
-    assert (task.state, task.reason, task.result) == (State.CANCELLED, "cancelled", stopped)
+    assert (task.state, task.reason) == (State.CANCELLED, "cancelled")
+    assert task.result == msgspec.structs.replace(stopped, weights=())
     assert [row.used.cpu_ms for row in home.machine.usage_of_jobs()] == [7000]
     (ended,), _ = ended_tasks(home.machine.parts.home.jobs, None, (0, -1), 10)
     assert (ended.ended_unix_s, ended.memory_peak_bytes) == (9.0, 5)
@@ -113,3 +115,11 @@ def test_output_is_stored_for_limited_number_of_failed_tasks():
 def test_task_record_without_previous_attempts_decodes():
     old = msgspec.msgpack.encode({"state": "failed", "attempt": 2, "node": "n1", "result": {"exit_code": 1}})
     assert msgspec.msgpack.decode(old, type=TaskRecord).previous == ()
+
+
+def test_restart_delay_stays_short_after_a_stable_attempt():
+    home = Dispatcher()
+    job = home.submit(kind=JobKind.SERVICE, life=Life(backoff_s=1.0, backoff_max_s=300.0))
+    for ended_unix_s in (100.0, 100.0, 100.0, 100.0, 2.0):
+        finish_attempt(home, job, failed(ended_unix_s))
+    assert home.machine.job(job).tasks[0].attempt == 6

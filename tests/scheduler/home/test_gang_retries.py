@@ -6,14 +6,16 @@ from msgspec.structs import replace
 
 from scheduler.model.job import State
 from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.life import Life
 from scheduler.model.task import AllocationId, Result
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
 
-def attempts_after(exits: list[tuple[int, int]]) -> list[tuple[int, State]]:
+def attempts_after(exits: list[tuple[int, int]], backoff_s: float = 0.0) -> list[tuple[int, State]]:
     """Run a gang with two retries, apply each (rank, exit code), and return each task's attempt and state."""
     cluster = Cluster(nodes=2, run_mean_s=1e6)
-    job = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), retries=2, attempts_max=1, stop_grace_s=1.0))
+    spec = replace(SPEC, life=Life(backoff_s=backoff_s))
+    job = cluster.submit("n1", replace(spec, gang=Gang(nodes=2), retries=2, attempts_max=1, stop_grace_s=1.0))
     cluster.run(3)
     for rank, code in exits:
         tasks = cluster.agent("n1").job(job).tasks
@@ -27,6 +29,10 @@ def attempts_after(exits: list[tuple[int, int]]) -> list[tuple[int, State]]:
 def test_failures_of_all_ranks_count_against_one_limit() -> None:
     assert attempts_after([(0, 1), (1, 1)]) == [(3, State.RUNNING)] * 2
     assert attempts_after([(0, 1), (1, 1), (0, 1)]) == [(3, State.FAILED), (3, State.CANCELLED)]
+
+
+def test_gang_waits_for_its_restart_backoff() -> None:
+    assert attempts_after([(0, 1)], backoff_s=100.0) == [(1, State.PENDING)] * 2
 
 
 def test_gang_is_not_retried_after_task_has_succeeded() -> None:

@@ -209,7 +209,7 @@ def test_detects_node_that_freezes_unfreezable_task(monkeypatch: pytest.MonkeyPa
 def test_detects_home_that_counts_node_fault_as_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     def strict(self: RestartPolicy, fx: Any, job: Any, index: int, why: str, result: Any = None) -> None:
         if self._may_retry(job, index):
-            self._restart_after_backoff(fx, job, index, result, False)
+            self._restart_after_backoff(fx, job, index, result, job.tasks[index].tries)
         else:
             self._task_actions.advance(fx, job, index, Transition.FAIL, reason=why, result=result)
 
