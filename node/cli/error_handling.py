@@ -18,6 +18,7 @@ from node.command_support import exit_codes
 from node.command_support.exit_codes import CommandError
 
 Command = Callable[[list[str]], int]
+INTERNAL = "urn:fofoca:problem:internal"
 UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 """Errors raised by a write to a full disk or to a file that has reached its size limit."""
@@ -85,7 +86,7 @@ def _exit_code(error: NodeError | ClientError) -> int:
     no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
     if no_response or (isinstance(error, ApiProblem) and error.type == UNREACHABLE):
         return exit_codes.TEMPORARY_FAILURE
-    if isinstance(error, ApiProblem) and error.type == "internal":
+    if isinstance(error, ApiProblem) and error.type == INTERNAL:
         return exit_codes.BUG
     return getattr(error, "exit_code", exit_codes.BAD_INPUT)
 

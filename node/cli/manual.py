@@ -42,13 +42,13 @@ is unfinished, or lists their IDs.
 
 {find}
 
-Every command that connects to a node accepts `--node-api URL` and `--ca-file FILE`.
+Commands that send requests to the cluster generally accept `--node-api URL` and `--ca-file FILE`.
 
 ## Output and exit codes
 
-Results go to stdout, and all other messages go to stderr. `submit` prints only the job ID. `--json` prints exactly one
-JSON document. Write CPU as `250m` or `1.5` (cores), sizes as `64M` or `2G` (powers of 1024), and durations as `60s`,
-`5m`, `1h30m` or `01:30:00`. On an error, a command prints one line that starts with `fofoca:` and sets the exit code:
+Results go to stdout, and all other messages go to stderr. For a job, `submit` prints only its ID. `--json` prints one
+JSON document, or one per line for `events`. Write CPU as `250m` or `1.5` (cores), sizes as `64M` or `2G` (powers of
+1024), and durations as `60s`, `5m`, `1h30m` or `01:30:00`. An error message starts with `fofoca:`. The exit codes are:
 
 | code | meaning |
 |---|---|

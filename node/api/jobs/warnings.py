@@ -65,6 +65,8 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
     """Yield a warning for each option that is valid, but will not do what it says."""
     if spec.kind is JobKind.BATCH and spec.life.restart is Restart.ON_FAILURE:
         yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
+    if spec.kind is JobKind.BATCH and any(port.loopback for port in spec.networking.publish):
+        yield JobWarning(":loopback applies only to services, so other hosts can reach this job's published port", "")
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
             yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")

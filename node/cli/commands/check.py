@@ -75,8 +75,8 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
     """Stop all containers on this host before it shuts down. Stop the agent first.
 
     Each container gets its own grace period. Unfinished tasks count as lost and run again according to their job's
-    policy. The systemd unit fofoca-containers.service runs this command. To empty a node that stays up, use `fofoca
-    drain`.
+    policy. The systemd unit fofoca-containers.service runs this command. To empty a node that stays up, use
+    `fofoca node drain`.
 
     In a highly available cluster, --for-good first hands over this host's etcd membership. It refuses if the other
     nodes would lose their quorum or their job records.

@@ -74,7 +74,10 @@ def requeue(ids: tuple[JobTasks, ...]) -> None:
 @TASKS
 @connect.connection_options
 def freeze(tasks: tuple[str, ...]) -> None:
-    """Suspend running tasks. They keep their memory, and the time still counts toward their time limit."""
+    """Pause running tasks. They keep their memory, and the time still counts toward their time limit.
+
+    An ID without INDEX selects only task 0.
+    """
     _send_task_action(tasks, "freeze")
 
 
@@ -82,7 +85,7 @@ def freeze(tasks: tuple[str, ...]) -> None:
 @TASKS
 @connect.connection_options
 def thaw(tasks: tuple[str, ...]) -> None:
-    """Resume frozen tasks."""
+    """Resume paused tasks. An ID without INDEX selects only task 0."""
     _send_task_action(tasks, "thaw")
 
 
@@ -124,9 +127,10 @@ def uncordon(names: tuple[str, ...]) -> None:
 def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes: bool) -> None:
     """Cordon nodes and move their work elsewhere.
 
-    Services move immediately. If another node has capacity, each instance starts there before it is stopped here. Batch
-    tasks run until they finish or are requeued at the deadline. Tasks of jobs with --on-lost fail are marked as lost at
-    the deadline instead. Run `fofoca node uncordon` to stop draining.
+    Services move immediately. If another node has capacity, an instance starts there before it is stopped here, unless
+    it writes to a volume, holds licences or has --on-lost single. Batch tasks run until they finish or are requeued at
+    the deadline. Tasks of jobs with --on-lost fail are marked as lost at the deadline instead. Run
+    `fofoca node uncordon` to stop draining.
 
     Volumes and system containers stay on their node, unless you add --move-volumes.
     """

@@ -117,7 +117,7 @@ def _describe_request(request: AskedDocument) -> str:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def jobs(owner: str | None, state: str | None, name: str | None, last: int | None, wide: bool, as_json: bool) -> None:
-    """List the jobs of all reachable home nodes. Nodes that do not respond are listed on stderr.
+    """List your jobs. Operators see the jobs of all users. Home nodes whose jobs are missing are named on stderr.
 
     On a terminal, running and pending jobs come first, followed by the 15 jobs that finished most recently.
     Only a terminal gets the NODES column. In a script, read `nodes` from --json.

@@ -40,7 +40,7 @@ def queue(wide: bool, as_json: bool) -> None:
     """List pending jobs in the queue leader's scheduling order.
 
     STARTS is the time at which the job's reservation begins. It is estimated from the time limits of running tasks,
-    with `scheduler.estimate_s` for tasks that have no limit. Only the first jobs in the queue have a reservation.
+    with `scheduler.estimate_s` for tasks that have no limit. By default, only the first job has a reservation.
 
     Jobs that are held, or that wait for a dependency or a start time, are not in the queue. On a terminal, a note
     below the table names them.
@@ -207,7 +207,10 @@ def _counts(tasks: dict[str, int]) -> str:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with times in whole milliseconds.")
 @connect.connection_options
 def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
-    """Show the resources that tasks have reserved and used, summed by day, user, account or job."""
+    """Show the resources that tasks have reserved and used, summed by day, user, account or job.
+
+    Only operators see other users. Sums by job cover the whole job, so they take neither --first nor --last.
+    """
     chosen = keys.split(",")
     unknown = next((key for key in chosen if key not in KEYS), None)
     if unknown is not None:

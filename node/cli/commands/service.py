@@ -225,9 +225,9 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
 def deploy(plan: bool, **_options: Any) -> None:
     """Create or update a service. The options are those of `submit`, and everything after `--` is the command.
 
-    The command returns when all instances are healthy. New instances start before old ones stop. If the new instances
-    do not become healthy, the service rolls back automatically and the exit code is 1. With `--publish 8088:8080`, the
-    service is reachable on port 8088 of every node.
+    The command returns when all instances are healthy. New instances start before old ones stop, unless they need the
+    same volume or capacity, or have --stop-first. If they do not become healthy, the exit code is 1, and the service
+    returns to its last healthy version, if any. With `--publish 8088:8080`, it is reachable on port 8088 of every node.
 
     The command, image, options and variables keep their previous values unless you specify them. A file, in contrast,
     defines the whole service.

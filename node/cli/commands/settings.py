@@ -38,6 +38,8 @@ DURATIONS = (
     "job_time_max",
     "stop_grace_max",
     "service_stop_grace_max",
+    "batch_lost_grace",
+    "schedule_lost_grace",
 )
 RESOURCE_LISTS = (
     "resources_max",
@@ -160,7 +162,7 @@ def load_settings(file: Any) -> None:
 @click.argument("name", type=SETTING, metavar="KIND/NAME")
 @connect.connection_options
 def remove_setting(name: str) -> None:
-    """Remove a setting. Jobs that were already accepted are not affected."""
+    """Remove a setting. No job is cancelled, but jobs that need a removed licence or reservation stay pending."""
     connect.agents().remove_setting(*_kind_and_name(name))
 
 

@@ -18,7 +18,7 @@ from node.command_support import connect
 @click.option("--file", "workflow", metavar="FILE", type=click.Path(), help="Submit the workflow in this TOML file.")
 @job.pip_option
 @click.option("--test-only", is_flag=True, help="Show where and when the job would start, without submitting it.")
-@click.option("--json", "as_json", is_flag=True, help='Print {"id", "home"} instead of only the ID.')
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @click.option("--every", metavar="TIMES", help="Run the job on a schedule: 10m, day@03:00 or '0 3 * * *'.")
 @click.option(
     "--timezone", metavar="ZONE", help="Time zone for --every, such as America/Sao_Paulo.  [default: your time zone]"

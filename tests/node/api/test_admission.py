@@ -185,3 +185,10 @@ async def test_option_without_effect_gets_a_warning(cluster, fields, warned):
         accepted = (await client.post("/v1/jobs?strict=1", json={"argv": ["true"], **fields})).json()
     assert accepted["id"]
     assert [each.split()[0] for each in accepted.get("warnings", [])] == warned
+
+
+async def test_loopback_port_of_a_batch_job_gets_a_warning(cluster):
+    fields = {"networking": {"publish": [{"port": 80, "loopback": True}]}}
+    async with cluster["n1"].client() as client:
+        accepted = (await client.post("/v1/jobs?strict=1", json={"argv": ["true"], **fields})).json()
+    assert any(warning.startswith(":loopback") for warning in accepted["warnings"])

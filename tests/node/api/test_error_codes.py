@@ -115,3 +115,8 @@ def test_error_that_is_its_own_cause_has_a_known_outcome():
     error = Conflict("No.")
     error.__cause__ = error
     assert not is_outcome_unknown(error)
+
+
+def test_internal_error_of_an_agent_has_the_exit_code_of_a_bug():
+    document = json.loads(problems.from_error(ZeroDivisionError()).body)
+    assert error_handling._exit_code(fofoca.ApiProblem.of(500, document)) == 70
