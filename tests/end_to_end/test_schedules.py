@@ -68,16 +68,6 @@ def test_schedule_usage_errors_are_reported(lab: CommandLine) -> None:
     lab.ok("schedule", "rm", "date")
 
 
-def test_runs_of_a_schedule_receive_its_uploads(lab: CommandLine, tmp_path: Path) -> None:
-    data = tmp_path / "data.txt"
-    data.write_text("uploaded\n")
-    lab.ok("schedule", "create", "reader", "--every", "yearly", "--upload", str(data), "--", "cat", "data.txt")
-    job = lab.ok("schedule", "run", "reader").out.strip()
-    lab.ok("wait", job)
-    lab.ok("schedule", "rm", "reader")
-    assert lab.ok("logs", job).out == "uploaded\n"
-
-
 def test_manuals_schedule_example_works(fofoca: CommandLine, tmp_path: Path) -> None:
     environment = {**fofoca.full_environment(), "FOFOCA_LAB": f"{fofoca.lab}t"}
     environment["PATH"] = f"{Path(FOFOCA).parent}:{environment['PATH']}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 from typing import Any, Literal
 
 import click
@@ -131,7 +130,6 @@ def create(
     Without --name, an existing schedule for the same command is never changed.
     """
     body = {**job_body.build_submission(command, options), **{name: value for name, value in times.items() if value}}
-    job_body.upload_files(body, Path(), {})
     body.setdefault("timezone", local_timezone())
     flags = {"new": not options["name"], "strict": options["strict"], "test": test}
     query = {name: 1 for name, enabled in flags.items() if enabled}

@@ -32,7 +32,7 @@ class ScheduleCommand(JobCommand):
     "create", cls=ScheduleCommand, params=[option for option in submit.params if option.name not in ONLY_FOR_JOBS]
 )
 def create(**given: Any) -> None:
-    """Create or replace a schedule. It needs --every, and accepts the options of `submit`."""
+    """Create or replace a schedule. It needs --every, and cannot have retries, uploads or artifacts."""
     if given["every"] is None:
         raise click.UsageError("A schedule needs --every, such as --every day@03:00.")
     assert submit.callback is not None

@@ -99,3 +99,10 @@ def test_scripts_and_commands_match_slurm_reference(ana: User, as_ana: list[str]
 
 def test_manual_lists_every_difference_from_slurm() -> None:
     assert set(KNOWN_DIFFERENCES) <= rows_of(DOCS)
+
+
+@pytest.mark.parametrize("profile", ["", "--sandbox"])
+def test_sacct_tells_a_crashed_script_from_a_crashed_program(ana: User, profile: str) -> None:
+    for line, expected in (("kill -SEGV $$", "0:11"), ("sh -c 'kill -SEGV $$'; exit $?", "11:0")):
+        submit = f'sbatch -W --parsable --mem=50M -o none {profile} --wrap "ulimit -c 0; $1"'
+        assert ana.shell(f"sacct -nPX -o exitcode -j $({submit})", line).out.strip() == expected
