@@ -27,6 +27,7 @@ from cluster.operations import (
     supersedes,
 )
 from fofoca.api import Request
+from fofoca.routes import API
 from node.base import logs
 from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnreachable, TooLarge
 from node.base.security.secret_box import SecretBox
@@ -46,8 +47,8 @@ PAYLOAD_BYTES_MAX = 256 << 10
 UNFINISHED_PER_OWNER_MAX = 100
 CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
 LINES_PER_CLAIM = 10**6
-HOST_PATHS = ("/v1/volumes/", "/v1/nodes/")
-"""The requests that need a host itself, for which a failover agent is no substitute."""
+HOST_PATHS = (API.list_volumes().target, API.list_nodes().target)
+"""The prefixes of the requests that need a host itself, for which a failover agent is no substitute."""
 T = TypeVar("T")
 
 log = logs.get("operations")
