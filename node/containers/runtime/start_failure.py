@@ -1,4 +1,4 @@
-"""Determine whether a container's setup was killed by the job's memory limit or by the node running out of memory."""
+"""Determine whether a container's setup failed because of the job, or because the node lacks memory or disk space."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ from node.containers.runtime.protocol import Exit
 
 KILLED = f"was killed by signal {SIGKILL:d}"
 """The text that the supervisor records when the kernel kills a container's program."""
+NOT_CREATED = ("cannot create the container's files", "cannot create cgroup")
+"""The supervisor's errors for steps that a job's settings cannot cause to fail."""
 
 
 def start_error_for(name: str, exit_: Exit) -> StartError:
     """Return the error for a container that exited before its command started.
 
-    If the node ran out of memory, the error's cause is ENOMEM, so that the job is not blamed.
+    If the node is at fault, the error's cause is an OSError, so that the job is not blamed.
     """
     reason = exit_.error or "it exited before its command ran"
     if exit_.killed_for_others or (KILLED in reason and not exit_.oom_killed):
         error = StartError(name, "the node ran out of memory during its setup")
         error.__cause__ = OSError(errno.ENOMEM, reason)
         return error
-    return StartError(name, reason)
+    error = StartError(name, reason)
+    if reason.startswith(NOT_CREATED):
+        error.__cause__ = OSError(errno.EIO, reason)
+    return error
