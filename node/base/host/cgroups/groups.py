@@ -180,7 +180,7 @@ class Cgroups:
 
     def create(self, name: str, limits: Limits, devices: Sequence[str] = ()) -> None:
         """Create the container's payload group, and set and verify its limits. A stale tree is removed first."""
-        self.remove_stale(name)
+        self.remove(name)
         changes = self._writes(Limits(), limits)
         controllers = {change.file.controller for change in changes}
         if self._devices and self._filters_devices():
@@ -229,12 +229,9 @@ class Cgroups:
         """Return whether a container with these limits also changes the values of its ancestor groups."""
         return any(change.file.is_summed for change in self._writes(Limits(), limits))
 
-    def remove_stale(self, name: str) -> None:
-        if self.exists(name):
-            self.remove(name)
-
     def exists(self, name: str) -> bool:
-        return any(os.path.exists(f"{root}/{name}") for root in self._roots)
+        # `os.path.exists` would raise and catch an exception for each hierarchy, several times per container.
+        return any(os.access(f"{root}/{name}", os.F_OK) for root in self._roots)
 
     def update(self, name: str, old: Limits, new: Limits) -> None:
         """Change the limits of a running container.
@@ -515,6 +512,8 @@ class Cgroups:
     def remove(self, name: str) -> None:
         """Kill the remaining processes and remove the tree. Raises CgroupError if a process does not exit in time."""
         self._usage_files.pop(name, None)
+        if not self.exists(name):
+            return
         summed_files = self._summed_files(name)
         deadline = time.monotonic() + REMOVE_TIMEOUT_S
         while [root for root in self._roots if not _try_remove(f"{root}/{name}")]:

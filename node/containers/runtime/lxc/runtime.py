@@ -249,11 +249,11 @@ class LxcRuntime(Runtime):
         try:
             shared = self._template_of.get(spec.name)
             if shared is not None and shared.write_single(spec, directory):
-                self._cgroups.remove_stale(spec.name)
+                self._cgroups.remove(spec.name)
                 return
             (directory.path / "shape").unlink(missing_ok=True)  # It describes the layer that a supervisor wrote.
             if self._joiner.creates_groups(spec):
-                self._cgroups.remove_stale(spec.name)
+                self._cgroups.remove(spec.name)
             elif spec.name not in self._reserved:
                 self._make_groups(spec)
             paths = self._filesystems.make(spec, joins=self._joiner.applies_to(spec))
