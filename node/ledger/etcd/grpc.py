@@ -30,6 +30,16 @@ HEAD = (
     ("te", "trailers"),
     ("content-type", "application/grpc"),
 )
+CONFIGURATION = h2.config.H2Configuration(
+    header_encoding="utf-8",
+    validate_outbound_headers=False,
+    normalize_outbound_headers=False,
+    validate_inbound_headers=False,
+    normalize_inbound_headers=False,
+)
+"""Checking headers would slow down every commit. Those of requests are constant, and responses are not forwarded."""
+CAN_WAIT = (h2.events.PingReceived, h2.events.WindowUpdated)
+"""etcd reacts to a request with these frames, to estimate the bandwidth. Their reply is sent with the next request."""
 
 
 class GrpcConnection(BufferedStream):
@@ -37,7 +47,7 @@ class GrpcConnection(BufferedStream):
 
     def __init__(self, socket: trio.SocketStream, stream: trio.abc.Stream) -> None:
         super().__init__(socket, stream)
-        self._http = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
+        self._http = h2.connection.H2Connection(CONFIGURATION)
         self._http.initiate_connection()
         self._http.increment_flow_control_window(WINDOW_BYTES)
         self._http.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES})
@@ -54,16 +64,19 @@ class GrpcConnection(BufferedStream):
         unsent = memoryview(b"\0" + len(message).to_bytes(4) + message)
         response = bytearray()
         status: dict[str, str] = {}
+        events: list[h2.events.Event] = []
         while True:
+            must_send = bool(unsent) or not all(isinstance(event, CAN_WAIT) for event in events)
             while unsent and (window := min(http.local_flow_control_window(stream), http.max_outbound_frame_size)):
                 http.send_data(stream, bytes(unsent[:window]), end_stream=len(unsent) <= window)
                 unsent = unsent[window:]
-            if to_send := http.data_to_send():
+            if must_send and (to_send := http.data_to_send()):
                 await self.stream.send_all(to_send)
             received = await self.stream.receive_some(READ_BYTES)
             if not received:
                 raise OSError("the connection closed without a response")
-            for event in http.receive_data(bytes(received)):
+            events = http.receive_data(bytes(received))
+            for event in events:
                 if isinstance(event, h2.events.DataReceived):
                     response += event.data
                     http.acknowledge_received_data(event.flow_controlled_length, stream)
