@@ -216,13 +216,15 @@ class Decryptor:
         window = self._windows.get(session, (0, 0))
         if self._is_replay(window, counter):
             raise BadPacket("replayed", f"counter {counter}")
-        data = packet[HEADER_BYTES:]
-        if self._ring is not None:
+        if self._ring is None:
+            data = packet[HEADER_BYTES:]
+        else:
+            ciphertext = memoryview(packet)[HEADER_BYTES:]  # A slice would copy a large body.
             key_id = bytes(packet[_KEY_SLICE])
             cached = self._ring.cached_cipher(key_id, session, self._purpose)
             cipher = cached or self._ring.make_cipher(key_id, session, self._purpose)
             try:
-                data = cipher.decrypt(_NONCE_PADDING + counter_bytes, data, packet[:HEADER_BYTES] + context)
+                data = cipher.decrypt(_NONCE_PADDING + counter_bytes, ciphertext, packet[:HEADER_BYTES] + context)
             except InvalidTag:
                 raise BadPacket("forged", "authentication failed") from None
             if cached is None:

@@ -53,8 +53,9 @@ async def take_head(stream: BufferedStream) -> Head | None:
 async def take_body(stream: BufferedStream, length: int) -> bytes:
     """Read exactly `length` bytes. Raises Malformed if the connection closes first."""
     while len(stream.buffer) < length:
-        if not await stream.receive_more():
+        if not await stream.receive_more(length - len(stream.buffer)):
             raise Malformed("the connection closed in the middle of the body")
-    body = bytes(stream.buffer[:length])
+    with memoryview(stream.buffer) as view:
+        body = bytes(view[:length])
     del stream.buffer[:length]
     return body

@@ -81,7 +81,7 @@ async def serve_calls(
         except Exception as error:  # noqa: BLE001 (from_error logs unexpected errors)
             response = _error_response(error)
         keep_alive = response.status == 200
-        await stream.send(_head_of(response, keep_alive) + response.body, services.bounds.stall_timeout_s)
+        await stream.send_last(_head_of(response, keep_alive) + response.body, services.bounds.stall_timeout_s)
 
 
 async def _serve_next(services: CallServices, head: Head, stream: BufferedStream) -> bytes:

@@ -23,7 +23,8 @@ from node.peers.rpc import Peers
 from node.volumes import staging
 
 TIMEOUT_S = 30.0
-CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = 2 << 20
+"""Smaller chunks cost more CPU time in calls, and larger ones in page faults."""
 FREE_BYTES_MIN = 1 << 30
 """The free space below which a node accepts no more data, so that backups cannot fill the disk of its ledger."""
 CONFIG = "config"
@@ -158,19 +159,27 @@ class RemoteRepository:
         return await self._call(_LIST, "list", directory)
 
     async def read(self, name: str, start: int, end: int) -> AsyncIterator[bytes]:
-        for offset in range(start, end, CHUNK_BYTES):
-            yield await self._call(_READ, "read", name, offset, end - offset)
+        offset = start
+        # Release 0.5 returns smaller chunks.
+        while offset < end and (chunk := await self._call(_READ, "read", name, offset, end - offset)):
+            offset += len(chunk)
+            yield chunk
 
     async def write(self, name: str, chunks: AsyncIterator[bytes]) -> None:
         """Store a file atomically and durably."""
-        offset, pending = 0, b""
+        offset = 0
+        end = 0
+        pending = []
         async for chunk in chunks:
-            if len(pending := pending + chunk) >= CHUNK_BYTES:
-                await self._call(METHOD, "write", name, offset, data=pending)
-                offset, pending = offset + len(pending), b""
-        if pending:
-            await self._call(METHOD, "write", name, offset, data=pending)
-        await self._call(METHOD, "write", name, offset + len(pending))
+            pending.append(chunk)
+            end += len(chunk)
+            if end - offset >= CHUNK_BYTES:
+                await self._call(METHOD, "write", name, offset, data=b"".join(pending))
+                offset = end
+                pending.clear()
+        if end > offset:
+            await self._call(METHOD, "write", name, offset, data=b"".join(pending))
+        await self._call(METHOD, "write", name, end)
 
     async def delete(self, name: str) -> None:
         await self._call(METHOD, "delete", name)

@@ -14,7 +14,7 @@ import h11
 import msgspec
 import trio
 
-from node.backup.volumes.repositories import NAME, RemoteRepository
+from node.backup.volumes.repositories import CHUNK_BYTES, NAME, RemoteRepository
 from node.base import logs
 from node.base.errors import Busy, PeerError, PeerRefused
 
@@ -95,12 +95,12 @@ class _Client:
 
     async def receive(self) -> object:
         while (event := self.connection.next_event()) is h11.NEED_DATA:
-            self.connection.receive_data(await self._stream.receive_some(1 << 18))
+            self.connection.receive_data(await self._stream.receive_some(CHUNK_BYTES))
         return event
 
     async def body(self) -> AsyncIterator[bytes]:
         while isinstance(event := await self.receive(), h11.Data):
-            yield bytes(event.data)
+            yield event.data
 
     async def start(self, status: int, length: int, *headers: tuple[str, str]) -> None:
         await self.send(h11.Response(status_code=status, headers=[("content-length", str(length)), *headers]))

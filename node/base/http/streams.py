@@ -70,16 +70,20 @@ class BufferedStream:
         self.sent_bytes += len(view)
 
     async def send_last(self, data: bytes, stall_s: float) -> None:
-        """Send the last part of a response. It usually fits in the socket buffer, so try a direct write first."""
+        """Send the last part of a response. It usually fits in the socket buffer, so try direct writes first."""
         view = memoryview(data)
-        if self.stream is self.transport and view:
-            try:
-                view = view[os.write(self.fileno(), view) :]
-            except BlockingIOError:
-                pass
-            except OSError as error:
-                raise trio.BrokenResourceError(f"{error}") from None
-        await self.send(view, stall_s)
+        while True:
+            if self.stream is self.transport and view:
+                try:
+                    view = view[os.write(self.fileno(), view) :]
+                except BlockingIOError:
+                    pass
+                except OSError as error:
+                    raise trio.BrokenResourceError(f"{error}") from None
+            if not view:
+                return
+            await self.send(view[:SEND_CHUNK_BYTES], stall_s)
+            view = view[SEND_CHUNK_BYTES:]
 
     def fileno(self) -> int:
         """Return the socket's file descriptor, or -1 if the socket is closed."""
