@@ -11,8 +11,8 @@ import ctypes
 import os
 import stat
 import struct
+import subprocess
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -97,9 +97,13 @@ def sizes(directory: Path) -> dict[str, int]:
 
 
 def _size(path: Path) -> int:
-    blocks = 0
-    for top, _, files in os.walk(path):
-        for name in files:
-            with suppress(OSError):
-                blocks += os.lstat(os.path.join(top, name)).st_blocks
+    # A walk in Python would take the interpreter lock from the event loop once per file.
+    command = ["find", "-H", str(path), "-mindepth", "1", "!", "-type", "d", "-printf", "%b\n"]
+    try:
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as find:
+            assert find.stdout is not None
+            blocks = sum(map(int, find.stdout))
+    except OSError as error:
+        log.warning("cannot measure a volume", directory=str(path), why=str(error))
+        return 0
     return blocks * 512

@@ -1,7 +1,8 @@
 """Store the files of a volume as they were at one moment.
 
 The tasks that use a volume are frozen while its final state is read. On a file system that clones files, that takes
-one clone. Elsewhere restic first stores the files of the running tasks, and then reads only those that have changed.
+one clone. Elsewhere restic first stores the files of the running tasks as a live snapshot, and the pause lasts for
+a copy of those that have changed (see `view.py`). If they cannot be copied, restic reads them during the pause.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -20,14 +22,16 @@ from node.backup.volumes.pause import Pauses
 from node.backup.volumes.restic import (
     OUTPUT_BYTES_MAX,
     Restic,
+    Summary,
     run_program,
     summarize,
 )
+from node.backup.volumes.view import VIEWS, ViewFailed, open_view
 from node.base import logs
 from node.base.errors import Busy, Conflict
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.runtime import Runtime
-from node.volumes import staging
+from node.volumes import directories, staging
 from node.volumes.registry import UserVolume
 from node.volumes.user_volumes import UserVolumes
 
@@ -36,11 +40,23 @@ FREEZE_ATTEMPTS = 3
 FREEZE_RETRY_S = 2.0
 FICLONE = 0x40049409
 
+T = TypeVar("T")
+
 log = logs.get("backups")
 
 
 class PauseTooLong(Conflict):
     """A backup has frozen tasks for the longest permitted time, so it must not be retried soon."""
+
+
+class Stored(NamedTuple):
+    """A consistent snapshot, the time of its data and the length of its pause."""
+
+    snapshot: str
+    unix_s: float
+    pause_s: float
+    live: str = ""
+    """The live snapshot, if the consistent one was made from a view."""
 
 
 class Capture:
@@ -77,24 +93,48 @@ class Capture:
     def _containers(self, entry: UserVolume) -> list[str]:
         return [str(each) for each in sorted(user.id for user in self._volumes.users(entry.owner, entry.name))]
 
-    async def store(self, restic: Restic, entry: UserVolume, parent: str) -> tuple[str, float, float]:
-        """Store a consistent snapshot. Return its ID, the time of its data and the length of the pause."""
+    async def store(self, restic: Restic, entry: UserVolume, parent: str) -> Stored:
+        """Store a consistent snapshot. Files that are unchanged since the snapshot `parent` may be taken from it."""
         path = self._volumes.directory / entry.key
         if await trio.to_thread.run_sync(_can_clone, path.parent):
             clone = path.with_name(f"{staging.CLONE}{entry.name}")
             try:
                 _, unix_s, pause_s = await self._paused(entry, partial(_clone, path, clone))
-                return await restic.store(clone, parent, is_clone=True), unix_s, pause_s
+                # A clone has new inodes, and a modification time alone does not prove that a file is unchanged.
+                summary = await restic.store(clone, "")
+                return Stored(summary.snapshot_id, unix_s, pause_s)
             finally:
                 with trio.CancelScope(shield=True):
                     await trio.to_thread.run_sync(staging.delete, clone)
-        with self._volumes.locked(entry.owner, entry.name, "backed up", exclusive=False):
-            since_unix_s = time.time() - 1
-            await run_program(["sync", "--file-system", str(path)], {})
-            parent = await restic.store(path, parent, is_live=True)
-        return await self._paused(entry, partial(_store_changes, restic, path, parent, since_unix_s))
+        return await self._store_without_clone(restic, entry, parent)
 
-    async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[str]]) -> tuple[str, float, float]:
+    async def _store_without_clone(self, restic: Restic, entry: UserVolume, parent: str) -> Stored:
+        path = self._volumes.directory / entry.key
+        fingerprint = directories.fingerprint(path)
+        since_unix_s = time.time() - 1
+        async with open_view(path, self._volumes.directory / VIEWS, since_unix_s) as view:
+            with self._volumes.locked(entry.owner, entry.name, "backed up", exclusive=False):
+                await run_program(["sync", "--file-system", str(path)], {})
+                await view.scan()
+                live = await restic.store(path, parent, is_live=True)
+            try:
+                changes, unix_s, pause_s = await self._paused(entry, view.capture)
+                if directories.fingerprint(path) != fingerprint:
+                    raise Conflict("the volume was replaced during the backup")
+                if not changes and not live.has_errors:
+                    return Stored(live.snapshot_id, unix_s, pause_s)
+                return Stored(await view.store(restic, live.snapshot_id), unix_s, pause_s, live.snapshot_id)
+            except ViewFailed as error:
+                reason = str(error)
+        log.warning("restic must read a volume while its tasks are frozen", volume=entry.key, why=reason)
+        read = partial(_store_changes, restic, path, live.snapshot_id, since_unix_s)
+        try:
+            summary, unix_s, pause_s = await self._paused(entry, read)
+        except PauseTooLong as error:
+            raise PauseTooLong(f"{reason}, and {error}") from None
+        return Stored(summary.snapshot_id, unix_s, pause_s)
+
+    async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
         """Call `read` while nothing can change the volume. Tasks that are starting or exiting cause a retry."""
         for _ in range(FREEZE_ATTEMPTS - 1):
             try:
@@ -104,7 +144,7 @@ class Capture:
                 await trio.sleep(FREEZE_RETRY_S)
         return await self._pause_once(entry, read)
 
-    async def _pause_once(self, entry: UserVolume, read: Callable[[], Awaitable[str]]) -> tuple[str, float, float]:
+    async def _pause_once(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
         async with self._pause_lock:
             with self._volumes.locked(entry.owner, entry.name, "backed up"), trio.move_on_after(PAUSE_S_MAX):
                 self._require_local(entry.key)
@@ -129,7 +169,7 @@ def _can_clone(directory: Path) -> bool:
     return True
 
 
-async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: float) -> str:
+async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: float) -> Summary:
     """Store a frozen volume, and read every file that has changed since its file system was synced.
 
     restic compares times, but a write to a mapped page sets them only if the page was clean. These files therefore get
@@ -153,9 +193,8 @@ async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: 
             await trio.to_thread.run_sync(renew_ctimes)
 
 
-async def _clone(path: Path, clone: Path) -> str:
+async def _clone(path: Path, clone: Path) -> None:
     await trio.to_thread.run_sync(staging.delete, clone)
     code, _, errors = await run_program(["cp", "-aT", "--reflink=auto", "--", str(path), str(clone)], {})
     if code:
         raise Conflict(f"its files cannot be cloned: {summarize(errors)}")
-    return ""

@@ -188,7 +188,7 @@ class Maintenance:
             restic = catalogue.restic(self._key, repository, "")
             try:
                 listing = await restic.snapshots()
-                await restic.prune([*listing.incomplete, *(backup.id for backup in listing.backups)])
+                await restic.prune([*listing.incomplete, *listing.live, *(backup.id for backup in listing.backups)])
             except Conflict as error:
                 log.warning("cannot empty an expired repository", repository=restic.location, why=str(error))
         else:

@@ -69,8 +69,26 @@ class Listing(NamedTuple):
     backups: list[Backup]
     """The complete backups, oldest first."""
     incomplete: list[str]
-    """The IDs of first passes, interrupted attempts and superseded markers."""
+    """The IDs of other passes, interrupted attempts and superseded markers."""
     claims: list[Claim]
+    live: list[str]
+    """The ID of the latest backup's live snapshot, if it has one. Unlike that backup, it records the real inodes."""
+
+    @property
+    def parent(self) -> str:
+        """The snapshot with which the next backup compares the volume, or ""."""
+        if self.live:
+            return self.live[0]
+        return self.backups[-1].id if self.backups else ""
+
+
+class Summary(msgspec.Struct):
+    """The result of `restic backup`."""
+
+    snapshot_id: str
+    files_unmodified: int = 0
+    """The number of regular files whose data was taken from the parent snapshot."""
+    has_errors: bool = False
 
 
 class _Snapshot(msgspec.Struct):
@@ -134,14 +152,15 @@ class Restic:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(staging.delete, cache)
 
-    async def run(self, *arguments: str, mounted: Path | None = None, accepted: int = 0) -> bytes:
-        """Run a command and return its output. `mounted` is visible to it as `TOP`."""
-        code, output, errors = await self._execute(arguments, mounted)
-        if code not in (0, accepted):
+    async def run(self, *arguments: str) -> bytes:
+        """Run a command and return its output."""
+        code, output, errors = await self._execute(arguments, None)
+        if code:
             raise _failure(code, errors)
         return output
 
     async def _execute(self, arguments: Sequence[str], mounted: Path | None) -> tuple[int, bytes, str]:
+        """Run a command, to which `mounted` is visible as `TOP`."""
         from node.backup.volumes.rest_bridge import RestBridge  # Most agents never need its HTTP library.
 
         if (program := shutil.which("restic")) is None:
@@ -186,13 +205,15 @@ class Restic:
         return True
 
     async def snapshots(self) -> Listing:
-        listing = Listing([], [], [])
+        listing = Listing([], [], [], [])
+        live_of = {}
         markers = {}
         for snapshot in msgspec.json.decode(await self.run("snapshots", "--json", "--no-lock"), type=list[_Snapshot]):
             tags = dict(tag.partition("=")[::2] for tag in snapshot.tags)
             if "time" in tags and "pause" in tags:
                 backup = Backup(snapshot.id[:12], float(tags["time"]), float(tags["pause"]))
                 listing.backups.append(backup)
+                live_of[backup.id] = tags.get("live")
                 listing.claims.append(Claim(int(tags.get("version", 0)), backup.unix_s))
             elif "claimed" in tags and "version" in tags:
                 markers[snapshot.id] = Claim(int(tags["version"]), float(tags["claimed"]))
@@ -201,19 +222,30 @@ class Restic:
         listing.claims.extend(markers.values())
         listing.incomplete.extend(marker for marker, claim in markers.items() if claim < max(listing.claims))
         listing.backups.sort(key=lambda backup: backup.unix_s)
-        return listing
+        if listing.backups and (live := live_of[listing.backups[-1].id]):
+            listing.live.extend(name for name in listing.incomplete if name.startswith(live))
+        return listing._replace(incomplete=[name for name in listing.incomplete if name not in listing.live])
 
-    async def store(self, directory: Path, parent: str, *, is_live: bool = False, is_clone: bool = False) -> str:
-        """Store a directory, and return the snapshot's ID. Files that are unchanged since `parent` are not read."""
-        # A clone has new inodes, and a modification time alone does not prove that a file is unchanged.
-        options = ["--parent", parent] if parent and not is_clone else ["--force"]
-        accepted = UNREADABLE_FILES if is_live else 0
-        output = await self.run("backup", "--json", "--quiet", *options, TOP, mounted=directory, accepted=accepted)
-        return str(msgspec.json.decode(output.splitlines()[-1])["snapshot_id"])
+    async def store(
+        self, directory: Path, parent: str, *, is_live: bool = False, ignores_inodes: bool = False
+    ) -> Summary:
+        """Store a directory. Files that are unchanged since the snapshot `parent` are not read."""
+        options = ["--parent", parent] if parent else ["--force"]
+        if ignores_inodes:
+            options += ["--ignore-inode", "--ignore-ctime"]
+        code, output, errors = await self._execute(["backup", "--json", "--quiet", *options, TOP], directory)
+        if code and not (is_live and code == UNREADABLE_FILES):
+            raise _failure(code, errors)
+        summary = msgspec.json.decode(output.splitlines()[-1], type=Summary)
+        summary.has_errors = code != 0
+        return summary
 
-    async def complete(self, snapshot: str, unix_s: float, pause_s: float, version: int) -> None:
+    async def complete(self, snapshot: str, unix_s: float, pause_s: float, version: int, live: str = "") -> None:
         """Mark a snapshot as consistent. Only such a snapshot is ever restored."""
-        await self.run("tag", "--add", f"time={unix_s:.3f},pause={pause_s:.3f},version={version}", snapshot)
+        tags = f"time={unix_s:.3f},pause={pause_s:.3f},version={version}"
+        if live:
+            tags += f",live={live}"
+        await self.run("tag", "--add", tags, snapshot)
 
     async def claim(self, claim: Claim) -> None:
         """Store an empty snapshot that stops the volume's former node, and let that node abort its command."""

@@ -25,6 +25,7 @@ from node.backup.volumes.restic import (
     Restic,
     StorageRefused,
 )
+from node.backup.volumes.view import VIEWS
 from node.base import logs
 from node.base.errors import Conflict, NodeError
 from node.containers.runtime.runtime import Runtime
@@ -77,8 +78,10 @@ class VolumeBackups:
         await self._pauses.recover()
         try:
             await trio.to_thread.run_sync(staging.delete, self.catalogue.work / CACHES)
+            if self._volumes.has_disk:
+                await trio.to_thread.run_sync(staging.delete, self._volumes.directory / VIEWS)
         except OSError as error:
-            log.warning("cannot delete the caches of interrupted backups", why=str(error))
+            log.warning("cannot delete the files of interrupted backups", why=str(error))
         await self._has_policies.wait()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_local_copies)
@@ -292,7 +295,7 @@ class VolumeBackups:
                 await self._claim(key, restic, earlier)
             try:
                 await restic.unlock()
-                await self._add_backup(key, restic, earlier.backups[-1].id if earlier.backups else "")
+                await self._add_backup(key, restic, earlier.parent)
             except (NodeError, OSError) as failure:
                 if isinstance(failure, StorageRefused) and isinstance(restic.location, RemoteRepository):
                     maintenance.avoid(restic.location.node)
@@ -312,11 +315,11 @@ class VolumeBackups:
         policy = self.catalogue.require(key)
         if policy.before:
             await self._capture.run_before(entry, policy.before)
-        snapshot, unix_s, pause_s = await self._capture.store(restic, entry, parent)
+        stored = await self._capture.store(restic, entry, parent)
         self._require_local(key)
         if policy.s3_url:
             await self._list_as_writer(key, restic)
-        await restic.complete(snapshot, unix_s, pause_s, entry.version)
+        await restic.complete(stored.snapshot, stored.unix_s, stored.pause_s, entry.version, stored.live)
 
     async def _clean_up(self, key: str, restic: Restic, maintenance: Maintenance) -> None:
         """Apply the retention after a failed backup, and free the space that it has used."""

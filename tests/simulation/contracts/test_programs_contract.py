@@ -60,12 +60,12 @@ def test_snapshot_is_a_backup_once_completed_and_needs_its_password(check):
         await restic.run("init")
         with pytest.raises(Conflict, match="wrong password"):
             await edges.restic(repository, {"RESTIC_PASSWORD": "wrong"}, directory / "work").snapshots()
-        snapshot = await restic.store(volume_in(directory), "")
-        backups, (incomplete,), _ = await restic.snapshots()
+        snapshot = (await restic.store(volume_in(directory), "")).snapshot_id
+        backups, (incomplete,), _, _ = await restic.snapshots()
         assert backups == []
         assert incomplete.startswith(snapshot)
         await restic.complete(snapshot, 100.0, 2.0, 7)
-        (backup,), others, claims = await restic.snapshots()
+        (backup,), others, claims, _ = await restic.snapshots()
         assert (backup.unix_s, others, claims) == (100.0, [], [(7, 100.0)])
         assert await restic.restore(backup.id, directory / "target") == []
         assert (directory / "target" / TOP / "inner" / "file").read_text() == "data"

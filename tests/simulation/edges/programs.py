@@ -8,6 +8,7 @@ import secrets
 import shutil
 import tarfile
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +83,40 @@ async def run_program(_command: Sequence[str], *_: object, **__: object) -> tupl
     """Succeed without output, in place of `sync`, `find` and the commands that precede backups."""
     await trio.sleep(RUN_S)
     return 0, b"", ""
+
+
+def size_of_files(directory: Path) -> int:
+    return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*") if not path.is_dir())
+
+
+class SimulatedView:
+    """A view that has a copy of every file."""
+
+    def __init__(self, volume: Path, directory: Path) -> None:
+        self._volume = volume
+        self._directory = directory
+
+    async def scan(self) -> None:
+        await trio.sleep(RUN_S)
+        self._scanned = _archive(self._volume)
+
+    async def capture(self) -> int:
+        await trio.sleep(2 * RUN_S)
+        self._captured = _archive(self._volume)
+        return int(self._captured != self._scanned)
+
+    async def store(self, restic: Restic, live: str) -> str:
+        _extract(self._captured, self._directory)
+        return (await restic.store(self._directory, live)).snapshot_id
+
+
+@asynccontextmanager
+async def open_view(volume: Path, views: Path, _since_unix_s: float) -> AsyncIterator[SimulatedView]:
+    directory = views / secrets.token_hex(8)
+    try:
+        yield SimulatedView(volume, directory)
+    finally:
+        delete(directory)
 
 
 class SessionHolders:
