@@ -20,7 +20,9 @@ from scheduler.text_encoding import check_json_depth
 
 MIB = 1 << 20
 JOBS = ("JobIDRaw", "User", "Account", "Partition", "Submit", "Start", "ElapsedRaw", "TimelimitRaw", "AllocCPUS",
-        "ReqCPUS", "AllocTRES", "Eligible", "QOS")  # fmt: skip
+        "ReqCPUS", "AllocTRES", "Eligible", "QOS", "End", "ReqTRES", "JobID", "Cluster", "NodeList")  # fmt: skip
+UNSET_TIMES = (0, 0xFFFF_FFFE, 0xFFFF_FFFF)
+"""The numbers with which Slurm marks an event that has not happened."""
 PODS = ("name", "cpu_milli", "memory_mib", "num_gpu", "gpu_milli", "creation_time", "deletion_time")
 NODES = ("sn", "cpu_milli", "memory_mib", "gpu", "model")
 KNOWN = {
@@ -154,18 +156,55 @@ def _is_set(value: object) -> bool:
 
 
 def _job_row(job: Mapping[str, Any]) -> Row:
-    time, tres = job["time"], job.get("tres") or {}
-    allocated = {
-        "/".join(filter(None, (each.get("type"), each.get("name")))): int(float(each.get("count") or 0))
-        for each in tres.get("allocated") or ()
+    time = job["time"]
+    allocated = _resources(job, "allocated")
+    requested = _resources(job, "requested") or allocated
+    cells = {
+        "JobIDRaw": _number(job["job_id"]),
+        "JobID": f"{_number(job['job_id'])}{_pending_elements(job.get('array') or {})}",
+        "User": job.get("user"),
+        "Account": job.get("account"),
+        "Partition": job.get("partition"),
+        "QOS": job.get("qos"),
+        "Cluster": job.get("cluster"),
+        "NodeList": job.get("nodes"),
+        "Submit": _number(time.get("submission")),
+        "Eligible": _timestamp(time.get("eligible", time.get("submission"))),
+        "Start": _timestamp(time.get("start")),
+        "End": _timestamp(time.get("end")),
+        "ElapsedRaw": _number(time.get("elapsed")),
+        "TimelimitRaw": _number(time.get("limit")),
+        "AllocCPUS": allocated.get("cpu", 0),
+        "ReqCPUS": _number((job.get("required") or {}).get("CPUs")) or requested.get("cpu", 0),
+        "AllocTRES": ",".join(f"{name}={count}" for name, count in allocated.items()),
+        "ReqTRES": ",".join(f"{name}={count}" for name, count in requested.items()),
     }
-    requested_cpus = _number((job.get("required") or {}).get("CPUs"))
-    times = (_number(time.get(name)) for name in ("submission", "start", "elapsed", "limit"))
-    names = (job.get(name) or "" for name in ("user", "account", "partition"))
-    resources = ",".join(f"{name}={count}" for name, count in allocated.items())
-    eligible = _number(time.get("eligible"))
-    cpus = allocated.get("cpu", 0), requested_cpus or 0
-    return (_number(job["job_id"]), *names, *times, *cpus, resources, eligible, job.get("qos") or "")
+    return [cells[column] for column in JOBS]
+
+
+def _resources(job: Mapping[str, Any], kind: str) -> dict[str, int]:
+    return {
+        "/".join(filter(None, (entry.get("type"), entry.get("name")))): int(float(entry.get("count") or 0))
+        for entry in (job.get("tres") or {}).get(kind) or ()
+    }
+
+
+def _pending_elements(array: Mapping[str, Any]) -> str:
+    """Return the suffix of a pending array's ID, such as `_[1-9%2]`. Of a bit mask, only the size is preserved."""
+    elements = array.get("task")
+    if not elements:
+        return ""
+    if elements.startswith("0x"):
+        elements = f"1-{int(elements, 16).bit_count()}"
+    throttle = _number(array.get("limits", {}).get("max", {}).get("running", {}).get("tasks"))
+    if throttle and "%" not in elements:
+        elements += f"%{throttle}"
+    return f"_[{elements}]"
+
+
+def _timestamp(value: object) -> object:
+    number = _number(value)
+    return "" if number in UNSET_TIMES else number
 
 
 def _number(value: object) -> object:

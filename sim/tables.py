@@ -174,6 +174,12 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
         yield Table(findings, _reader(chain(head[lines_above:], lines), separator), lines_above, [], {}, separator)
 
 
+def converted_table(findings: Findings, names: list[str], wanted: Mapping[str, Names], lines: Iterable[str]) -> Table:
+    """Return the table of `|`-separated lines without a header, to which a reader has converted another format."""
+    columns = {field: _find_column(names, accepted) for field, accepted in wanted.items()}
+    return Table(findings, csv.reader(lines, delimiter="|", quoting=csv.QUOTE_NONE), 0, names, columns, "|")
+
+
 def _find_ruler(lines: Sequence[str]) -> list[slice]:
     """Return the column positions given by a line of dashes under the header, as in sacct's default output."""
     line = next((line for line in lines if _RULER.fullmatch(line)), "")

@@ -65,6 +65,7 @@ class Findings:
     - `count`: the number of bad lines.
     - `first`: the line number and reason of the first bad lines.
     - `left_out`: the number of valid rows that were skipped, by reason.
+    - `ignored`: the number of valid rows that do not belong to the workload, such as job steps, by their kind.
     """
 
     def __init__(self, path: str | Path, strict: bool = False, decimal: str = "") -> None:
@@ -82,6 +83,7 @@ class Findings:
         self.count = 0
         self.first: list[tuple[int, str]] = []
         self.left_out: dict[str, int] = {}
+        self.ignored: dict[str, int] = {}
         self._assumed: dict[str, str] = {}
 
     def add(self, line: int, why: str, hopeful: bool = True, ambiguous: bool = False) -> None:
@@ -117,6 +119,10 @@ class Findings:
     def leave_out(self, why: str, count: int = 1) -> None:
         """Count rows that are valid but excluded from the simulation."""
         self.left_out[why] = self.left_out.get(why, 0) + count
+
+    def ignore(self, kind: str, count: int = 1) -> None:
+        """Count rows that do not belong to the workload. They are reported with the assumptions."""
+        self.ignored[kind] = self.ignored.get(kind, 0) + count
 
     def assume(self, assumption: str, example: str = "") -> None:
         """Record how an ambiguity in the file was resolved. Each assumption is stored once, with its first example."""
@@ -171,14 +177,15 @@ class Findings:
 
     @property
     def assumed(self) -> list[str]:
-        return [f"{text} (such as {example})" if example else text for text, example in self._assumed.items()]
+        notes = [f"{text} (such as {example})" if example else text for text, example in self._assumed.items()]
+        return notes + [f"{kind} are not replayed ({count} of the rows)" for kind, count in self.ignored.items()]
 
     def refuse(self, why: str, hint: str = "") -> NoReturn:
         """Raise BadTrace for an unusable file, quoting the first bad lines."""
-        left = "".join(f", {count} left out: {reason}" for reason, count in self.left_out.items())
+        left = "".join(f", {count} left out: {reason}" for reason, count in (self.left_out | self.ignored).items())
         if Path(self.path).is_file() and not Path(self.path).stat().st_size:
             hint = "the file is empty"
-        elif not self.count and not self.left_out:
+        elif not self.count and not left:
             hint = "the file has no rows below its header"
         reasons = [f"line {line}: {reason}" for line, reason in self.first[:BAD_LINES_QUOTED]]
         raise BadTrace(self.path, "; ".join([f"{why} ({self.count} bad lines{left})", *filter(None, [hint]), *reasons]))

@@ -57,7 +57,13 @@ def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None
     skipped: Counter[str] = Counter()
     for row in sorted(rows, key=lambda each: bool(each.get("Partition"))):
         account, user = row["Account"], row["User"]
-        if account in ("", "root") or (site.name and row.get("Cluster", site.name).lower() != site.name.lower()):
+        cluster = row.get("Cluster") or site.name
+        if site.name and cluster.lower() != site.name.lower():
+            skipped[f"the cluster is {cluster}, but ClusterName in slurm.conf is {site.name}"] += 1
+            continue
+        if account in ("", "root"):
+            if user not in ("", "root") or any(map(row.get, (*_LIMITS, "MaxJobs", "MaxSubmit"))):
+                skipped["users and limits of the root account"] += 1
             continue
         kind, name = ("association", f"{account}:{user}") if user else ("account", account)
         if row.get("Partition"):

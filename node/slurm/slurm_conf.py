@@ -25,6 +25,8 @@ from scheduler.model.settings import TIER_MAX, Ranking
 DAY_S = 86_400.0
 _PAIR = re.compile(r'([A-Za-z][\w/]*)\s*=\s*("[^"]*"|\S*)')
 INCLUDED_MAX = 1000
+SKIPPED_SHOWN = 3
+SKIPPED_CHARS_MAX = 200
 UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
 _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
 _SELECT_OPTIONS = re.compile("(cr_(cpu|core)(_memory)?|cr_memory|cr_core_default_dist_block)?", re.IGNORECASE)
@@ -130,8 +132,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
         else:
             rules |= pairs
     if not site.nodes:
-        skipped = f" Not imported: {'; '.join(site.not_taken_live)}." if site.not_taken_live else ""
-        raise InvalidValue("slurm.conf", "", f"The file must contain at least one NodeName= line.{skipped}")
+        raise InvalidValue("slurm.conf", "", _describe_missing_nodes(site.not_taken_live))
     defined = Counter(name for each in site.nodes for name in each.names)
     if twice := [name for name, count in defined.items() if count > 1]:
         raise InvalidValue("NodeName", twice[0], "Define each node only once.")
@@ -149,6 +150,18 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     site.qos_points = min(1e6, _worth_s(rules, "priorityweightqos") / Ranking().priority_s)
     site.settings += [{"kind": "ranking", "name": "default", **_ranking(rules)}, *_licences(site, rules)]
     return site
+
+
+def _describe_missing_nodes(skipped: list[str]) -> str:
+    """Return the error for a file without nodes. Unreadable includes come first, because they may define the nodes."""
+    text = "The file must contain at least one NodeName= line, such as NodeName=n[1-4] CPUs=16."
+    if not skipped:
+        return text
+    ordered = sorted(skipped, key=lambda note: not isinstance(note, Hazard))
+    shown = [note[:SKIPPED_CHARS_MAX] for note in ordered[:SKIPPED_SHOWN]]
+    if len(skipped) > len(shown):
+        shown.append(f"and {len(skipped) - len(shown)} more")
+    return f"{text} Not imported: {'; '.join(shown)}."
 
 
 def _merge_repeated(site: SlurmSite) -> list[dict[str, str]]:

@@ -36,6 +36,7 @@ from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, Live, parse_live
 from sim.replay.job_shapes import GPU
 from sim.replay.nodes import NodeSpec
 from sim.text_files import Findings, read_text
+from sim.traces.batch import NO_RULES, SlurmRules
 
 NODES_MAX = 1_000_000
 TYPES_MAX = 1000
@@ -119,6 +120,7 @@ class Cluster(NamedTuple):
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     node: Annotated[list[dict[str, object]], msgspec.Meta(min_length=1, max_length=TYPES_MAX)]
+    slurm: SlurmRules = NO_RULES
 
 
 def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
@@ -127,14 +129,20 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
     Warnings about implausible values are recorded in `said`, if it is given. Raises BadTrace with the name of the
     invalid field.
     """
+    return read_cluster_and_rules(path, said)[0]
+
+
+def read_cluster_and_rules(path: str | Path, said: Findings | None = None) -> tuple[Cluster, SlurmRules]:
+    """Return the result of `read_cluster`, and the file's table `[slurm]`."""
     text = read_text(path, SNAPSHOT_BYTES_MAX)
     if not text.strip():
         raise BadTrace(str(path), "the file is empty; define each node type in a [[node]] table")
     if text.lstrip().startswith("{"):
-        return to_cluster(parse_live(text, path))
+        return to_cluster(parse_live(text, path)), NO_RULES
     types: list[NodeType] = []
     try:
-        for entry in msgspec.convert(parse_toml(text), _File).node:
+        file = msgspec.convert(parse_toml(text), _File)
+        for entry in file.node:
             types.append(_node_type(entry, {each.name for each in types}))
     except msgspec.ValidationError as error:
         reason = ": ".join(describe_field_error(error))
@@ -145,7 +153,7 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
         raise BadTrace(str(path), f"count: the total number of nodes must be between 1 and {NODES_MAX}")
     if said is not None:
         warn_about_node_sizes(types, said)
-    return Cluster(tuple(types))
+    return Cluster(tuple(types)), file.slurm
 
 
 def to_cluster(live: Live) -> Cluster:
@@ -276,6 +284,12 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
 def format_types(types: Iterable[NodeType]) -> str:
     """Format node types as a cluster file."""
     return "\n".join(map(_entry, types))
+
+
+def format_rules(rules: SlurmRules) -> str:
+    """Format the table `[slurm]` of a cluster file."""
+    fields = msgspec.structs.asdict(rules)
+    return "[slurm]\n" + "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in fields.items())
 
 
 def _entry(kind: NodeType) -> str:

@@ -110,9 +110,29 @@ class RowBuilder:
         return TraceRow(parsed_job, (job, submit_s, start_s), start_s, limit_s > 0, details, held_s)
 
 
-def trace_of_rows(findings: Findings, rows: Iterable[TraceRow], processors: int) -> BatchTrace:
-    """Deduplicate the rows and build a trace from them with `batch_trace`."""
-    return batch_trace(findings, deduplicate(findings, rows), processors)
+def in_job_order(rows: Iterable[TraceRow]) -> list[TraceRow]:
+    """Sort the rows of a log by job ID, and number the users in that order, as in sacct's output.
+
+    A log lists jobs when they finish. In that order, short jobs would overtake others with the same submission time.
+    """
+    users: dict[int, int] = {}
+    ordered = []
+    for row in sorted(rows, key=lambda row: (row.job.id, row.start_s or 0)):
+        user = users.setdefault(row.job.user, len(users) + 1)
+        ordered.append(row._replace(job=row.job._replace(user=user)))
+    return ordered
+
+
+def mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
+    """Mark each run that is followed by another run of the same job."""
+    latest: dict[object, int] = {}
+    for index, row in sorted(enumerate(rows), key=lambda pair: pair[1].start_s or 0):
+        assert isinstance(row.key, tuple)
+        earlier, latest[row.key[0]] = latest.get(row.key[0], index), index
+        before = rows[earlier]
+        if earlier != index and before.details is not None and before.start_s and before.job.user == row.job.user:
+            rows[earlier] = before._replace(details=before.details._replace(requeued=True))
+    return rows
 
 
 def deduplicate(findings: Findings, rows: Iterable[TraceRow]) -> list[TraceRow]:
@@ -230,7 +250,7 @@ def batch_trace(
     if unserved is not None:
         unserved = [
             each._replace(submit_s=max(0, each.submit_s - first_s), details=_normalize_names(each.details))
-            for each in unserved
+            for each in sorted(unserved, key=lambda job: (job.submit_s, job.need, job.limit_s, job.details))
         ]
     begin_unix_s = first_s if first_s > SECONDS_SINCE_1970 else 0.0
     return BatchTrace(workload, processors, findings, findings.left_out, begin_unix_s, unserved)

@@ -34,6 +34,7 @@ NOTE_COLUMN = "export_note"
 BATCH = Mapping(
     submit=TraceColumn("submit_unix_s", unit="s"),
     start=TraceColumn("start_unix_s", unit="s"),
+    end=TraceColumn("end_unix_s", unit="s"),
     run=TraceColumn("run_s", unit="s"),
     estimate=TraceColumn("limit_s", unit="s"),
     processors=TraceColumn("processors"),

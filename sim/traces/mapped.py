@@ -57,7 +57,16 @@ from sim.replay.tasks import MeasuredVisit, Visit
 from sim.replay.workload import Details, Job
 from sim.tables import Result, Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
 from sim.text_files import Findings, read_text
-from sim.traces.batch_trace import DUPLICATE, NEVER_RAN, NOT_FINISHED, BatchTrace, trace_of_rows
+from sim.traces.batch_trace import (
+    DUPLICATE,
+    GAVE_UP_S,
+    NEVER_RAN,
+    NOT_FINISHED,
+    BatchTrace,
+    Unserved,
+    batch_trace,
+    deduplicate,
+)
 from sim.traces.batch_trace import TraceRow as JobRow
 from sim.traces.openb import warn_about_demand_units
 from sim.values import (
@@ -230,11 +239,15 @@ def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: b
         )
     findings = Findings(path, strict, mapping.decimal)
 
-    def read() -> list[JobRow]:
+    def read() -> tuple[list[JobRow], list[Unserved]]:
         with _open(findings, mapping) as (table, values):
-            return values.read(table, _JobParser(values, mapping, table.names).parse_row)
+            parser = _JobParser(values, mapping, table.names)
+            return values.read(table, parser.parse_row), list(parser.unserved.values())
 
-    trace = trace_of_rows(findings, read_with_format_detection(findings, read), processors)
+    rows, unserved = read_with_format_detection(findings, read)
+    trace = batch_trace(
+        findings, deduplicate(findings, rows), processors, unserved if mapping.start and mapping.end else None
+    )
     if DUPLICATE in trace.left_out and not mapping.id:
         findings.assume(
             "rows that are equal in every column, including the job ID, count as one job; if they are separate jobs, "
@@ -311,7 +324,7 @@ class _FieldReaders:
         self._keep = (columns_by_name[str(mapping.keep.column)], mapping.keep) if mapping.keep else None
 
     def read(self, table: Table, convert: Callable[[Row], Result | None]) -> list[Result]:
-        """Convert the rows that pass the `keep` filter. If no row passes, record the reason in the findings."""
+        """Convert the rows that pass the `keep` filter. The others are counted in the findings."""
         if self._keep is None:
             return table.read(convert)
         index, texts = self._keep[0], frozenset(map(normalize_category, self._keep[1].values))
@@ -326,8 +339,11 @@ class _FieldReaders:
             return None
 
         results = table.read(parse_row)
-        if not matched and skipped:
-            column, wanted = self._keep[1].column, ", ".join(map(repr, self._keep[1].values))
+        column = self._keep[1].column
+        wanted = ", ".join(map(repr, self._keep[1].values))
+        if skipped and matched:
+            self.findings.ignore(f"rows whose column {column!r} is not {wanted}", skipped)
+        elif skipped:
             self.findings.leave_out(f"{column!r} is not {wanted}", skipped)
         return results
 
@@ -551,6 +567,7 @@ class _JobParser:
         self._submit, self._processors = values.submit, values.processors
         self._values, self._mapping = values, mapping
         self._numbered = any(normalize_name(name) in JOB_IDS for name in names)
+        self.unserved: dict[Hashable, Unserved] = {}
         self._users: dict[str, int] = {}
         self._count = 0
 
@@ -564,6 +581,8 @@ class _JobParser:
         if isfinite(requested) and requested > AMOUNT_MAX:
             raise ValueError(f"processors: {requested:g} is too large")
         if not 0 < run_s < inf or requested == inf:
+            if values.end and not isfinite(start_s):
+                self._note_unserved(row, submit_s, values.end(row) - submit_s, requested)
             values.findings.leave_out(NEVER_RAN if values.run else NOT_FINISHED)
             return None
         if not requested:
@@ -581,6 +600,19 @@ class _JobParser:
         job = Job(self._count, submit_s, run_s, max(estimate_s, run_s) if estimated else run_s, need, user)
         began_s = start_s if isfinite(start_s) else None
         return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, self._details(row, need))
+
+    def _note_unserved(self, row: Row, submit_s: float, waited_s: float, requested: float) -> None:
+        """Record a job that has no start. Without an end, it may not have waited, so its demand is unknown."""
+        if waited_s < GAVE_UP_S:
+            return
+        job = Unserved(submit_s, 0, 0, Details("user"))
+        if isfinite(waited_s) and isfinite(requested):
+            need = self._values.round_up("processors", requested)
+            limit_s = self._values.estimate(row) if self._values.estimate else inf
+            details = self._details(row, need) or job.details
+            job = Unserved(submit_s, limit_s if isfinite(limit_s) else 0, need, details, waited_s=waited_s)
+        key = self._key(row, submit_s, inf)
+        self.unserved[key if isinstance(key, tuple) else len(self.unserved)] = job
 
     def _details(self, row: Row, need: int) -> Details | None:
         values = self._values

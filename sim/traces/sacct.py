@@ -1,4 +1,4 @@
-"""Read the output of Slurm's `sacct` as a batch workload. `--parsable2` and `--json` work best.
+"""Read the output of Slurm's `sacct`, or its jobcomp log, as a batch workload.
 
 The output needs a job ID, Submit, an elapsed time (or Start and End) and a processor count. For example:
 
@@ -23,6 +23,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from itertools import chain
 from math import ceil
@@ -31,8 +32,9 @@ from pathlib import Path
 from sim.errors import BadTrace
 from sim.replay.workload import Details, Job
 from sim.tables import Row as Cells
-from sim.tables import Table, normalize_name, open_table, read_with_format_detection
-from sim.text_files import Findings
+from sim.tables import Table, converted_table, normalize_name, open_table, read_with_format_detection
+from sim.text_files import Findings, open_text
+from sim.traces import jobcomp
 from sim.traces.batch_trace import (
     GAVE_UP_S,
     NEVER_RAN,
@@ -43,6 +45,8 @@ from sim.traces.batch_trace import (
     Unserved,
     batch_trace,
     deduplicate,
+    in_job_order,
+    mark_requeued,
 )
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
@@ -84,6 +88,10 @@ SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"
     COLUMNS["job"]
 )
 """Columns that identify sacct output. A job ID column is not sufficient, because other programs write one too."""
+NO_NODES = ("none", "none assigned", "none assi+", "(null)")
+WAITING_STATES = ("PENDING", "PD", "CA", "DEADLINE", "DL")
+"""The beginnings of the states that a job can have without ever starting. CA also matches CANCELLED."""
+CLUSTERS_SHOWN = 5
 ROUNDED_MAX = 0.1
 """The share of a partition's core time above which its jobs count as receiving whole nodes."""
 ADVICE = "; run sacct with --parsable2 and without --noheader, or add --mapping if the file is not sacct output"
@@ -109,42 +117,68 @@ def matches_format(head: Sequence[str]) -> bool:
     )
 
 
-def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> BatchTrace:
+def read_sacct(
+    path: str | Path, processors: int = 0, strict: bool = False, *, cluster: str = "", is_jobcomp: bool = False
+) -> BatchTrace:
     """Read sacct output for a cluster with `processors` CPUs. With 0, the size is inferred from the jobs.
 
-    Raises BadTrace if the file cannot be read or contains no job that ran. With `strict`, the first bad line also
-    raises BadTrace.
+    If the file has jobs of the cluster named `cluster`, those of other clusters are skipped. Raises BadTrace if the
+    file cannot be read or contains no job that ran. With `strict`, the first bad line also raises BadTrace.
     """
     findings = Findings(path, strict)
-
-    unserved: dict[tuple[str, int], Unserved] = {}
-    whole_nodes: set[str] = set()
-
-    def read(decimal_ids: bool = False) -> list[TraceRow]:
-        nonlocal unserved
-        with open_table(findings, COLUMNS, OPTIONAL, advice=ADVICE) as table:
-            _report_unused_columns(findings, table.names)
-            reader = _Reader(findings, table, decimal_ids)
-            rows, unserved = table.read(reader.parse_row), reader.unserved
-        whole_nodes.update(name for name, each in reader.rounded_s.items() if each > ROUNDED_MAX * reader.core_s[name])
-        if reader.steps and not rows and reader.steps == reader.decimals:
-            findings.assume(
-                "all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps"
-            )
-            return read(decimal_ids=True)
-        if reader.steps and not rows:
-            findings.leave_out("job steps, whose IDs contain a period", reader.steps)
-        return rows
-
-    rows = deduplicate(findings, read_with_format_detection(findings, read))
+    reader, rows = read_with_format_detection(findings, lambda: _read_rows(findings, cluster, is_jobcomp))
+    names = ", ".join(sorted(reader.clusters)[:CLUSTERS_SHOWN])
+    if cluster and reader.clusters and not any(_is_cluster(name, cluster) for name in reader.clusters):
+        trace = read_sacct(path, processors, strict, is_jobcomp=is_jobcomp)
+        trace.bad.assume(f"no job belongs to the cluster {cluster}, so the jobs of {names} are used")
+        return trace
+    if len(reader.clusters) > 1 and not cluster:
+        findings.assume(
+            f"the jobs of {len(reader.clusters)} clusters ({names}) are replayed on one; to select a cluster, run "
+            "sacct with --clusters"
+        )
+    rows = deduplicate(findings, in_job_order(rows) if is_jobcomp else rows)
     if NO_ZONE in findings.assumed:
         jobs = _correct_for_dst([row.job for row in rows], findings)
         rows = [_shifted(row, job) for row, job in zip(rows, jobs, strict=True)]
     for row in rows:  # A job can be pending in one dump and have run in the next.
         assert isinstance(row.key, tuple)
-        unserved.pop(row.key[:2], None)
-    trace = batch_trace(findings, _mark_requeued(rows), processors, unserved.values())
+        reader.unserved.pop(row.key[:2], None)
+    trace = batch_trace(findings, mark_requeued(rows), processors, reader.unserved.values())
+    whole_nodes = [name for name, core_s in reader.rounded_s.items() if core_s > ROUNDED_MAX * reader.core_s[name]]
     return trace._replace(whole_nodes=frozenset(whole_nodes))
+
+
+def _read_rows(
+    findings: Findings, cluster: str, is_jobcomp: bool, decimal_ids: bool = False
+) -> tuple[_Reader, list[TraceRow]]:
+    with _open(findings, is_jobcomp) as table:
+        _report_unused_columns(findings, table.names)
+        reader = _Reader(findings, table, decimal_ids, cluster)
+        rows = table.read(reader.parse_row)
+    if reader.steps and not rows and reader.steps == reader.decimals:
+        findings.assume("all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps")
+        return _read_rows(findings, cluster, is_jobcomp, decimal_ids=True)
+    if reader.steps:
+        findings.ignore("job steps" if rows else "job steps, whose IDs contain a period", reader.steps)
+    return reader, rows
+
+
+@contextmanager
+def _open(findings: Findings, is_jobcomp: bool) -> Iterator[Table]:
+    if is_jobcomp:
+        with open_text(findings) as lines:
+            yield converted_table(findings, list(jobcomp.COLUMN_KEYS), COLUMNS, jobcomp.sacct_lines(lines, findings))
+    else:
+        with open_table(findings, COLUMNS, OPTIONAL, advice=ADVICE) as table:
+            yield table
+
+
+def _is_cluster(printed: str, name: str) -> bool:
+    """Return whether sacct printed this cluster's name. Its default format shortens a long name and appends `+`."""
+    if printed.endswith("+"):
+        return name.lower().startswith(printed[:-1])
+    return printed == name.lower()
 
 
 def _shifted(row: TraceRow, job: Job) -> TraceRow:
@@ -152,18 +186,6 @@ def _shifted(row: TraceRow, job: Job) -> TraceRow:
     if job is row.job:
         return row
     return row._replace(job=job, start_s=row.start_s and row.start_s + job.submit_s - row.job.submit_s)
-
-
-def _mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
-    """Mark each run that is followed by another run of the same job."""
-    latest: dict[object, int] = {}
-    for index, row in sorted(enumerate(rows), key=lambda pair: pair[1].start_s or 0):
-        assert isinstance(row.key, tuple)
-        earlier, latest[row.key[0]] = latest.get(row.key[0], index), index
-        before = rows[earlier]
-        if earlier != index and before.details is not None and before.start_s and before.job.user == row.job.user:
-            rows[earlier] = before._replace(details=before.details._replace(requeued=True))
-    return rows
 
 
 def _report_unused_columns(findings: Findings, names: Sequence[str]) -> None:
@@ -179,10 +201,14 @@ class _Reader:
     spreadsheet rewrote as 100.0. With `decimal_ids`, such rows are read as jobs.
     """
 
-    def __init__(self, findings: Findings, table: Table, decimal_ids: bool) -> None:
+    def __init__(self, findings: Findings, table: Table, decimal_ids: bool, cluster: str) -> None:
         self._findings = findings
         self._names = table.names
-        self._columns = table.columns
+        indexes = {normalize_name(name): index for index, name in enumerate(table.names)}
+        context = {name: indexes.get(name, -1) for name in ("cluster", "nodelist", "state", "alloctres")}
+        self._columns = table.columns | context
+        self._cluster = cluster
+        self.clusters: set[str] = set()
         self._rows = RowBuilder()
         self.steps = self.decimals = 0
         self.unserved: dict[tuple[str, int], Unserved] = {}
@@ -205,6 +231,9 @@ class _Reader:
             return None
         run_s = self._ran_s(row)
         need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["asked"]].strip())
+        if self._is_of_other_cluster(row):
+            self._findings.leave_out(f"not of the cluster {self._cluster}")
+            return None
         if run_s <= 0 or need <= 0:
             never = NOT_FINISHED if self._by_end else NEVER_RAN
             if run_s <= 0:
@@ -217,25 +246,48 @@ class _Reader:
         self.core_s[details.partition] += need * run_s
         if columns["asked"] != columns["need"] and 0 < 2 * self._cpus(row[columns["asked"]].strip()) < need:
             self.rounded_s[details.partition] += need * run_s
-        job = row[columns["job"]].strip()
-        return self._rows.make(job, details, submit_s, start_s, run_s, limit_s, need, eligible_s)
+        return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s)
+
+    def _job_key(self, row: Cells) -> str:
+        """Return the job's ID with its cluster, because each cluster numbers its own jobs."""
+        return f"{self._cell(row, 'job')} {self._cell(row, 'cluster')}"
+
+    def _is_of_other_cluster(self, row: Cells) -> bool:
+        name = self._cell(row, "cluster").lower()
+        if name in ("", "unknown"):
+            return False
+        self.clusters.add(name)
+        return bool(self._cluster) and not _is_cluster(name, self._cluster)
+
+    def _had_allocation(self, row: Cells) -> bool:
+        """Return whether a job without a run time received nodes.
+
+        The CPU count is the weakest evidence, because older versions of Slurm print the request for a waiting job.
+        """
+        if nodes := self._cell(row, "nodelist"):
+            return nodes.lower() not in NO_NODES
+        if self._cell(row, "alloctres"):
+            return True
+        if state := self._cell(row, "state"):
+            return not state.upper().startswith(WAITING_STATES)
+        if self._columns["alloctres"] >= 0 or self._columns["nodelist"] >= 0 or self._cell(row, "nodes") == "0":
+            return False
+        is_allocated = normalize_name(self._names[self._columns["need"]]) in ALLOCATED
+        return not is_allocated or self._cpus(self._cell(row, "need")) > 0
 
     def _note_unserved(self, row: Cells, need: int) -> None:
         """Record a job without a run time if it was eligible, and is pending or was cancelled after a long wait."""
         submit_s, eligible_s, start_s, end_s = (
             self._optional_time_s(row, name) for name in ("submit", "eligible", "start", "end")
         )
-        has_allocation = normalize_name(self._names[self._columns["need"]]) not in ALLOCATED or self._cpus(
-            self._cell(row, "need")
-        )
-        has_started = has_allocation and (start_s is not None or self._columns["start"] < 0)
+        has_started = self._had_allocation(row) and (start_s is not None or self._columns["start"] < 0)
         if submit_s is None or has_started or (eligible_s is None and self._columns["eligible"] >= 0):
             return
         ready_s, left_s = max(submit_s, eligible_s or 0), end_s or start_s  # Before 22.05, a cancellation set Start.
         if left_s is None or left_s - ready_s >= GAVE_UP_S:
             limit_s, count = self._limit_s(self._cell(row, "limit")), _element_count(self._cell(row, "name"))
             job = Unserved(ready_s, limit_s, need, self._details(row, need), count, left_s and left_s - ready_s)
-            self.unserved[self._cell(row, "job"), submit_s] = job
+            self.unserved[self._job_key(row), submit_s] = job
 
     def _cell(self, row: Cells, field: str) -> str:
         return row[self._columns[field]].strip() if self._columns[field] >= 0 else ""

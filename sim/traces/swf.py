@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import IO
 
 from sim.errors import BadTrace
-from sim.replay.workload import Job, Workload, peak_processors
+from sim.replay.workload import Details, Job, Workload, peak_processors
 from sim.text_files import Findings, open_text
-from sim.traces.batch_trace import DUPLICATE, NO_RUN_TIME, BatchTrace, warn_about_missing_estimates
+from sim.traces.batch_trace import DUPLICATE, GAVE_UP_S, NO_RUN_TIME, BatchTrace, Unserved, warn_about_missing_estimates
 from sim.values import QUOTED_CHARS_MAX, DecimalComma
 from sim.values import parse_number as read_number
 
@@ -72,6 +72,7 @@ class _Reader:
         self.ran: list[tuple[float, float, int]] = []
         self.unestimated = 0
         self.waits: dict[Job, float] = {}
+        self.unserved: dict[tuple[float, float], Unserved] = {}
 
     def read(self, lines: Iterable[str]) -> None:
         """Parse all lines. This is the hot loop, so unusual lines are handled by `_parse_slow`."""
@@ -89,6 +90,8 @@ class _Reader:
                 )  # fmt: skip
                 if job is not None:
                     self.waits[job] = int(fields[2]) if fields[2].isdecimal() else _wait_s(fields[2])
+                else:
+                    self._note_unserved(fields)
             except (ValueError, IndexError):
                 job = self._parse_slow(number, line, fields)
             if job is not None:
@@ -114,7 +117,7 @@ class _Reader:
             hint = (
                 "if this is sacct output, run sacct without --noheader and with the column JobIDRaw"
                 if self.has_pipes
-                else "if this is CSV and not SWF, add --mapping"
+                else "if this is CSV and not SWF, add --mapping; it is not a log of Slurm, PBS, LSF or Grid Engine"
             )
             self.bad.refuse("no runnable job found", hint if self.bad.count else "")
         self.bad.good = len(self.workload) + len(self.left_out_ids)
@@ -131,7 +134,9 @@ class _Reader:
             waits = (self.waits.get(job, -1) for job in self.workload)
             self.workload.recorded_waits_s = [wait_s if wait_s >= 0 else None for wait_s in waits]
         self.bad.hear_last(self.workload.submit_s[-1])
-        return BatchTrace(self.workload, self.processors, self.bad, self.bad.left_out)
+        return BatchTrace(
+            self.workload, self.processors, self.bad, self.bad.left_out, 0.0, list(self.unserved.values())
+        )
 
     def _drop_repeated(self) -> None:
         """Remove duplicate lines, which can occur in concatenated files."""
@@ -167,7 +172,20 @@ class _Reader:
         parsed = self.take(job, submit_s, run_s, allocated, requested, requested_s, user, FIELDS)
         if parsed is not None:
             self.waits[parsed] = _wait_s(fields[2])
+        else:
+            self._note_unserved(fields)
         return parsed
+
+    def _note_unserved(self, fields: list[str]) -> None:
+        """Record a skipped job as demand if it was cancelled after a long wait, or as unknown without that evidence."""
+        job, submit_s, run_s, requested, limit_s, user = (_number(fields[index]) for index in (0, 1, 3, 7, 8, 11))
+        wait_s = _wait_s(fields[2])
+        is_cancelled = fields[10].removesuffix(".0") == str(CANCELLED) and wait_s >= 0
+        if run_s >= 0 or submit_s < 0 or (is_cancelled and wait_s < GAVE_UP_S):
+            return
+        need = max(0, int(requested)) if is_cancelled else 0
+        details = Details(f"u{int(user)}")
+        self.unserved[job, submit_s] = Unserved(submit_s, max(0, limit_s), need, details, waited_s=max(0, wait_s))
 
     def _header(self, line: str) -> None:
         self.is_fofoca_history = self.is_fofoca_history or (line.split() == FOFOCA_HEADER and not self.processors)

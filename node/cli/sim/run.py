@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from sim.replay.jobs import Schedule
     from sim.replay.outages import Outage
     from sim.text_files import Findings
+    from sim.traces.batch import SlurmRules
     from sim.traces.batch_trace import BatchTrace
 
 
@@ -183,10 +184,10 @@ def _batch(
         raise CommandError("--clairvoyant cannot be combined with --homes, because agents only use estimates.")
     for name, path in files.items():
         check_writable(f"--{name}", path)
-    shape, processors = _machine(cluster, processors)
+    shape, processors, slurm = _machine(cluster, processors)
     policies = policies or ([AGENTS] if settings is not None and homes is None else [])
     rules = read_settings(settings, policies, through_agents=homes is not None and shape is not None)
-    source = read_batch(trace, processors, strong == "strong", strict, mapping)
+    source = read_batch(trace, processors, strong == "strong", strict, mapping, slurm=slurm)
     policies = policies or [default_policy(source, on_nodes=shape is not None and homes is None)]
     if shape is not None and homes is None:
         note_ignored_requests(source, [each for each in policies if each != AGENTS], "--cluster", on_nodes=False)
@@ -223,18 +224,19 @@ def _batch(
     return schedules[-1].complete
 
 
-def _machine(cluster: str | None, processors: int | None) -> tuple[Cluster | None, int]:
-    """Return the cluster, if one was given, and the number of processors. A count of 0 means that the trace decides."""
-    from sim.planning.cluster import read_cluster
+def _machine(cluster: str | None, processors: int | None) -> tuple[Cluster | None, int, SlurmRules]:
+    """Return the cluster, if one was given, its processors and its rules. A count of 0 means that the trace decides."""
+    from sim.planning.cluster import read_cluster_and_rules
+    from sim.traces.batch import NO_RULES
 
     if processors is not None and processors < 1:
         raise CommandError(f"--processors: {processors} is not valid. The value must be at least 1.")
     if cluster is None:
-        return None, processors or 0
+        return None, processors or 0, NO_RULES
     if processors is not None:
         raise CommandError("--processors cannot be combined with --cluster, which determines the number of processors.")
-    shape = read_cluster(cluster)
-    return shape, shape.processors
+    shape, slurm = read_cluster_and_rules(cluster)
+    return shape, shape.processors, slurm
 
 
 def _gossip_s(text: str) -> float:

@@ -18,7 +18,7 @@ from node.cli.sim.agents_policy import (
 )
 from node.cli.sim.inputs import print_findings
 from node.cli.sim.progress import open_result
-from node.cli.sim.site import cluster_of, read_site, with_slurm_memory
+from node.cli.sim.site import cluster_of, read_site, rules_of
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
@@ -60,24 +60,19 @@ def read_inputs(
     mapping: str | None, strict: bool, qos: str | None, *, needs_history: bool = True,
 ) -> Inputs:  # fmt: skip
     """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
-    from sim.planning.cluster import read_cluster
+    from sim.planning.cluster import read_cluster_and_rules
     from sim.planning.scenario import Scenario, default_policy
     from sim.purchase.live import batch_capacity, service_replicas
     from sim.replay.jobs import AGENTS
     from sim.text_files import Findings
-    from sim.traces.batch import read_batch
+    from sim.traces.batch import NO_RULES, read_batch
 
-    if slurm_conf is not None and cluster is not None:
-        raise CommandError("--slurm-conf cannot be combined with --cluster, because both describe the existing nodes.")
-    if (assoc or qos) and slurm_conf is None:
-        raise CommandError(f"{'--assoc' if assoc else '--qos'} can only be used with --slurm-conf.")
-    if trace is None and (slurm_conf or mapping):
-        raise CommandError("There are no jobs to replay. Specify a TRACE, such as the output of sacct.")
+    _check_options(trace, slurm_conf, assoc, qos, cluster, mapping)
     findings = Findings(slurm_conf or cluster or "live cluster")
     site = None if slurm_conf is None else read_site(slurm_conf, assoc, qos)
     live = None if site else _snapshot(cluster)
     finished = None if trace or (cluster and live and not needs_history) else _finished_tasks(findings)
-    source = read_batch(trace, ANY_SIZE, False, strict, mapping) if trace else _history(finished or (), live, strict)
+    slurm = rules_of(site) if site else NO_RULES
     rules: Settings = ()
     if site is not None:
         nodes, rules = cluster_of(site), to_settings(site.settings, findings.path)
@@ -85,10 +80,14 @@ def read_inputs(
             findings.assume(f"not imported: {each}")
         if assoc is None and qos is None and settings is None:
             findings.assume("users and accounts have no limits (add --assoc and --qos to apply them)")
-    elif live is not None:
-        nodes, rules = batch_capacity(live, findings, has_jobs=bool(len(source.workload)))
+    elif live is None:
+        nodes, slurm = read_cluster_and_rules(str(cluster), findings)
+    if trace:
+        source = read_batch(trace, ANY_SIZE, False, strict, mapping, slurm=slurm)
     else:
-        nodes = read_cluster(str(cluster), findings)
+        source = _history(finished or (), live, strict)
+    if live is not None:
+        nodes, rules = batch_capacity(live, findings, has_jobs=bool(len(source.workload)))
     services = service_replicas(live) if live else []
     live_history = (live, finished) if live and finished is not None else None
     if not len(source.workload):
@@ -97,9 +96,6 @@ def read_inputs(
         return Inputs(Scenario(source, nodes, services=services), "the cluster's services", [findings], live_history)
     rules = rules if settings is None else read_settings(settings, [AGENTS])
     rules = applicable_settings(source, rules, source.bad, on_nodes=True)
-    if site is not None:
-        source = with_slurm_memory(site, source, findings)
-        source = source._replace(whole_nodes=source.whole_nodes | site.whole_node_partitions)
     fits_pool = max(source.workload.needs) <= nodes.processors and all(each.speed == 1 for each in nodes.types)
     policy = default_policy(source, on_nodes=True) if fits_pool and not rules else AGENTS
     scenario = Scenario(source, nodes, rules, policy, services=services)
@@ -107,6 +103,22 @@ def read_inputs(
         note_split_jobs(source, nodes.types)
         record_rejected_jobs(scenario.queue(), source, source.bad)
     return Inputs(scenario, (site and site.name) or source.workload.name, [findings, source.bad], live_history)
+
+
+def _check_options(
+    trace: str | None,
+    slurm_conf: str | None,
+    assoc: str | None,
+    qos: str | None,
+    cluster: str | None,
+    mapping: str | None,
+) -> None:
+    if slurm_conf is not None and cluster is not None:
+        raise CommandError("--slurm-conf cannot be combined with --cluster, because both describe the existing nodes.")
+    if (assoc or qos) and slurm_conf is None:
+        raise CommandError(f"{'--assoc' if assoc else '--qos'} can only be used with --slurm-conf.")
+    if trace is None and (slurm_conf or mapping):
+        raise CommandError("There are no jobs to replay. Specify a TRACE, such as the output of sacct.")
 
 
 def _snapshot(path: str | None) -> Live | None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from sim.planning.site import Alternative
     from sim.replay.jobs import Schedule
     from sim.results.waits import Groups
-    from sim.text_files import Findings
+    from sim.traces.batch import SlurmRules
     from sim.traces.batch_trace import BatchTrace
 
 
@@ -73,7 +73,7 @@ def site(
         print(f"not imported: {each}", file=sys.stderr)
     settings = to_settings(read.settings, conf)
     cluster = cluster_of(read)
-    _write(Path(output), cluster, read.settings)
+    _write(Path(output), cluster, rules_of(read), read.settings)
     if dump is not None and not _replay(read, cluster, settings, dump, strict, as_json=as_json, report=report):
         raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
@@ -145,21 +145,19 @@ def cluster_of(read: SlurmSite) -> Cluster:
     )
 
 
-def with_slurm_memory(read: SlurmSite, source: BatchTrace, findings: Findings) -> BatchTrace:
-    """Return the trace without its memory data if Slurm does not allocate memory, and record that in `findings`."""
-    if read.counts_memory or not source.knows_memory:
-        return source
-    findings.assume("SelectTypeParameters does not include memory, so the memory of jobs is ignored")
-    return source.without_memory()
+def rules_of(read: SlurmSite) -> SlurmRules:
+    from sim.traces.batch import SlurmRules
+
+    return SlurmRules(read.name, read.counts_memory, tuple(sorted(read.whole_node_partitions)))
 
 
-def _write(directory: Path, cluster: Cluster, settings: list[dict[str, Any]]) -> None:
+def _write(directory: Path, cluster: Cluster, rules: SlurmRules, settings: list[dict[str, Any]]) -> None:
     from scheduler.settings.store import ENTRIES_MAX
-    from sim.planning.cluster import format_types
+    from sim.planning.cluster import format_rules, format_types
 
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        cluster_path = _write_new(directory / "cluster.toml", format_types(cluster.types))
+        cluster_path = _write_new(directory / "cluster.toml", f"{format_rules(rules)}\n{format_types(cluster.types)}")
         settings_path = _write_new(directory / "settings.json", json.dumps(settings, indent=2) + "\n")
     except OSError as error:
         raise CommandError(f"--output: Cannot write to {directory}: {error.strerror}.") from None
@@ -189,10 +187,9 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
     from sim.results.waits import waits_columns, warn_about_long_tail
     from sim.traces.batch import read_batch
 
-    source = read_batch(dump, cluster.processors, strict=strict)
+    source = read_batch(dump, cluster.processors, strict=strict, slurm=rules_of(read))
     if read.counts_memory and not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
-    source = with_slurm_memory(read, source, source.bad)
     now, *others = build_alternatives(source, cluster, settings)
     record_rejected_jobs(now.scenario.queue(), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")

@@ -177,13 +177,13 @@ def _batch(
     trace: str, mapping: str | None, policies: list[str], on: _ClusterSizes, clairvoyant_values: list[bool],
     inputs: list[int], strong: str, strict: bool,
 ) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:  # fmt: skip
-    from sim.planning.cluster import read_cluster
+    from sim.planning.cluster import read_cluster_and_rules
     from sim.planning.scenario import Scenario, default_policy
     from sim.planning.sweep import grid
     from sim.planning.trials import BatchInputs
     from sim.replay.jobs import AGENTS, check_policy
     from sim.text_files import Findings
-    from sim.traces.batch import read_batch
+    from sim.traces.batch import NO_RULES, read_batch
 
     for policy in policies:
         check_policy(policy)
@@ -192,8 +192,9 @@ def _batch(
     sizes = [_integer("--processors", text) for text in _split_list(on.processors)] if on.processors else []
     clusters: dict[int, Cluster] = {}
     cluster_findings = Findings(on.cluster or "")
+    slurm = NO_RULES
     if on.cluster is not None:
-        full_cluster = read_cluster(on.cluster, cluster_findings)
+        full_cluster, slurm = read_cluster_and_rules(on.cluster, cluster_findings)
         clusters = {each.processors: each for each in (_scale(full_cluster, share) for share in on.shares)}
         sizes = list(clusters)
         for each in clusters.values():
@@ -201,7 +202,7 @@ def _batch(
                 new.name for old, new in zip(full_cluster.types, each.types, strict=True) if old.count and not new.count
             ]:
                 cluster_findings.assume(f"at {each.node_count} nodes, the count of {', '.join(lost)} is rounded to 0")
-    source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping)
+    source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping, slurm=slurm)
     sizes = sizes or [source.processors]
     policies = policies or [default_policy(source, on_nodes=bool(clusters))]
     if AGENTS in policies:

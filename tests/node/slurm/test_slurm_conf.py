@@ -113,7 +113,8 @@ def test_associations_import_shares_and_limits_and_report_the_rest() -> None:
         {"kind": "association", "name": "physics:ana", "user_running_jobs_max": 20, "shares_parent": True},
         {"kind": "user", "name": "ana", "account": "physics"},
     ]
-    assert [each.split()[2] for each in site.not_taken] == ["GrpWall", "limits"]
+    assert [each.split()[2] for each in site.not_taken] == ["GrpWall", "the", "limits"]
+    assert "ClusterName" in site.not_taken[1]
     with pytest.raises(InvalidValue, match="Share"):
         add_associations(site, [{"Account": "physics", "User": "", "Share": "3e0"}])
 

@@ -1,0 +1,97 @@
+"""The job records that the accounting logs of PBS, LSF and Grid Engine have in common."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sim.replay.workload import Details
+from sim.text_files import Findings
+from sim.traces.batch_trace import (
+    GAVE_UP_S,
+    NEVER_RAN,
+    BatchTrace,
+    RowBuilder,
+    TraceRow,
+    Unserved,
+    batch_trace,
+    deduplicate,
+    in_job_order,
+    mark_requeued,
+)
+from sim.values import DIGITS_MAX, QUOTED_CHARS_MAX
+
+OTHER_EVENTS = "events other than the end of a run"
+
+
+class JobRecord(NamedTuple):
+    """One run of a job, or a job that never ran. A time or an amount is 0 if the job has none."""
+
+    job: str
+    details: Details
+    need: int
+    limit_s: int
+    submit_s: int
+    start_s: int
+    end_s: int
+    eligible_s: int = 0
+    is_held: bool = False
+    """Whether a job that never ran waited for a hold or a dependency, and not for resources."""
+
+    def checked(self) -> JobRecord:
+        """Return the record. Raises ValueError if a number is too large to simulate."""
+        if max(self.need, self.limit_s, self.submit_s, self.start_s, self.eligible_s) >= 10**DIGITS_MAX:
+            raise ValueError(f"job {self.job[:QUOTED_CHARS_MAX]} has a time or a processor count that is too large")
+        return self
+
+
+class JobRecords:
+    """Collects the records of a log in any order, and converts them to a trace."""
+
+    def __init__(self, findings: Findings) -> None:
+        self.findings = findings
+        self._runs: list[JobRecord] = []
+        self._unserved: dict[tuple[str, int], Unserved] = {}
+
+    def add(self, record: JobRecord) -> None:
+        """Add a record. Raises ValueError if it is invalid."""
+        record.checked()
+        if 0 < record.start_s < record.end_s:
+            if record.need <= 0:
+                raise ValueError(f"job {record.job[:QUOTED_CHARS_MAX]} has no processors")
+            self._runs.append(record)
+            return
+        self.findings.leave_out(NEVER_RAN)
+        if record.start_s > 0 or record.is_held:
+            return
+        ready_s = max(record.submit_s, record.eligible_s)
+        waited_s = record.end_s - ready_s if record.end_s else None
+        if waited_s is None or waited_s >= GAVE_UP_S:
+            job = Unserved(ready_s, record.limit_s, max(0, record.need), record.details, waited_s=waited_s)
+            self._unserved[record.job, record.submit_s] = job
+
+    def trace(self, processors: int) -> BatchTrace:
+        """Return the trace. Raises BadTrace if no job ran."""
+        rows = in_job_order(deduplicate(self.findings, self._rows()))
+        return batch_trace(self.findings, mark_requeued(rows), processors, self._unserved.values())
+
+    def _rows(self) -> list[TraceRow]:
+        """Return a row for each run. A requeued job waits from the end of its previous run."""
+        builder = RowBuilder()
+        previous_ends_s: dict[tuple[str, int], int] = {}
+        rows = []
+        for run in sorted(self._runs, key=lambda record: record.start_s):
+            eligible_s = run.eligible_s
+            previous_end_s = previous_ends_s.get((run.job, run.submit_s), 0)
+            if previous_end_s <= run.start_s:
+                eligible_s = max(eligible_s, previous_end_s)
+            previous_ends_s[run.job, run.submit_s] = run.end_s
+            run_s = run.end_s - run.start_s
+            rows.append(
+                builder.make(run.job, run.details, run.submit_s, run.start_s, run_s, run.limit_s, run.need, eligible_s)
+            )
+        return rows
+
+
+def unit_mib(unit: str) -> float:
+    """Return the size in MiB of a unit such as K, M or G. An empty unit means bytes."""
+    return float(1024.0 ** (" KMGTP".index(unit.upper() or " ") - 2))

@@ -1,0 +1,82 @@
+"""Parse the records of LSF's lsb.acct, which the IBM Spectrum LSF documentation defines."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Sequence
+from math import ceil
+
+from sim.replay.workload import Details
+from sim.text_files import Findings
+from sim.traces.job_records import OTHER_EVENTS, JobRecord, JobRecords, unit_mib
+
+RECORD = re.compile(r'"JOB_FINISH"|"[A-Z_0-9]+" "[\d.]+" \d+ ')
+END = 2
+JOB = 3
+PROCESSORS = 6
+SUBMIT = 7
+BEGIN = 8
+START = 10
+USER = 11
+QUEUE = 12
+DEPENDENCY = 14
+REQUIREMENT, REQUESTED_HOSTS = 13, 22
+"""The field indexes of an LSF job's resource requirement and of the start of its host lists."""
+PROJECT, INDEX, OPTIONS = 24, 29, 48
+"""The offsets of the fields after the host lists, relative to the job's status field."""
+RUN_LIMIT_S_MAX = 10 * 366 * 86_400
+_RUSAGE = re.compile(r"rusage\[([^\]]*)\]")
+_RESERVED_AMOUNT = re.compile(r"\b(mem|ngpus_\w+) *= *(\d{1,15}(?:\.\d+)?) *([KMGTP]?)B?(?::?/(job|host|task))?")
+
+
+def add_record(records: JobRecords, line: str) -> None:
+    """Add the job of a line. Raises ValueError or IndexError if the line is invalid."""
+    if not line.startswith('"JOB_FINISH"'):
+        records.findings.ignore(OTHER_EVENTS)
+        return
+    try:
+        fields = next(csv.reader([line], delimiter=" ", skipinitialspace=True))
+    except csv.Error as error:
+        raise ValueError(str(error)) from None
+    hosts = REQUESTED_HOSTS + 1 + int(fields[REQUESTED_HOSTS])
+    status = hosts + 1 + int(fields[hosts])
+    job = f"{fields[JOB]}[{fields[status + INDEX]}]" if len(fields) > status + INDEX else fields[JOB]
+    project = fields[status + PROJECT] if len(fields) > status + PROJECT else ""
+    need = max(int(fields[PROCESSORS]), int(fields[hosts]))
+    nodes = len({host.rpartition("*")[2] for host in fields[hosts + 1 : status]})
+    limit_s, effective = _limit_and_requirement(fields[status + OPTIONS :])
+    memory_mib, gpus = _reserved(records.findings, effective or fields[REQUIREMENT], need, max(1, nodes))
+    details = Details(fields[USER], project, fields[QUEUE], memory_mib, gpus, nodes)
+    submit_s, start_s, end_s, begin_s = (int(fields[index]) for index in (SUBMIT, START, END, BEGIN))
+    records.add(JobRecord(job, details, need, limit_s, submit_s, start_s, end_s, begin_s, bool(fields[DEPENDENCY])))
+
+
+def _reserved(findings: Findings, requirement: str, tasks: int, nodes: int) -> tuple[int, int]:
+    """Return the MiB and GPUs in a requirement such as `rusage[mem=8192:ngpus_physical=2]`, using the first
+    alternative.
+    """
+    usage = _RUSAGE.search(requirement)
+    amounts = {"mem": 0, "ngpus": 0}
+    for name, amount, unit, scope in _RESERVED_AMOUNT.findall(usage[1].partition("||")[0] if usage else ""):
+        if name == "mem" and not unit:
+            findings.assume("memory without a unit is read as MB, the usual value of LSF_UNIT_FOR_LIMITS", amount)
+        if not scope and tasks > 1:
+            findings.assume("amounts in rusage[] are per host, as when RESOURCE_RESERVE_PER_TASK is not set")
+        times = {"job": 1, "task": tasks}.get(scope, nodes)
+        scale = unit_mib(unit or "M") if name == "mem" else 1
+        amounts[name.partition("_")[0]] = ceil(float(amount) * scale * times)
+    return amounts["mem"], amounts["ngpus"]
+
+
+def _limit_and_requirement(fields: Sequence[str]) -> tuple[int, str]:
+    """Return the run limit and the effective resource requirement from the last fields of a record.
+
+    Older LSF versions have neither, and the preceding fields vary by version. In real logs, the limit is three fields
+    before the requirement, although the manual documents two.
+    """
+    index = max((index for index, each in enumerate(fields) if "select[" in each), default=0)
+    if index < 3:
+        return 0, ""
+    limit_s = int(fields[index - 3]) if fields[index - 3].isdecimal() else 0
+    return limit_s if limit_s < RUN_LIMIT_S_MAX else 0, fields[index]
