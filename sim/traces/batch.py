@@ -21,6 +21,7 @@ class SlurmRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 NO_RULES = SlurmRules()
+MEMORY_IGNORED = "SelectTypeParameters does not include memory, so the memory of jobs is ignored"
 
 
 def read_batch(
@@ -40,7 +41,7 @@ def read_batch(
     """
     trace = _read(path, processors, strong, strict, mapping, slurm.cluster_name)
     if not slurm.counts_memory and trace.knows_memory:
-        trace.bad.assume("SelectTypeParameters does not include memory, so the memory of jobs is ignored")
+        trace.bad.assume(MEMORY_IGNORED)
         trace = trace.without_memory()
     return trace._replace(whole_nodes=trace.whole_nodes.union(slurm.whole_node_partitions))
 

@@ -133,8 +133,15 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
             f"--policy {','.join(pooled)} counts only processors here and ignores the jobs' {ignored}, so the cluster "
             f"may be too small; use --policy {AGENTS} with {nodes_option} to include all resources"
         )
-    if on_nodes and not source.knows_memory:
+    if on_nodes and _lacks_memory_data(source):
         source.bad.assume(NO_MEMORY_DATA)
+
+
+def _lacks_memory_data(source: BatchTrace) -> bool:
+    """Return whether the file has no memory data, as opposed to data that Slurm's configuration makes irrelevant."""
+    from sim.traces.batch import MEMORY_IGNORED
+
+    return not source.knows_memory and MEMORY_IGNORED not in source.bad.assumed
 
 
 def note_unused_nodes(scenario: Scenario, findings: Findings) -> None:
@@ -205,6 +212,6 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
         settings = [(name, value) for name, value in settings if not isinstance(value, Reservation)]
     if settings and not source.workload.details:
         findings.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
-    if on_nodes and not source.knows_memory:
+    if on_nodes and _lacks_memory_data(source):
         findings.assume(NO_MEMORY_DATA)
     return settings
