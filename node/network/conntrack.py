@@ -15,10 +15,9 @@ from ipaddress import ip_address
 from itertools import product
 from typing import NamedTuple
 
-from node.network.netlink import ACKNOWLEDGED, DUMP, NETFILTER, attributes, query_netlink
+from node.network.netlink import ACKNOWLEDGED, DUMP, NESTED, NETFILTER, attribute, attributes, query_netlink
 
 _GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2
-_NESTED = 1 << 15
 _ORIGINAL, _REPLY, _FILTER = 1, 2, 25
 _IP, _PROTOCOL = 1, 2
 _SOURCE_PORT, _DESTINATION_PORT = 2, 3
@@ -44,8 +43,8 @@ def delete_udp_flows(backends: Collection[Endpoint]) -> None:
     for address in {address for address, _ in backends}:
         packed = ip_address(address).packed
         family, source_kind = (socket.AF_INET, 1) if len(packed) == 4 else (socket.AF_INET6, 3)
-        source = _attribute(_IP | _NESTED, _attribute(source_kind, packed))
-        wanted = _attribute(_REPLY | _NESTED, source + _udp()) + _filter(_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL)
+        source = attribute(_IP | NESTED, attribute(source_kind, packed))
+        wanted = attribute(_REPLY | NESTED, source + _udp()) + _filter(_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL)
         for flow in _flows(family, wanted):
             if flow.backend in backends or (flow.backend[0], 0) in backends:
                 _delete(flow)
@@ -54,7 +53,7 @@ def delete_udp_flows(backends: Collection[Endpoint]) -> None:
 def forget_misdirected(ports: Mapping[int, Collection[Endpoint]]) -> None:
     """Delete the flows to this host's UDP ports that lead to none of the port's backends. Raises OSError."""
     for (port, backends), family in product(ports.items(), (socket.AF_INET, socket.AF_INET6)):
-        wanted = _attribute(_ORIGINAL | _NESTED, _udp(_attribute(_DESTINATION_PORT, port.to_bytes(2, "big"))))
+        wanted = attribute(_ORIGINAL | NESTED, _udp(attribute(_DESTINATION_PORT, port.to_bytes(2, "big"))))
         for flow in _flows(family, wanted + _filter(_ORIGINAL_FLAGS, _BY_PROTOCOL_AND_DESTINATION_PORT)):
             if flow.destination[1] == port and flow.backend not in backends and _is_local(family, flow.destination[0]):
                 _delete(flow)
@@ -72,7 +71,7 @@ def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
         tuples = _nested(message[4:])
         original, reply = _nested(tuples[_ORIGINAL]), _nested(tuples[_REPLY])
         if _nested(original[_PROTOCOL])[1][0] == socket.IPPROTO_UDP:
-            key = head + _attribute(_ORIGINAL | _NESTED, tuples[_ORIGINAL])
+            key = head + attribute(_ORIGINAL | NESTED, tuples[_ORIGINAL])
             yield _Flow(endpoint(original, destination, _DESTINATION_PORT), endpoint(reply, source, _SOURCE_PORT), key)
 
 
@@ -91,16 +90,12 @@ def _is_local(family: int, address: str) -> bool:
 
 
 def _udp(ports: bytes = b"") -> bytes:
-    return _attribute(_PROTOCOL | _NESTED, _attribute(1, bytes([socket.IPPROTO_UDP])) + ports)
+    return attribute(_PROTOCOL | NESTED, attribute(1, bytes([socket.IPPROTO_UDP])) + ports)
 
 
 def _filter(direction: int, flags: int) -> bytes:
-    return _attribute(_FILTER | _NESTED, _attribute(direction, struct.pack("=I", flags)))
+    return attribute(_FILTER | NESTED, attribute(direction, struct.pack("=I", flags)))
 
 
 def _nested(content: bytes) -> dict[int, bytes]:
-    return {kind & ~_NESTED: value for kind, value in attributes(content)}
-
-
-def _attribute(kind: int, value: bytes) -> bytes:
-    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
+    return {kind & ~NESTED: value for kind, value in attributes(content)}

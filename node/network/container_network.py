@@ -40,7 +40,7 @@ from node.network.host_networks import check_bridge, check_pool, host_routes
 from node.network.interface import NetworkSpec, host_end
 from node.network.known_cluster import KnownCluster
 from node.network.listening_ports import listening_ports
-from node.network.nftables import Nftables
+from node.network.nftables import Nftables, Script
 from node.network.pools import AddressPool, AddressRange, PortKey, PortPool
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.services.service_addresses import POOL, AddressRoutes, ServiceAddresses
@@ -213,7 +213,7 @@ class ContainerNetwork:
         return self._spec(allocation, attachment)
 
     def attach_all(self, allocations: Sequence[Allocation], owner_mark: int) -> list[NetworkSpec]:
-        """Set up the networks of several new containers with one change of the rules.
+        """Set up the networks of one or more new containers of a job with one change of the rules.
 
         The containers must neither publish ports nor share a network. The caller must detach them even if this method
         raises NetworkError or OSError.
@@ -221,7 +221,8 @@ class ContainerNetwork:
         attachments = [self._attach(each, each.spec.networking, owner_mark, add_rules=False) for each in allocations]
         self._add_rules(*attachments)
         self._notify_subscribers()
-        return list(map(self._spec, allocations, attachments))
+        common = self._spec(allocations[0], attachments[0])
+        return [common.with_addresses(attachment.interfaces) for attachment in attachments]
 
     def detach_all(self, names: Iterable[str]) -> None:
         """Undo `attach_all` for these containers with one change of the rules. Unknown names are ignored."""
@@ -229,8 +230,7 @@ class ContainerNetwork:
         for each in attachments:
             self._forget(each.name)
         if attachments:
-            text = "\n".join(rules.remove_attachment(self._context.table, each) for each in attachments)
-            self._remove_rules(attachments[0].name, text)
+            self._remove_rules(attachments[0].name, rules.remove_attachments(self.table, attachments))
             self._notify_subscribers()
 
     def spec_of(self, allocation: Allocation) -> NetworkSpec | None:
@@ -287,12 +287,12 @@ class ContainerNetwork:
             self._notify_subscribers()
             return
         self._forget(attachment.name)
-        self._remove_rules(name, rules.remove_attachment(self._context.table, attachment))
+        self._remove_rules(name, rules.remove_attachments(self.table, [attachment]))
         self._notify_subscribers()
 
-    def _remove_rules(self, name: str, text: str) -> None:
+    def _remove_rules(self, name: str, script: Script) -> None:
         try:
-            self._rule_loader.run(text)
+            self._rule_loader.run(script)
         except NetworkError as error:
             log.warning(
                 "cannot remove a container's firewall rules, reloading all rules", container=name, why=str(error)
@@ -525,7 +525,7 @@ class ContainerNetwork:
 
     def _add_rules(self, *attachments: Attachment) -> None:
         try:
-            self._rule_loader.run("\n".join(rules.add_attachment(self._context.table, each) for each in attachments))
+            self._rule_loader.run(rules.add_attachments(self.table, attachments))
         except NetworkError as error:
             log.warning(
                 "cannot add a container's firewall rules, reloading all rules",

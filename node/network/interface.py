@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from node.network.records import Interface
 
 INTERFACES_MAX = 8
 
@@ -36,6 +39,17 @@ class NetworkSpec:
 
     All containers in a group have the same owner.
     """
+
+    def with_addresses(self, interfaces: Sequence[Interface]) -> NetworkSpec:
+        """Return the spec for another container in the same networks."""
+        first, *others = interfaces
+        return replace(
+            self,
+            address=f"{first.address}/{self.address.partition('/')[2]}",
+            address6=self.address6 and f"{first.address6}/{self.address6.partition('/')[2]}",
+            mac=first.mac,
+            more=tuple(spec.with_addresses([other]) for spec, other in zip(self.more, others, strict=True)),
+        )
 
 
 def host_end(cgroup: str, index: int = 0) -> str:

@@ -14,13 +14,14 @@ from ipaddress import IPv4Address, IPv6Address
 
 ROUTE, NETFILTER = 0, 12
 """Netlink families."""
-_REQUEST, ACKNOWLEDGED, DUMP = 0x1, 0x5, 0x301
+REQUEST, ACKNOWLEDGED, DUMP = 0x1, 0x5, 0x301
+NESTED = 1 << 15
 _ERROR, _DONE = 2, 3
 _GET_ADDRESS, _GET_ROUTE, _GET_TABLE = 22, 26, 10 << 8 | 1
 _SOL_NETLINK, _STRICT = 270, 12
 """The socket option that makes the kernel filter its responses (Linux 4.20)."""
 _MAIN_TABLE, _TABLE_NAME, _TABLE_HANDLE = 254, 1, 4
-_HEADER = struct.Struct("=IHHII")
+HEADER = struct.Struct("=IHHII")
 _PIECE_BYTES = 1 << 16
 _TIMEOUT_S = 5.0
 
@@ -31,10 +32,9 @@ def table_handle(family: int, name: str) -> int:
 
     `family` is defined in linux/netfilter.h. Raises OSError on failure.
     """
-    wanted = name.encode() + b"\0"
-    attribute = struct.pack("=HH", 4 + len(wanted), _TABLE_NAME) + wanted + bytes(-len(wanted) % 4)
+    wanted = attribute(_TABLE_NAME, name.encode() + b"\0")
     try:
-        (response,) = query_netlink(NETFILTER, _GET_TABLE, _REQUEST, struct.pack("=BBH", family, 0, 0) + attribute)
+        (response,) = query_netlink(NETFILTER, _GET_TABLE, REQUEST, struct.pack("=BBH", family, 0, 0) + wanted)
     except FileNotFoundError:
         return 0
     return int.from_bytes(dict(attributes(response[4:])).get(_TABLE_HANDLE, b""), "big")
@@ -68,12 +68,12 @@ def query_netlink(family: int, kind: int, flags: int, body: bytes) -> Iterator[b
         connection.settimeout(_TIMEOUT_S)
         if family == ROUTE:
             connection.setsockopt(_SOL_NETLINK, _STRICT, 1)
-        connection.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 1, 0) + body)
+        connection.send(HEADER.pack(HEADER.size + len(body), kind, flags, 1, 0) + body)
         while True:
             piece, offset = connection.recv(_PIECE_BYTES), 0
             while offset < len(piece):
-                length, kind, *_ = _HEADER.unpack_from(piece, offset)
-                content = piece[offset + _HEADER.size : offset + length]
+                length, kind, *_ = HEADER.unpack_from(piece, offset)
+                content = piece[offset + HEADER.size : offset + length]
                 if kind == _ERROR and (number := -struct.unpack_from("=i", content)[0]):
                     raise OSError(number, os.strerror(number))
                 if kind == _DONE:
@@ -82,6 +82,10 @@ def query_netlink(family: int, kind: int, flags: int, body: bytes) -> Iterator[b
                 offset += (length + 3) & ~3
             if flags != DUMP:
                 return
+
+
+def attribute(kind: int, value: bytes) -> bytes:
+    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 
 def attributes(content: bytes) -> Iterator[tuple[int, bytes]]:

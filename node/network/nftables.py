@@ -12,10 +12,13 @@ import threading
 from contextlib import suppress
 
 from node.network.bridges import RulesRefused
+from node.network.set_elements import ELEMENTS_MAX, ElementChange, ElementWriter
 
 LIBRARY = "libnftables.so.1"
 TIMEOUT_S = 30
 ERROR_LENGTH_MAX = 400
+
+Script = str | ElementChange
 
 
 class Nftables:
@@ -24,12 +27,24 @@ class Nftables:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._library, self._context = _open_library()
+        self._elements = ElementWriter()
 
-    def run(self, text: str) -> None:
+    def run(self, script: Script) -> None:
         """Apply a script atomically. Raises RulesRefused with the first error."""
+        if isinstance(script, ElementChange) and script.size <= ELEMENTS_MAX:
+            self._change_elements(script)
+            return
+        text = str(script)
         error_text = self._run_with_library(text) if self._library is not None else _run_with_command(text)
         if error_text is not None:
             raise RulesRefused(f"nftables rejected a rule: {' '.join(error_text.split())[:ERROR_LENGTH_MAX]}")
+
+    def _change_elements(self, change: ElementChange) -> None:
+        try:
+            with self._lock:
+                self._elements.apply(change)
+        except OSError as error:
+            raise RulesRefused(f"nftables rejected a change of the sets in {change.table}: {error}") from error
 
     def _run_with_library(self, text: str) -> str | None:
         assert self._library is not None

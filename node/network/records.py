@@ -1,28 +1,33 @@
 """Crash-safe records of each container's addresses and ports, in one file per container.
 
 A record is written before its container is created and removed after the container is gone. No address or port is
-therefore allocated twice, and the rules can be rebuilt from the records. Empty marker files name the quarantined
-addresses. Their modification time is the start of the quarantine.
+therefore allocated twice, and the rules can be rebuilt from the records. Marker files name the quarantined
+addresses. Their modification time is the start of the quarantine, and their content is ignored.
+
+A removed record becomes its address's marker, and an expired marker becomes a new record. Creating and deleting files
+would cost more than the rest of a container's network setup.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from node.base import logs
+from node.base.host.durable_file import closing_fd
 from node.base.host.set_aside import set_aside_if_damaged
 from node.network.pools import QUARANTINE_S, PortKey
 from scheduler.model.task import AllocationId
 
 QUARANTINE_PREFIX = "rest-"
 DELETED_PREFIX = "gone-"
+"""The prefix of the records that release 0.5 was about to delete."""
 
 log = logs.get("network")
 
@@ -98,7 +103,8 @@ class AttachmentRecords:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._cleaner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="network-records")
+        self._released: dict[str, float] = {}
+        """The addresses whose markers this object has written, with the end of their quarantine, oldest first."""
         directory.mkdir(parents=True, exist_ok=True)
         self.attachments = dict(self._read())
         self._names_by_address = {
@@ -107,12 +113,28 @@ class AttachmentRecords:
 
     def put(self, attachment: Attachment) -> None:
         """Write a record to disk, and then add it to the in-memory index."""
-        path = self._directory / f"{attachment.name}.json"
-        scratch = path.with_suffix(".tmp")
-        scratch.write_bytes(msgspec.json.encode(attachment))
-        os.replace(scratch, path)
+        path = f"{self._directory}/{attachment.name}"
+        scratch = self._take_marker(attachment.interfaces[0].address) or f"{path}.tmp"
+        content = msgspec.json.encode(attachment)
+        with closing_fd(os.open(scratch, os.O_WRONLY | os.O_CREAT, 0o600)) as file:
+            if os.write(file, content) < len(content):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), scratch)
+            os.ftruncate(file, len(content))
+        os.replace(scratch, f"{path}.json")
         self.attachments[attachment.name] = attachment
         self._names_by_address.update(dict.fromkeys(attachment.addresses, attachment.name))
+
+    def _take_marker(self, address: str) -> str | None:
+        """Return the path of a marker that is not needed once `address` is allocated, if there is one."""
+        if address not in self._released:
+            address = next(iter(self._released), "")
+            if not address or self._released[address] > time.time():
+                return None
+        del self._released[address]
+        return self._marker_path(address)
+
+    def _marker_path(self, address: str) -> str:
+        return f"{self._directory}/{QUARANTINE_PREFIX}{address}"
 
     def find_by_address(self, address: str) -> Attachment | None:
         return self.attachments.get(self._names_by_address.get(address, ""))
@@ -133,15 +155,15 @@ class AttachmentRecords:
             return
         for address in attachment.addresses:
             self._names_by_address.pop(address, None)
+        first, *others = (interface.address for interface in attachment.interfaces)
         with suppress(OSError):  # if the disk is full, the quarantine is only in memory
-            for interface in attachment.interfaces:
-                (self._directory / f"{QUARANTINE_PREFIX}{interface.address}").touch()
-        # Rename now and unlink in the background. Unlinking takes milliseconds on file systems that discard freed
-        # blocks.
-        deleted_path = self._directory / f"{DELETED_PREFIX}{name}"
+            for address in others:
+                Path(self._marker_path(address)).touch()
+        path = f"{self._directory}/{name}.json"
         with suppress(OSError):  # otherwise the next agent removes it
-            (self._directory / f"{name}.json").rename(deleted_path)
-            self._cleaner.submit(deleted_path.unlink, missing_ok=True)
+            os.utime(path)
+            os.replace(path, self._marker_path(first))
+            self._released[first] = time.time() + QUARANTINE_S
 
     def quarantined(self) -> dict[str, float]:
         """Return the addresses that may not be reused yet, and until when (wall clock)."""
@@ -169,5 +191,8 @@ class AttachmentRecords:
                 # Files are not synced, so a power loss can leave new ones empty. Their containers are gone too.
                 log.warning("cannot read a container's network record", path=str(path), why=str(error))
                 set_aside_if_damaged(path, error)
-            else:
+                continue
+            if attachment.name == path.stem:
                 yield attachment.name, attachment
+            else:
+                path.unlink()  # A power loss has left a reused file with its former content.

@@ -20,6 +20,7 @@ from node.network.container_network import ContainerNetwork
 from node.network.host_networks import AGENTS_PROTOCOL
 from node.network.netlink import count_routes, has_address, table_handle
 from node.network.peer_networks import PeerNetworks
+from node.network.set_elements import FAMILY_NUMBERS
 
 CHECK_INTERVAL_S = 2.0
 RETRY_S = 10.0
@@ -30,8 +31,6 @@ ROUTE_RETRY_S = 60.0
 """The interval between attempts to install routes that the kernel rejected."""
 KERNEL_PROTOCOL = 2
 """The protocol number of routes to directly connected networks."""
-_INET, _BRIDGE = 1, 7
-"""Table families from linux/netfilter.h."""
 
 log = logs.get("network")
 
@@ -61,7 +60,7 @@ def check(network: ContainerNetwork, since_s: float) -> None:
 
 
 def _tables(network: ContainerNetwork) -> tuple[int, int]:
-    return table_handle(_BRIDGE, network.table), table_handle(_INET, network.table)
+    return table_handle(FAMILY_NUMBERS["bridge"], network.table), table_handle(FAMILY_NUMBERS["inet"], network.table)
 
 
 class NetworkRepairer:

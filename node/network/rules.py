@@ -17,18 +17,20 @@ the pair (mark, destination) is allowed. The mark is cleared before the packet c
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import socket
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from ipaddress import IPv6Address
 
 import msgspec
 
 from node.base.host.preflight.firewall import FORWARDED_MARK
+from node.network.nftables import Script
 from node.network.pools import AddressRange
 from node.network.records import Attachment, Interface
 from node.network.services.service_addresses import POOL, AddressRoutes, address_rules
 from node.network.services.service_ports import SYN_TIMEOUTS, Routes, chains_changed, routes_changed
+from node.network.set_elements import Element, ElementChange, Value
 
 RATE_BURST_MIN_BYTES = 128 << 10
 """Must exceed the largest unsegmented packet on a bridge (64 KiB), or no traffic would pass."""
@@ -101,18 +103,18 @@ class RemoteContainer(msgspec.Struct, frozen=True):
 
 def all_rules(
     context: RuleContext,
-    attachments: Iterable[Attachment],
+    attachments: Sequence[Attachment],
     remotes: Iterable[RemoteContainer],
     routes: Routes | None = None,
     addresses: AddressRoutes | None = None,
 ) -> str:
     begin = [f"table {family} {context.table} {{}}\ndelete table {family} {context.table}" for family in FAMILIES]
-    elements = [text for each in attachments for text in _elements(context.table, each)]
-    others = [
-        *_remote("add", context.table, remotes),
+    contents = [
+        add_attachments(context.table, attachments),
+        remotes_changed(context.table, (), remotes),
         services_changed(context, ({}, {}), (routes or {}, addresses or {})),
     ]
-    return "\n".join([*begin, _bridge(context), _inet(context), *elements, *others])
+    return "\n".join([*begin, _bridge(context), _inet(context), *map(str, contents)])
 
 
 def probe(table: str, part: str) -> str:
@@ -125,22 +127,30 @@ def remove_all(table: str) -> str:
     return "\n".join(f"table {family} {table} {{}}\ndelete table {family} {table}" for family in FAMILIES)
 
 
-def add_attachment(table: str, attachment: Attachment) -> str:
-    return "\n".join(_elements(table, attachment))
+def add_attachments(table: str, attachments: Sequence[Attachment]) -> Script:
+    change = ElementChange(table, added=[*_isolation_elements(attachments)])
+    options = [*_option_commands(table, attachments)]
+    return "\n".join([str(change), *options]) if options else change
 
 
-def remove_attachment(table: str, attachment: Attachment) -> str:
-    lines = [line.replace("add", "delete", 1) for line in _elements(table, attachment)]
-    return "\n".join(line.partition("{")[0] if line.startswith("delete limit") else line for line in reversed(lines))
+def remove_attachments(table: str, attachments: Sequence[Attachment]) -> Script:
+    change = ElementChange(table, deleted=[*_isolation_elements(attachments)])
+    options = [*map(_inverse, _option_commands(table, attachments))]
+    return "\n".join([*reversed(options), str(change)]) if options else change
+
+
+def _inverse(command: str) -> str:
+    inverse = command.replace("add", "delete", 1)
+    return inverse.partition("{")[0] if inverse.startswith("delete limit") else inverse
 
 
 def unpublish_ports(table: str, attachment: Attachment) -> str:
     """Return a script that removes only a container's published ports."""
-    return "\n".join(line.replace("add", "delete", 1) for line in _published(table, attachment))
+    return "\n".join(map(_inverse, _published(table, attachment)))
 
 
-def remotes_changed(table: str, departed: Iterable[RemoteContainer], arrived: Iterable[RemoteContainer]) -> str:
-    return "\n".join([*_remote("delete", table, departed), *_remote("add", table, arrived)])
+def remotes_changed(table: str, departed: Iterable[RemoteContainer], arrived: Iterable[RemoteContainer]) -> Script:
+    return ElementChange(table, [*_remote_elements(departed)], [*_remote_elements(arrived)])
 
 
 def services_changed(
@@ -437,28 +447,40 @@ def _members(values: list[str]) -> str:
     return f"elements = {{ {', '.join(values)} }};" if values else ""
 
 
-def _elements(table: str, attachment: Attachment) -> Iterator[str]:
-    """Yield the commands that add an attachment, one per line so that each can be inverted."""
-    mark = attachment.owner_mark
-    for interface in attachment.interfaces:
-        yield from _on_bridge(table, interface)
-        for version, address in (("4", interface.address), ("6", interface.address6)):
-            for family in FAMILIES if address else ():
-                yield f"add element {family} {table} owner{version} {{ {address} : {mark} }}"
-                yield f"add element {family} {table} peers{version} {{ {mark} . {address} }}"
-                if family == "inet" and attachment.traffic_class:
-                    yield f"add element inet {table} classes{version} {{ {address} : {attachment.traffic_class} }}"
-                if family == "inet" and attachment.internal:
-                    yield f"add element inet {table} internal{version} {{ {address} }}"
+def _version(address: str) -> int:
+    return 6 if ":" in address else 4
+
+
+def _isolation_elements(attachments: Iterable[Attachment]) -> Iterator[Element]:
+    """Yield the elements that bind containers to their addresses, and the addresses to their owners."""
+    for attachment in attachments:
+        for interface in attachment.interfaces:
+            yield from _port_elements(interface)
+        mark = Value.mark(attachment.owner_mark)
+        for address in map(Value.address, attachment.addresses):
+            version = _version(address.text)
+            for family in FAMILIES:
+                yield Element(family, f"owner{version}", address, mark)
+                yield Element(family, f"peers{version}", mark.concatenate(address))
                 if attachment.open:
-                    yield f"add element {family} {table} open{version} {{ {address} }}"
-    yield from _published(table, attachment)
-    if attachment.rate_out:
-        first = attachment.interfaces[0]
-        burst = max(RATE_BURST_MIN_BYTES, attachment.rate_out // 10)
-        limit = f"rate over {attachment.rate_out} bytes/second burst {burst} bytes"
-        yield f"add limit bridge {table} {first.host_end} {{ {limit}; }}"
-        yield f'add element bridge {table} rates {{ "{first.host_end}" : "{first.host_end}" }}'
+                    yield Element(family, f"open{version}", address)
+            if attachment.internal:
+                yield Element("inet", f"internal{version}", address)
+
+
+def _option_commands(table: str, attachments: Iterable[Attachment]) -> Iterator[str]:
+    """Yield the commands that add traffic classes, published ports and rate limits. Each has an `_inverse`."""
+    for attachment in attachments:
+        if traffic_class := attachment.traffic_class:
+            for address in attachment.addresses:
+                yield f"add element inet {table} classes{_version(address)} {{ {address} : {traffic_class} }}"
+        yield from _published(table, attachment)
+        if attachment.rate_out:
+            first = attachment.interfaces[0]
+            burst = max(RATE_BURST_MIN_BYTES, attachment.rate_out // 10)
+            limit = f"rate over {attachment.rate_out} bytes/second burst {burst} bytes"
+            yield f"add limit bridge {table} {first.host_end} {{ {limit}; }}"
+            yield f'add element bridge {table} rates {{ "{first.host_end}" : "{first.host_end}" }}'
 
 
 def _published(table: str, attachment: Attachment) -> Iterator[str]:
@@ -470,25 +492,23 @@ def _published(table: str, attachment: Attachment) -> Iterator[str]:
             yield f"add element inet {table} published6 {{ {key} : {first.address6} . {port.port} }}"
 
 
-def _on_bridge(table: str, interface: Interface) -> Iterator[str]:
-    end = f'"{interface.host_end}"'
-    yield f"add element bridge {table} ports {{ {end} }}"
-    yield f"add element bridge {table} macs {{ {end} . {interface.mac} }}"
-    yield f"add element bridge {table} bound4 {{ {end} . {interface.address} }}"
-    yield f"add element bridge {table} bound6 {{ {end} . {link_local(interface.mac)} }}"
-    if interface.address6:
-        yield f"add element bridge {table} bound6 {{ {end} . {interface.address6} }}"
+def _port_elements(interface: Interface) -> Iterator[Element]:
+    port = Value.interface(interface.host_end)
+    yield Element("bridge", "ports", port)
+    yield Element("bridge", "macs", port.concatenate(Value.mac(interface.mac)))
+    for address in filter(None, (interface.address, link_local(interface.mac), interface.address6)):
+        yield Element("bridge", f"bound{_version(address)}", port.concatenate(Value.address(address)))
 
 
-def _remote(action: str, table: str, remotes: Iterable[RemoteContainer]) -> Iterator[str]:
-    for each in remotes:
-        yield f"{action} element inet {table} peers4 {{ {each.mark} . {each.address} }}"
-        if each.address6:
-            yield f"{action} element inet {table} peers6 {{ {each.mark} . {each.address6} }}"
+def _remote_elements(remotes: Iterable[RemoteContainer]) -> Iterator[Element]:
+    for remote in remotes:
+        mark = Value.mark(remote.mark)
+        for address in filter(None, (remote.address, remote.address6)):
+            yield Element("inet", f"peers{_version(address)}", mark.concatenate(Value.address(address)))
 
 
 def link_local(mac: str) -> str:
     """Return the link-local address that the kernel derives from a MAC address (RFC 4291, appendix A)."""
     value = [int(byte, 16) for byte in mac.split(":")]
     identifier = bytes([value[0] ^ 0x02, *value[1:3], 0xFF, 0xFE, *value[3:]])
-    return str(IPv6Address(b"\xfe\x80" + bytes(6) + identifier))
+    return socket.inet_ntop(socket.AF_INET6, b"\xfe\x80" + bytes(6) + identifier)

@@ -5,6 +5,7 @@ Every addition can be undone, and the host's own configuration is not modified.
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
 import subprocess
@@ -25,10 +26,8 @@ from node.network.routes import changes, usable, without_conflicts
 from node.network.rules import (
     RemoteContainer,
     RuleContext,
-    add_attachment,
     all_rules,
     link_local,
-    remove_attachment,
 )
 
 INTERFACE = Interface("", "ffabc", "10.77.1.2", "fd77::2", "02:00:00:00:00:02")
@@ -45,11 +44,11 @@ import subprocess
 listing = lambda: subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
 tables.run(all_rules(SETTING, [], []))
 empty = listing()
-tables.run(add_attachment("fofoca_test", ANN))
+tables.run(add_attachments("fofoca_test", [ANN]))
 tables.run(remotes_changed("fofoca_test", (), remote))
 full = listing()
 tables.run(remotes_changed("fofoca_test", remote, ()))
-tables.run(remove_attachment("fofoca_test", ANN))
+tables.run(remove_attachments("fofoca_test", [ANN]))
 assert listing() == empty, listing()
 tables.run(all_rules(SETTING, [ANN], remote))
 assert listing() == full, listing()
@@ -93,7 +92,7 @@ def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
 SOURCE = f"""
 from node.network.pools import AddressRange
 from node.network.records import Attachment, Interface, PublishedPort
-from node.network.rules import RemoteContainer, RuleContext, add_attachment, all_rules, remove_attachment
+from node.network.rules import RemoteContainer, RuleContext, add_attachments, all_rules, remove_attachments
 INTERFACE = {INTERFACE!r}
 PORT = {PORT!r}
 ANN = {ANN!r}
@@ -101,11 +100,40 @@ SETTING = RuleContext("fofoca_test", ("br0",), (AddressRange.parse("10.77.1.0/24
 """
 
 
-def test_removing_container_firewall_rules_undoes_each_addition_in_reverse_order() -> None:
-    additions, removals = add_attachment("t", ANN).splitlines(), remove_attachment("t", ANN).splitlines()
-    assert len(additions) == len(removals)
-    assert [line.split()[1:5] for line in additions] == [line.split()[1:5] for line in removals[::-1]]
-    assert all(line.startswith("delete ") for line in removals)
+DIRECT = """
+import msgspec
+from node.network.bridges import RulesRefused
+from node.network.set_elements import ElementChange
+plain = msgspec.structs.replace(ANN, ports=(), rate_out=0, traffic_class="", internal=True)
+add, remove = add_attachments("fofoca_test", [plain]), remove_attachments("fofoca_test", [plain])
+assert isinstance(add, ElementChange) and isinstance(remove, ElementChange)
+tables.run(all_rules(SETTING, [plain], []))
+full = listing()
+tables.run(remove)
+assert listing() == empty, listing()
+tables.run(add)
+assert sorted(listing().replace(",", "").split()) == sorted(full.replace(",", "").split()), listing()
+full = listing()
+try:
+    tables.run(add_attachments("fofoca_test", [msgspec.structs.replace(plain, owner_mark=200_000)]))
+    sys.exit("an address got a second owner")
+except RulesRefused:
+    assert listing() == full, listing()
+tables.run(str(remove))
+for count in (500, 3000):
+    many = [RemoteContainer(7, f"10.1.{number >> 8}.{number & 255}", f"fd01::{number}") for number in range(count)]
+    tables.run(remotes_changed("fofoca_test", (), many))
+    tables.run(remotes_changed("fofoca_test", many, ()))
+assert listing() == empty, listing()
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
+def test_direct_element_changes_equal_scripts_and_are_atomic() -> None:
+    command = ["unshare", "--net", sys.executable, "-c", LOAD.replace("SOURCE", SOURCE) + DIRECT]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 def test_rules_refer_only_to_agent_tables() -> None:
@@ -171,6 +199,21 @@ def test_network_attachment_survives_restart_and_released_address_is_quarantined
     assert list(again.quarantined()) == ["10.77.1.2"]
 
 
+def test_new_record_reuses_a_marker_only_after_its_quarantine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    second = Attachment("2.0.1", "bob", 7, (msgspec.structs.replace(INTERFACE, address="10.77.1.3"),))
+    third = Attachment("3.0.1", "bob", 7, (msgspec.structs.replace(INTERFACE, address="10.77.1.4"),))
+    records = AttachmentRecords(tmp_path)
+    records.put(ANN)
+    os.utime(tmp_path / "1.0.1.json", (0, 0))
+    records.drop("1.0.1")
+    records.put(second)
+    (until_s,) = AttachmentRecords(tmp_path).quarantined().values()
+    monkeypatch.setattr("time.time", lambda: until_s + 60)
+    records.put(third)
+    assert sorted(os.listdir(tmp_path)) == ["2.0.1.json", "3.0.1.json"]
+    assert AttachmentRecords(tmp_path).attachments == {"2.0.1": second, "3.0.1": third}
+
+
 def test_network_attachment_is_dropped_even_if_its_record_cannot_be_written(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     records = AttachmentRecords(tmp_path / "data")
@@ -182,7 +225,7 @@ def test_network_attachment_is_dropped_even_if_its_record_cannot_be_written(tmp_
     assert not records.attachments
 
 
-@pytest.mark.parametrize("content", [b"", b"\0" * 300])
+@pytest.mark.parametrize("content", [b"", b"\0" * 300, msgspec.json.encode(msgspec.structs.replace(ANN, name="3.0.1"))])
 def test_record_emptied_by_power_loss_does_not_prevent_startup(tmp_path: Path, content: bytes) -> None:
     records = AttachmentRecords(tmp_path)
     records.put(ANN)

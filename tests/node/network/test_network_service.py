@@ -30,7 +30,8 @@ class Tables:
         self.texts: list[str] = []
         self.refused = "\0"
 
-    def run(self, text: str) -> None:
+    def run(self, script) -> None:
+        text = str(script)
         if text.startswith(self.refused):
             raise NetworkError("no")
         self.texts.append(text)
@@ -175,3 +176,16 @@ def test_overlapping_pools_do_not_break_cluster_updates(tmp_path: Path) -> None:
     tables = Tables()
     network(tmp_path, tables).update_cluster(["10.9.0.0/16", "10.9.8.0/29"], [])
     assert "pools4 { 10.9.0.0/16 }" in tables.texts[-1]
+
+
+def test_containers_attached_together_get_the_same_networks_as_single_ones(tmp_path: Path) -> None:
+    networks = {
+        DEFAULT_NETWORK: ("br0", AddressRange.parse("10.9.9.0/29", "fd00:9::/64")),
+        "storage": ("br1", AddressRange.parse("10.9.8.0/28")),
+    }
+    settings = NetworkSettings(networks, "fofoca", range(1024, 2048), range(2000, 2002))
+    spec = JobSpec("a", ("true",), Resources(1, 1), networking=Networking(networks=("storage",), mtu=1400))
+    tasks = [allocation(index, spec) for index in range(3)]
+    together = ContainerNetwork(settings, tmp_path / "together", Tables())
+    single = ContainerNetwork(settings, tmp_path / "single", Tables())
+    assert together.attach_all(tasks, 100_000) == [single.attach(task, 100_000) for task in tasks]
