@@ -2,9 +2,9 @@
 
     unshare --net sh -c 'ip link set lo up; python benchmarks/functions/compare.py [CALLS_FOR_PEERS]'
 
-Requires "dask[distributed]", parsl, and a running lab from `fofoca lab up --runtime process`. Each system runs two
-workers on this machine. `Executor.map` batches the calls and stores its queue and results on disk. The peers send each
-call separately and store nothing. They listen only on the loopback interface, and Parsl's usage tracking is off.
+Requires "dask[distributed]", parsl, and a running lab from `fofoca lab up --runtime process --ha`. Each system runs
+two workers on this machine. `Executor.map` batches the calls and stores its queue and results on disk. The peers send
+each call separately and store nothing. They listen only on the loopback interface, and Parsl's usage tracking is off.
 The network namespace prevents Dask from using a public address to find its own.
 """
 

@@ -7,9 +7,10 @@ follow FILE, a table in the format of the Azure Functions Trace 2019: one row pe
 followed by the calls in each minute. The trace is compressed into `--for` seconds and sampled so that about `--awake`
 sites are awake. Without a file, popularity follows a Zipf distribution.
 
-The same visits are sent to a one-node lab, and to nginx with one `ondemand` PHP-FPM pool per customer. The report shows
+The same visits are sent to one lab node, and to nginx with one `ondemand` PHP-FPM pool per customer. The report shows
 the time to first byte for awake, frozen, stopped and new sites, and the number of rejected requests. It also shows the
-final memory usage of the processes and of the kernel, including zram.
+final memory usage of the processes and of the kernel, including zram. Two more nodes without sites make the lab highly
+available, and their memory is included.
 
 Requires root, LXC, and Debian's php-fpm, nginx-light and mmdebstrap. The benchmark cleans up after itself.
 """
@@ -195,7 +196,7 @@ def fofoca(*words: str, stdin: str = "") -> str:
 
 @contextmanager
 def php_lab(memory: str) -> Iterator[None]:
-    """Run a one-node lab with a large container network and a PHP image."""
+    """Run a lab whose first node has a large container network, a PHP image and all sites."""
     with tempfile.TemporaryDirectory() as directory:
         catalogue, root = (
             Path(directory) / "applications.toml",
@@ -207,12 +208,13 @@ def php_lab(memory: str) -> Iterator[None]:
             )
         catalogue.write_text(APPLICATION)
         try:
-            fofoca("lab", "up", "--nodes", "1", "--memory", memory, "--catalogue", str(catalogue))
+            fofoca("lab", "up", "--nodes", "3", "--memory", memory, "--catalogue", str(catalogue))
             fofoca("lab", "kill", "n1")
             config = Path(json.loads((layout.state_directory() / "lab.json").read_text())["nodes"][0]["config"])
             text = config.read_text().replace(layout.container_subnet(1), NETWORK)
             config.write_text(text.replace(f'bridge = "{layout.CONTAINERS_BRIDGE}"\n', ""))
             fofoca("lab", "start", "n1")
+            fofoca("node", "cordon", "n2", "n3")
             fofoca("image", "import", "php", str(root))
             yield
         finally:

@@ -19,6 +19,8 @@ from node.lab import state as record
 from node.lab import status
 
 FINAL = ("succeeded", "failed", "cancelled", "lost")
+HA_NODES = 3
+"""The size of the smallest highly available lab."""
 
 
 class Client:

@@ -5,8 +5,8 @@
 Both systems run the same batch script, whose empty steps run first sequentially and then eight at a time. The benchmark
 also times squeue with one queued job, sbatch of a held job, and the delay from sbatch to the script's first line.
 
-Fofoca's commands run under a temporary unprivileged account on a node with LXC. The systems run one after the other.
-Requires root.
+Each system has three nodes, and they run one after the other. Fofoca is highly available and uses LXC. Its commands run
+under a temporary unprivileged account. Requires root.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from pathlib import Path
 
 import slurm
 from goals import Goal, as_json, show
-from lab import lab, percentile
+from lab import HA_NODES, lab, percentile
 
 CPUS = 8
 SCRIPT = """#!/bin/bash
-#SBATCH -n {cpus} --mem=512M
+#SBATCH -N 1 -n {cpus} --mem=512M
 now() {{ date +%s%N; }}
 srun -Q -n1 --exact true
 begin=$(now); for each in {{1..{steps}}}; do srun -Q -n1 --exact true; done
@@ -64,13 +64,13 @@ def main() -> None:
     if reason := slurm.missing():
         print(f"skipping Slurm: {reason}", file=sys.stderr)
     else:
-        with slurm.slurm(1, CPUS) as slurm_cluster:
+        with slurm.slurm(HA_NODES, CPUS) as slurm_cluster:
             rows["slurm"] = measure(slurm_cluster.run, slurm_cluster.directory, options)
     report(rows, options.json)
 
 
 @contextmanager
-def fofoca_lab(nodes: int = 1, cpus: int = CPUS) -> Iterator[tuple[Run, Path]]:
+def fofoca_lab(nodes: int = HA_NODES, cpus: int = CPUS) -> Iterator[tuple[Run, Path]]:
     """Start a lab, and yield a function that runs commands under a temporary account, and that account's home
     directory.
     """

@@ -2,11 +2,11 @@
 
     python benchmarks/queue/submissions.py [--jobs 3000] [--connections 64] [--rounds 3] [--json]
 
-Fofoca runs as a single node with its ledger on disk. The client sends pre-encoded requests over keep-alive connections
-to the local socket.
+Fofoca runs on three highly available nodes. The client sends pre-encoded requests over keep-alive connections to the
+local socket of the first node.
 
 - "one by one" sends single jobs, with one request in flight per connection.
-- "one connection" is a single client, which waits for the disk on every request.
+- "one connection" is a single client, which waits for the commit on every request.
 - "batches" sends lists of 100 different jobs.
 - "held" jobs are held, like Slurm's. The other jobs require a label that no node has, so they also include the cost of
   the queue leader's attempt to place a pending job.
@@ -31,7 +31,7 @@ from typing import Any
 
 import slurm
 from goals import Goal, as_json, show
-from lab import Client, agents_cpu_s, job, lab
+from lab import HA_NODES, Client, agents_cpu_s, job, lab
 
 BATCH = 100
 HELD: dict[str, Any] = {"queueing": {"hold": True}}
@@ -48,7 +48,7 @@ def main() -> None:
     options = parser.parse_args()
     jobs, connections, rounds = options.jobs, options.connections, options.rounds
     rows: dict[str, Row] = {}
-    with lab(1, 16, "process"):
+    with lab(HA_NODES, 16, "process"):
         held, many_held = json.dumps(job(["/bin/true"], **HELD)).encode(), encode_batch(HELD)
         one, many_waiting = json.dumps(job(["/bin/true"], **WAITING)).encode(), encode_batch(WAITING)
         rows["one by one, held"] = measure(rounds, jobs, lambda: send(held, jobs, connections))
@@ -61,7 +61,7 @@ def main() -> None:
     if reason := slurm.missing():
         print(f"skipping Slurm: {reason}", file=sys.stderr)
     else:
-        with slurm.slurm(1, 16) as slurm_cluster:
+        with slurm.slurm(HA_NODES, 16) as slurm_cluster:
             rows["slurm, C API"] = summary([slurm_cluster.submit_held(1000) for _ in range(rounds)])
     report(rows, options.json)
 

@@ -1,6 +1,6 @@
 """Measure the throughput of an array of short jobs on eight nodes, compared with Slurm, HyperQueue and raw LXC.
 
-    python benchmarks/queue/throughput.py [--jobs 10000] [--containers 1000] [--rounds 3] [--json]
+    python benchmarks/queue/throughput.py [--jobs 10000] [--containers 1000] [--rounds 3] [--counts] [--json]
         [--runtimes process,lxc,sbatch] [--kinds array,separate,reuse,no-network] [--hyperqueue PYTHON]
 
 Every job runs /bin/true on one processor, and each node has 16. The time is measured from submission until the last job
@@ -13,7 +13,8 @@ finishes.
   one request per job. `reuse` runs the array with --reuse, which allows no network.
 - The posix_spawn limit is the rate of loops that do nothing but start /bin/true.
 - Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
-  unprivileged account on four nodes with LXC.
+  unprivileged account on four nodes with LXC. With the kind `separate`, both also receive one `sbatch` command per job,
+  one after the other, as from a workflow tool.
 - HyperQueue runs its server and eight workers in the given Python, which must have its package. It has no journal, so a
   crash loses its queue. Its client polls once a second, so the comparison needs at least 10,000 tasks. Its output
   files are turned off, because Fofoca creates none for a silent task either. The client has its own process, because
@@ -25,7 +26,8 @@ The systems run one after the other. The rounds with containers alternate betwee
 machine's speed drifts within minutes. The idle agents cost raw LXC about 2% of the machine. The output shows the
 median rate and three CPU times per task: of Fofoca's agents, of all the system's processes, and of the whole machine.
 Only the last includes kernel threads, and only the last depends much on background load. Systems that are not installed
-are skipped with a message.
+are skipped with a message. --counts also prints the agents' system calls, commits, messages and thread hand-offs per
+task (see counts.py), which slows the agents down.
 Requires root. Slurm requires slurm-wlm and munge.
 """
 
@@ -52,6 +54,7 @@ import psutil
 import slurm
 import steps
 import trio
+from counts import EVENTS, counted
 from goals import Goal, as_json, show
 from lab import Client, agents_cpu_s, job, lab
 
@@ -77,6 +80,14 @@ WARM_UP = NODES * CPUS
 SETTLE_S = 1.0
 """The time that the agents get to clean up after the last tasks."""
 CPU_COLUMNS = ("agents_cpu_ms_per_job", "cpu_ms_per_job", "host_cpu_ms_per_job")
+SEPARATE_SBATCH = """
+cd "$1"
+: >ran
+for _ in $(seq "$2"); do sbatch -Q -o /dev/null --mem=64M --wrap 'echo >>ran'; done
+while [ -n "$(squeue -h -o %i)" ]; do sleep 0.5; done
+[ "$(wc -l <ran)" -eq "$2" ]
+"""
+"""Submits $2 jobs in the directory $1, waits for them, and fails unless each has run."""
 HYPERQUEUE_CLIENT = """
 import sys, time
 from hyperqueue import Client, Job
@@ -112,23 +123,22 @@ def main() -> None:
     options = parse_options()
     rows: dict[str, Row] = {}
     runtimes, rounds = options.runtimes.split(","), options.rounds
+    kinds = options.kinds.split(",")
     containers, scripts = min(options.jobs, options.containers), min(options.jobs, SCRIPTS)
     if "process" in runtimes:
         with lab(NODES, CPUS, "process") as client:
-            rows["fofoca, process"] = ours(partial(run_array, client, fields={}), options.jobs, rounds)
+            rows["fofoca, process"] = ours(
+                partial(run_array, client, fields={}), options.jobs, rounds, counts=options.counts
+            )
         rows["posix_spawn limit"] = spawn_limit(options.jobs, rounds)
     if options.hyperqueue:
         rows["hyperqueue"] = hyperqueue(options.hyperqueue, options.jobs, rounds)
     if "lxc" in runtimes:
         with lab(NODES, CPUS, "lxc") as client:
-            rows |= measure_lxc(client, options.kinds.split(","), options.jobs, containers, rounds)
+            rows |= measure_lxc(client, kinds, options.jobs, containers, rounds, counts=options.counts)
     if "sbatch" in runtimes:
-        rows |= measure_sbatch(scripts, rounds)
-        if reason := slurm.missing():
-            print(f"skipping Slurm: {reason}", file=sys.stderr)
-        else:
-            with slurm.slurm(SBATCH_NODES, CPUS) as slurm_cluster:
-                rows["slurm"] = summary([scripts / slurm_cluster.array(scripts) for _ in range(rounds)], scripts)
+        rows |= measure_sbatch(kinds, scripts, rounds)
+        rows |= measure_slurm(kinds, scripts, rounds)
     report(rows, options.jobs, options.json)
 
 
@@ -140,6 +150,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--runtimes", default="process,lxc,sbatch")
     parser.add_argument("--kinds", default="array,separate,reuse", help=f"Rows for LXC, from {', '.join(LXC_KINDS)}.")
     parser.add_argument("--hyperqueue", metavar="PYTHON", help="Python interpreter with the hyperqueue package.")
+    parser.add_argument("--counts", action="store_true", help="Count the agents' kernel events with perf.")
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     if options.hyperqueue and options.jobs < HYPERQUEUE_JOBS_MIN:
@@ -149,7 +160,9 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
-def measure_lxc(client: Client, kinds: list[str], jobs: int, containers: int, rounds: int) -> dict[str, Row]:
+def measure_lxc(
+    client: Client, kinds: list[str], jobs: int, containers: int, rounds: int, *, counts: bool
+) -> dict[str, Row]:
     """Measure the rows with a new container per task and raw `lxc-execute`, one round of each in turn.
 
     Container reuse comes last, because its warm containers would slow down the other rows.
@@ -157,12 +170,14 @@ def measure_lxc(client: Client, kinds: list[str], jobs: int, containers: int, ro
     results: dict[str, list[Row]] = defaultdict(list)
     for number in range(rounds):
         for name, run, fields in (LXC_KINDS[each] for each in kinds if each != "reuse"):
-            results[name].append(ours(partial(run, client, fields=fields), containers, 1, warm_up=number == 0))
+            results[name].append(
+                ours(partial(run, client, fields=fields), containers, 1, warm_up=number == 0, counts=counts)
+            )
         results["raw lxc-execute"].append(raw_lxc(1, count=min(containers, RAW_COUNT)))
     rows = {name: combined(each) for name, each in results.items()}
     if "reuse" in kinds:
         name, run, fields = LXC_KINDS["reuse"]
-        rows[name] = ours(partial(run, client, fields=fields), jobs, rounds)
+        rows[name] = ours(partial(run, client, fields=fields), jobs, rounds, counts=counts)
     return rows
 
 
@@ -181,17 +196,18 @@ def host_cpu_s() -> float:
     return float(times.user + times.nice + times.system + times.irq + times.softirq)
 
 
-def ours(run: Callable[[int], float], count: int, rounds: int, *, warm_up: bool = True) -> Row:
+def ours(run: Callable[[int], float], count: int, rounds: int, *, counts: bool, warm_up: bool = True) -> Row:
     """Measure one row in the running lab. `run` runs a number of tasks and returns their rate."""
     if warm_up:
         run(min(count, WARM_UP))  # Transfer the image and open the connections.
     time.sleep(SETTLE_S)
-    before = agents_cpu_s(), agents_cpu_s(with_children=True), host_cpu_s()
-    rates = [run(count) for _ in range(rounds)]
-    time.sleep(SETTLE_S)
-    after = agents_cpu_s(), agents_cpu_s(with_children=True), host_cpu_s()
+    with counted(count * rounds) if counts else nullcontext(Row()) as events:
+        before = agents_cpu_s(), agents_cpu_s(with_children=True), host_cpu_s()
+        rates = [run(count) for _ in range(rounds)]
+        time.sleep(SETTLE_S)
+        after = agents_cpu_s(), agents_cpu_s(with_children=True), host_cpu_s()
     used_ms = ((end - begin) * 1000 / (count * rounds) for begin, end in zip(before, after, strict=True))
-    return {**summary(rates, count), **dict(zip(CPU_COLUMNS, used_ms, strict=True))}
+    return {**summary(rates, count), **dict(zip(CPU_COLUMNS, used_ms, strict=True)), **events}
 
 
 def spawn_limit(jobs: int, rounds: int) -> Row:
@@ -220,11 +236,32 @@ def cpu_columns(own_s: float, host_s: float, tasks: int) -> Row:
     return {"cpu_ms_per_job": own_s * 1000 / tasks, "host_cpu_ms_per_job": host_s * 1000 / tasks}
 
 
-def measure_sbatch(jobs: int, rounds: int) -> dict[str, Row]:
+def measure_sbatch(kinds: list[str], jobs: int, rounds: int) -> dict[str, Row]:
     with steps.fofoca_lab(SBATCH_NODES, CPUS) as (run, directory):
-        sbatch = empty_array_command(directory, jobs)
-        rates = [jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, sbatch)]
-        return {"fofoca, sbatch": summary(rates, jobs)}
+        rows = {"fofoca, sbatch": measure_command(run, empty_array_command(directory, jobs), jobs, rounds)}
+        if "separate" in kinds:
+            rows["fofoca, separate sbatch"] = measure_command(run, separate_command(directory, jobs), jobs, rounds)
+    return rows
+
+
+def measure_slurm(kinds: list[str], jobs: int, rounds: int) -> dict[str, Row]:
+    if reason := slurm.missing():
+        print(f"skipping Slurm: {reason}", file=sys.stderr)
+        return {}
+    with slurm.slurm(SBATCH_NODES, CPUS) as cluster:
+        rows = {"slurm": summary([jobs / cluster.array(jobs) for _ in range(rounds)], jobs)}
+        if "separate" in kinds:
+            command = separate_command(cluster.directory, jobs)
+            rows["slurm, separate sbatch"] = measure_command(cluster.run, command, jobs, rounds)
+    return rows
+
+
+def measure_command(run: steps.Run, command: list[str], jobs: int, rounds: int) -> Row:
+    return summary([jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, command)], jobs)
+
+
+def separate_command(directory: Path, jobs: int) -> list[str]:
+    return ["sh", "-ec", SEPARATE_SBATCH, "sh", str(directory), str(jobs)]
 
 
 def empty_array_command(directory: Path, jobs: int) -> list[str]:
@@ -364,6 +401,8 @@ def report(rows: dict[str, Row], jobs: int, in_json: bool) -> None:
         rates = (f"{row[each]:8.1f}" for each in ("jobs_per_s", "slowest", "fastest"))
         cpu_ms = (f"{row[each]:8.2f}" if each in row else " " * 8 for each in CPU_COLUMNS)
         print(f"{system:27}", f"{row['tasks']:8.0f}", *rates, *cpu_ms)
+        if EVENTS.keys() <= row.keys():
+            print("    per task:", ", ".join(f"{row[name]:.3f} {name}" for name in EVENTS))
     show(goals(rows))
 
 
