@@ -12,17 +12,20 @@ import click
 from fofoca.documents import JobAction, JobSummaryDocument, NodeAction, NodeDocument
 from fofoca.routes import API
 from fofoca.transport.agents import Agents
+from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
-from node.cli.arguments import JOB_TASKS, JobTasks, parse_task
+from node.cli.arguments import JOB_TASKS, JobTasks, parse_task, with_job_id
 from node.cli.bulk import for_each
 from node.cli.names import NODE, TASK
 from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
 NODES = click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
 POLL_INTERVAL_S = 1.0
+TASKS_PER_PAGE = 10_000
 
 
 @click.command(short_help="Prevent jobs from starting.")
@@ -76,7 +79,7 @@ def requeue(ids: tuple[JobTasks, ...]) -> None:
 def freeze(tasks: tuple[str, ...]) -> None:
     """Pause running tasks. They keep their memory, and the time still counts toward their time limit.
 
-    An ID without INDEX selects only task 0.
+    An ID without INDEX selects all running tasks of the job.
     """
     _send_task_action(tasks, "freeze")
 
@@ -85,14 +88,45 @@ def freeze(tasks: tuple[str, ...]) -> None:
 @TASKS
 @connect.connection_options
 def thaw(tasks: tuple[str, ...]) -> None:
-    """Resume paused tasks. An ID without INDEX selects only task 0."""
+    """Resume paused tasks. An ID without INDEX selects all tasks of the job."""
     _send_task_action(tasks, "thaw")
 
 
 def _send_task_action(tasks: tuple[str, ...], action: JobAction) -> None:
     agents = connect.agents()
-    for job, index in [parse_task(text) for text in tasks]:
-        agents.control_job(job, action, task=index)
+    selectors = [with_job_id(text, only_reads=False) for text in tasks]
+    parsed = {selector: parse_task(selector) for selector in selectors}
+    for selector, (job, index) in parsed.items():
+        if "." in selector:
+            agents.control_job(job, action, task=index)
+        else:
+            _send_to_running_tasks(agents, job, action)
+
+
+def _send_to_running_tasks(agents: Agents, job: int, action: JobAction) -> None:
+    indices = _running_tasks(agents, job)
+    if not indices:
+        raise CommandError(f"Job {job} is not running. Run `fofoca job show {job}` to see its state.")
+
+    def send(index: int) -> None:
+        try:
+            agents.control_job(job, action, task=index)
+        except ApiProblem as problem:
+            if problem.status != 404 or len(indices) == 1:
+                raise
+            # The tasks of an array can finish at any time, which is not a failure of this command.
+            print(f"fofoca: {printable(str(problem))}", file=sys.stderr)
+
+    for_each(indices, send)
+
+
+def _running_tasks(agents: Agents, job: int) -> list[int]:
+    indices: list[int] = []
+    while True:
+        page = agents.get_job(job, state="running", first=len(indices), count=TASKS_PER_PAGE).json()["tasks"]
+        indices += [task["index"] for task in page]
+        if len(page) < TASKS_PER_PAGE:
+            return indices
 
 
 @click.command()

@@ -145,3 +145,18 @@ def test_empty_command_gets_default_job_name(fofoca: Callable[..., Any], agent: 
     agent.prepare("POST", "/v1/jobs", {"id": 1, "home": "n1"})
     fofoca("submit", "--", "")
     assert agent.requests[-1][2] == {"name": "job", "argv": [""]}
+
+
+@pytest.mark.parametrize(("command", "action"), [("pause", "freeze"), ("unpause", "thaw")])
+def test_job_id_without_index_selects_all_running_tasks(fofoca, agent, command, action):
+    agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 3}, {"index": 4}, {"index": 7}]})
+    finished = ApiProblem(404, {"detail": "Task 1.4 is not running."})
+    for index in (0, 3, 4, 7):
+        agent.prepare("POST", f"/v1/jobs/1/{action}?task={index}", finished if index == 4 else {})
+    result = fofoca("job", command, "1")
+    assert (result.code, result.err) == (0, "fofoca: Task 1.4 is not running.\n")
+    assert [method for method, _, _ in agent.requests] == ["GET", "POST", "POST", "POST"]
+    assert fofoca("job", command, "1.0").code == 0
+    assert len(agent.requests) == 5
+    agent.prepare("GET", "/v1/jobs/2", {"tasks": []})
+    assert fofoca("job", command, "2").code == 2
