@@ -23,8 +23,8 @@ from collections import Counter
 from collections.abc import Iterable
 from itertools import islice
 
-from scheduler.model.settings import Account, Association, User
-from scheduler.settings.associations import account_path
+from scheduler.model.settings import Account, Association
+from scheduler.settings.associations import account_path, user_setting
 from scheduler.settings.store import ClusterSettings
 
 RERANK_THRESHOLD = 0.01
@@ -220,7 +220,8 @@ class FairShare:
         return account.shares if account is not None else 1
 
     def user_shares(self, account: str, name: str) -> int:
-        association, user = self._settings.get(Association, f"{account}:{name}"), self._settings.get(User, name)
+        association = self._settings.get(Association, f"{account}:{name}")
+        user = user_setting(self._settings, name)
         if association is not None and association.shares is not None:
             return association.shares
         return user.shares if user is not None else 1

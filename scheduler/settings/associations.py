@@ -28,6 +28,14 @@ def user_setting(settings: ClusterSettings, owner: str) -> User | None:
     return settings.get(User, owner) or settings.get(User, EVERYONE)
 
 
+def fallback_account(settings: ClusterSettings, owner: str) -> str:
+    """Return the default account of a user or else of `user/*`, or "". The latter grants no access to its account."""
+    user = user_setting(settings, owner)
+    if user is None or not is_member(settings, owner, user.account):
+        return ""
+    return user.account
+
+
 def charged_account(settings: ClusterSettings, owner: str, account: str) -> str:
     """Return the account whose fair share and limits a job uses.
 

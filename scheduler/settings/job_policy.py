@@ -29,6 +29,7 @@ from scheduler.settings.associations import (
     account_path,
     association_path,
     charged_account,
+    fallback_account,
     first_account,
     is_member,
     qos_setting,
@@ -194,6 +195,7 @@ class JobPolicy:
         name = requested or (user.account if user is not None else "")
         if not name and self.settings.policy.require_association:
             name = first_account(self.settings, owner)
+        name = name or fallback_account(self.settings, owner)
         if not name or is_member(self.settings, owner, name):
             return name
         if is_member(self.settings, owner, name.lower()):  # Slurm ignores case, and sacctmgr creates lower-case names.
