@@ -16,6 +16,7 @@ from node.base.host.login_environment import login_environment
 from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
 from node.slurm.commands.agent_client import AgentClient, current_user
+from node.slurm.commands.submission import with_default_memory, with_default_requeue
 from node.slurm.crontab import CrontabEntry, entries
 from node.slurm.option_parser import OptionError, check_support, table_of
 from node.slurm.request import Submission, job_body
@@ -77,7 +78,7 @@ def _read(path: str) -> str:
 
 def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument]) -> None:
     """Replace the installed entries with those in `text`. If any entry is invalid, nothing changes."""
-    bodies = [(entry, _body(entry)) for entry in entries(text)]
+    bodies = [(entry, _body(agent, entry)) for entry in entries(text)]
     for test in (1, None):
         for number, (entry, body) in enumerate(bodies, 1):
             try:
@@ -90,14 +91,15 @@ def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument
         print(f"scrontab: warning: {warning}", file=sys.stderr)
 
 
-def _body(entry: CrontabEntry) -> dict[str, Any]:
+def _body(agent: AgentClient, entry: CrontabEntry) -> dict[str, Any]:
     """Build the request for an entry: a batch job in the user's home directory with a login environment."""
     check_support(entry.options, SBATCH)
     home = os.path.expanduser("~")
     name = os.path.basename(entry.command.split()[0])
     submission = Submission(entry.script(), name, home, login=login_environment)
     try:
-        body = job_body({"export": "NONE", **entry.options.values}, submission)
+        options = with_default_memory(agent.request, {"export": "NONE", **entry.options.values})
+        body = job_body(with_default_requeue(agent.request, options), submission)
     except InvalidValue as error:
         raise OptionError(f"error: line {entry.line}: {error}") from None
     timezone = entry.variables.get("CRON_TZ") or local_timezone()

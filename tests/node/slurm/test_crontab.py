@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
+from node.slurm.commands import scrontab
 from node.slurm.crontab import entries
 from node.slurm.option_parser import OptionError
 
@@ -33,3 +35,12 @@ def test_crontab_entry_prints_expected_output_when_run_by_shell(crontab: str, ou
 def test_unclosed_quote_is_reported_with_its_line() -> None:
     with pytest.raises(OptionError, match="line 2: the value starts with"):
         list(entries("A=1\nB='x\n@daily true"))
+
+
+def test_entry_gets_the_defaults_of_its_partition():
+    partition = {"name": "main", "default": True, "memory_per_cpu_bytes": 3 << 30, "requeue": False}
+    agent = SimpleNamespace(request=lambda *_: [partition])
+    plain, explicit = entries("@daily true\n#SCRON --mem=1G\n@daily true\n")
+    body = scrontab._body(agent, plain)
+    assert (body["memory_bytes"], body["on_lost"]) == (3 << 30, "fail")
+    assert scrontab._body(agent, explicit)["memory_bytes"] == 1 << 30
