@@ -95,7 +95,7 @@ class Notifier:
         self._spec = spec
         self._jobs = jobs
         self._address_policy = AddressPolicy([ip_network(text) for text in settings.url_networks])
-        self._already_queued: dict[tuple[int, Occasion, int], None] = {}
+        self._already_queued: dict[tuple[int, Occasion], None] = {}
         self._due: list[Notification] = []
         self._waiting: Counter[str] = Counter()
         self._wake = trio.Event()
@@ -156,7 +156,7 @@ class Notifier:
         subscription = spec.notify
         if occasion is Occasion.FAIL and Occasion.FAIL not in subscription.on:
             occasion = Occasion.END
-        deduplication_key = (notice.job, occasion, notice.attempt if occasion is Occasion.REQUEUE else 0)
+        deduplication_key = (notice.job, occasion)
         if occasion not in subscription.on or deduplication_key in self._already_queued:
             return
         self._already_queued[deduplication_key] = None
@@ -282,4 +282,6 @@ def _occasion(notice: Notice) -> Occasion | None:
         return Occasion.FAIL if notice.state in ("failed", "lost") else Occasion.END
     if notice.kind == NoticeKind.TASK_STARTED:
         return Occasion.BEGIN
-    return Occasion.REQUEUE if notice.kind == NoticeKind.JOB_REQUEUED else None
+    if notice.kind in (NoticeKind.JOB_REQUEUED, NoticeKind.TASK_MOVED, NoticeKind.TASK_LOST):
+        return Occasion.REQUEUE
+    return None

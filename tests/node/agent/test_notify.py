@@ -365,3 +365,16 @@ def test_chat_text_escapes_markup_characters():
 def test_control_characters_in_a_chat_message_are_escaped():
     job = {"id": 1, "asked": {"title": "fit\nforged\u202e"}, "submitted_unix_s": 0, "listed": []}
     assert "Name=fit\\nforged\\u202e Began" in json.loads(document(Occasion.BEGIN, job, "lab"))["text"]
+
+
+@pytest.mark.parametrize("kind", [NoticeKind.JOB_REQUEUED, NoticeKind.TASK_MOVED, NoticeKind.TASK_LOST])
+async def test_requeue_is_notified_once_whatever_its_cause(tmp_path: Path, server: Server, kind):
+    sender = notifier(tmp_path, Home(Notify(url=server.url, on=(Occasion.REQUEUE,))))
+    sender.handle_notices([Notice(kind, "", job=JOB, attempt=attempt) for attempt in (1, 2)])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(sender.run)
+        with trio.fail_after(10):
+            await server.received.wait()
+        await wait_until_delivered(tmp_path)
+        nursery.cancel_scope.cancel()
+    assert [key for key, _ in server.requests] == ["1001-requeue-1-url"]
