@@ -67,6 +67,8 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
         yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
     if spec.kind is JobKind.BATCH and any(port.loopback for port in spec.networking.publish):
         yield JobWarning(":loopback applies only to services, so other hosts can reach this job's published port", "")
+    if spec.files.artifacts and spec.is_batch_script and spec.gang is not None and spec.gang.nodes > 1:
+        yield JobWarning("--artifact stores only the files on the script's first node, so gather the results there", "")
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
             yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
