@@ -109,7 +109,7 @@ class Deployment:
         """Deploy the service on its own, and wait for it."""
         if self.service.runs_once:
             with self.errors():
-                perform_here(Plan([RunOnce(self.name, self.service.as_job()), AwaitJob(self.name)]))
+                perform_here(Plan([RunOnce(self.name, self.service.as_job(), owner=self.owner), AwaitJob(self.name)]))
             return
         with self.errors():
             status = self.send()

@@ -209,7 +209,8 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
         steps.append(PlaceVolumes([each.as_job() for each in body.services], owner=owner))
     for each in body.services:
         if each.runs_once:
-            steps += [RunOnce(each.name, each.as_job(), f"{key}-{len(steps)}" if key else None), AwaitJob(each.name)]
+            job_key = f"{key}-{len(steps)}" if key else None
+            steps += [RunOnce(each.name, each.as_job(), job_key, owner=owner), AwaitJob(each.name)]
             continue
         steps.append(Deploy(each.name, each.definition, body.shared_volumes, each.force_recreate, owner=owner))
         if each.awaited == "service_healthy" or (each.awaited and not body.detach):

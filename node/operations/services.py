@@ -161,13 +161,13 @@ class RunOnce(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         yield from self._await_earlier_jobs()
-        accepted = yield from call(API.submit_job(self.body, key=self.key))
+        accepted = yield from call(API.submit_job(self.body, key=self.key, owner=self.owner))
         memo[self.name] = accepted["id"]
         yield progress(f"{self.name}: running once as job {accepted['id']}")
 
     def _await_earlier_jobs(self) -> Program[None]:
         """Wait for the job of a cancelled deployment, which continues because a migration may not be interruptible."""
-        owner = yield from user_name(None)
+        owner = yield from user_name(self.owner)
         jobs = yield from call(API.list_jobs(owner=owner, name=self.body["name"], state="pending,running"))
         for job in jobs:
             request = job["asked"]

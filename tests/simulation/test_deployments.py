@@ -189,3 +189,21 @@ def test_unnamed_service_or_clone_fails_validation():
             assert (problem["status"], problem["field"]) == (400, "to")
 
     simulate(0, scenario)
+
+
+def test_migration_belongs_to_the_projects_owner_when_an_operator_deploys():
+    async def scenario(cluster):
+        await cluster.start([HostSpec()])
+        job = SMALL | {"argv": ["exit", "0"]}
+        services = [
+            {"name": "migrate", "definition": job, "awaited": "service_completed_successfully"},
+            {"name": "web", "definition": SMALL | {"argv": ["serve"]}},
+        ]
+        started = await cluster.request("n1", "PUT", "/v1/projects/shop?owner=ana", json={"services": services})
+        assert await outcome(cluster, started.json()) == "succeeded"
+        owners = {run.allocation.spec.name: run.allocation.owner for run in cluster.runs()}
+        assert owners == {"shop-migrate": "ana", "shop-web": "ana"}
+        refused = await cluster.request("n1", "POST", "/v1/jobs?owner=ana", user="ben", json=job)
+        assert refused.status_code == 403
+
+    simulate(1, scenario)

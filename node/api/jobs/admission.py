@@ -122,7 +122,10 @@ async def _admit_change(
     warnings: list[JobWarning] = []
     if change.source is Source.DEFINITION:
         if kind in (Work.JOB, Work.SCHEDULE):
-            spec, warnings = _with_allowed_groups(_with_defaults(context, spec))
+            # A job's owner can run commands in it, so another user's job must not get the caller's host account.
+            if kind is Work.SCHEDULE or request.owner == context.principal.name:
+                spec = _with_host_user(context, spec)
+            spec, warnings = _with_allowed_groups(_with_network_mode(context, spec))
         if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
             spec = replace(spec, networking=replace(spec.networking, isolated=True))
     if request.is_regular_user and change.affects(_PARTITION):
@@ -148,11 +151,8 @@ def _as_invalid_value(prefix: str = "") -> Iterator[None]:
 # --- Defaults
 
 
-def _with_defaults(context: RequestContext, spec: JobSpec) -> JobSpec:
-    """Return the spec with its host user (never root) and network mode filled in.
-
-    A job with the `auto` network mode uses the host network if it is allowed to.
-    """
+def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
+    """Return the spec with its host user (never root) filled in."""
     account = context.principal.account
     needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
     if needs_host_user and account is not None and account.uid != 0:
@@ -164,6 +164,11 @@ def _with_defaults(context: RequestContext, spec: JobSpec) -> JobSpec:
     ):
         # That account cannot write a script's output file into the submitter's directory.
         spec = replace(spec, user=context.services.admin_account)
+    return spec
+
+
+def _with_network_mode(context: RequestContext, spec: JobSpec) -> JobSpec:
+    """Resolve the `auto` network mode, which selects the host network if the job is allowed to use it."""
     if spec.network != AUTO_NETWORK:
         return spec
     use_host_network = context.services.host_network and spec.user is not None and spec.networking == Networking()

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from node.api.framework.forward import at_home
-from node.api.framework.parameters import STRICT, TASKS, WAIT, YES, Parameter
+from node.api.framework.parameters import OF_USER, STRICT, TASKS, WAIT, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, call, route
@@ -52,6 +52,7 @@ TASKS_EXPLAINED_MAX = 100
     STRICT,
     HOME,
     KEY,
+    OF_USER,
     at=at_requested_home,
     responses=(ResponseType((SubmittedDocument, SubmittedListDocument), 201), ResponseType(ForecastDocument)),
     body_type=(JobBody, list[JobBody]),
@@ -60,7 +61,9 @@ TASKS_EXPLAINED_MAX = 100
 async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDocument | Response:
     """Submit a job or a list of jobs. A list is accepted or rejected as a whole."""
     work = read_submission(await context.body())
-    services, owner, key = context.services, context.principal.name, idempotency_key(context)
+    services = context.services
+    owner = context.owner_named()
+    key = idempotency_key(context)
     if context.flag("attached"):
         if not isinstance(work, JobSpec):
             raise InvalidValue("attached", "a list", "Only a single job can be attached.")
@@ -69,15 +72,17 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
         if not isinstance(work, JobSpec):
             raise InvalidValue("test_only", "a list", "A test submission must contain exactly one job.")
         forecast, _ = await admit(
-            context, Work.JOB, work, lambda specs: queue.forecast(context, specs[0]), dry_run=True
+            context, Work.JOB, work, lambda specs: queue.forecast(context, owner, specs[0]), owner=owner, dry_run=True
         )
         return forecast
     if isinstance(work, JobSpec):
         job_id, warnings = await admit(
-            context, Work.JOB, work, lambda specs: services.jobs.submit(owner, specs[0], key)
+            context, Work.JOB, work, lambda specs: services.jobs.submit(owner, specs[0], key), owner=owner
         )
         return SubmittedDocument(id=job_id, home=services.node, **warning_fields(warnings))
-    ids, warnings = await admit(context, Work.JOB, work, lambda specs: services.jobs.submit_all(owner, specs, key))
+    ids, warnings = await admit(
+        context, Work.JOB, work, lambda specs: services.jobs.submit_all(owner, specs, key), owner=owner
+    )
     return SubmittedListDocument(ids=ids, home=services.node, **warning_fields(warnings))
 
 

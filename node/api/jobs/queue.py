@@ -72,9 +72,9 @@ def _row(each: WaitingView) -> WaitingDocument:
     )
 
 
-async def forecast(context: RequestContext, spec: JobSpec) -> Response:
+async def forecast(context: RequestContext, owner: str, spec: JobSpec) -> Response:
     """Return the forecast for an admitted `test_only` submission."""
-    estimate = await context.services.jobs.forecast(context.principal.name, spec)
+    estimate = await context.services.jobs.forecast(owner, spec)
     document = to_document(
         ForecastDocument,
         estimate,

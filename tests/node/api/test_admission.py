@@ -6,10 +6,11 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from node.api.app import ROUTES
-from node.api.jobs import admission_checks
+from node.api.jobs import admission, admission_checks
 from node.api.jobs.admission import Work, admit
 from node.base.errors import InvalidValue
 from node.base.host.mounts.volumes import HOMES, SHARED_HOMES
@@ -22,6 +23,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.queueing import Queueing
+from scheduler.model.spec.user import HostUser
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.resubmission import as_submitted
 from scheduler.settings.store import ClusterSettings
@@ -192,3 +194,27 @@ async def test_loopback_port_of_a_batch_job_gets_a_warning(cluster):
     async with cluster["n1"].client() as client:
         accepted = (await client.post("/v1/jobs?strict=1", json={"argv": ["true"], **fields})).json()
     assert any(warning.startswith(":loopback") for warning in accepted["warnings"])
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+async def test_artifacts_of_a_multi_node_script_get_a_warning(cluster, nodes):
+    body = {
+        "script": {"text": "#!/bin/sh\n", "tasks": nodes},
+        "gang": {"nodes": nodes},
+        "files": {"artifacts": ["out"]},
+    }
+    async with cluster["n1"].client() as client:
+        accepted = (await client.post("/v1/jobs", json=body)).json()
+    assert "id" in accepted, accepted
+    assert any(warning.startswith("--artifact") for warning in accepted.get("warnings", [])) == (nodes > 1)
+
+
+@pytest.mark.parametrize("owner", ["olga", "ana"])
+async def test_only_the_callers_own_job_gets_its_host_account(cluster, monkeypatch, owner):
+    account = HostUser("olga", 1000, 1000, ())
+    monkeypatch.setattr(admission, "_with_host_user", lambda _, spec: msgspec.structs.replace(spec, user=account))
+    async with cluster["n1"].client("olga", "operator") as client:
+        accepted = (await client.post(f"/v1/jobs?owner={owner}", json={"argv": ["true"]})).json()
+    assert "id" in accepted, accepted
+    job = cluster["n1"].services.jobs.machine.job(accepted["id"], 0, 0)
+    assert (job.owner, job.spec.user) == (owner, account if owner == "olga" else None)

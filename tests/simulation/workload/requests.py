@@ -80,7 +80,8 @@ class Requests:
         owner = targets[-1].owner if targets else self._values.choose(self._values.users)
         user = self._caller(route, owner)
         query = self._query(route)
-        if user != owner and any(parameter.name == "owner" for parameter in declared.parameters):
+        has_owner = any(parameter.name == "owner" for parameter in declared.parameters)
+        if user != owner and has_owner and route != "POST /v1/jobs":  # The checks take a job's submitter as its owner.
             query["owner"] = owner
         body = self._body(route, declared, owner)
         for volume in re.findall(r"'folder': '(\w+)'", str(body)):
