@@ -73,7 +73,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     overcommit_memory: float | None = setting(
         None,
         "Maximum ratio of committed to allocatable memory.",
-        trade_off="Above 1, the kernel kills tasks if all of them use the memory that they requested.",
+        trade_off="Above 1, tasks are evicted or killed if all of them use the memory that they requested.",
         unset="1, or learned if resources.overcommit is auto",
         low=1.0,
         high=10.0,
@@ -88,8 +88,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     overcommit_cpu_max: float = setting(16.0, "Upper bound for the learned CPU ratio.", low=1.0, high=100.0)
     overcommit_memory_max: float = setting(
         1.0,
-        "Upper bound for the learned memory ratio, in cases where limits and swap could not absorb all tasks using "
-        "their full request.",
+        "Upper bound for the learned memory ratio. If memory plus swap space is more, that is the bound.",
         trade_off="Above 1, well-behaved tasks may be evicted when many tasks grow at once.",
         low=1.0,
         high=10.0,

@@ -118,7 +118,8 @@ class GossipSection(
     )
     suspicion_min_s: float = setting(
         3.0,
-        "Minimum time that an unresponsive node is suspect before it is declared failed.",
+        "Minimum time that an unresponsive node is suspect before it is declared failed. "
+        "It must be at least the probe interval.",
         trade_off="A shorter time reschedules lost tasks sooner. A longer one tolerates busy hosts and bad networks.",
         low=0.1,
         high=600,
@@ -483,7 +484,8 @@ class SchedulingSection(
     )
     lost_grace_s: float = setting(
         10.0,
-        "How long to wait for a failed node to return before its tasks are restarted elsewhere.",
+        "How long to wait for a failed node to return before its tasks are restarted elsewhere. "
+        "The cluster policy's `batch_lost_grace` can extend it for batch tasks.",
         trade_off="A shorter time restarts tasks sooner. A longer one runs fewer tasks twice after a brief outage.",
         low=0,
         high=86_400,
@@ -506,7 +508,8 @@ class SchedulingSection(
     )
     reports_per_second: int = setting(
         32,
-        "Maximum number of load reports that the whole cluster gossips per second. Use the same value on all nodes.",
+        "Maximum number of load reports that the whole cluster gossips per second, if it has more nodes than this. "
+        "Use the same value on all nodes.",
         trade_off="A higher rate gives the nodes of a large cluster fresher load data, but costs CPU and bandwidth.",
         low=1,
         high=100_000,
@@ -547,7 +550,7 @@ class EventsSection(Section, name="events", about="The events that the node stor
     count_max: int = setting(
         100_000,
         "Maximum number of stored job events. The oldest are deleted first. "
-        "Events about nodes, settings and tokens have a separate limit of one fifth of this number.",
+        "All other events share a separate limit of one fifth of this number.",
         trade_off="Each event uses about 300 bytes of disk.",
         low=1_000,
         high=100_000_000,
