@@ -116,7 +116,15 @@ def errors_with_option_names() -> Iterator[None]:
 def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the request body built from a script's directives. Command-line options override the directives."""
     typed = body_of((), options)
-    body = script.script_body(file, arguments, options["export"], typed.get("script", {}), bool(options.get("strict")))
+    body = script.script_body(
+        file,
+        arguments,
+        options["export"],
+        typed.get("script", {}),
+        bool(options.get("strict")),
+        partition=typed.get("queueing", {}).get("partition", ""),
+        has_memory="memory_bytes" in typed,
+    )
     for name, value in typed.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
     return body

@@ -11,9 +11,11 @@ import click
 
 from node.base.host.login_environment import login_environment
 from node.cli import output
+from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.lab_scripts import adapt_script
 from node.command_support.umask import current_umask
+from node.slurm.commands.submission import with_default_memory
 from node.slurm.directives import check_script, is_script, script_components
 from node.slurm.host_files import expand_host_files
 from node.slurm.option_parser import OptionError, check_support
@@ -37,11 +39,19 @@ def find_script(words: tuple[str, ...]) -> Path | None:
 
 
 def script_body(
-    path: Path, arguments: tuple[str, ...], export: str | None, overrides: Mapping[str, Any], strict: bool
+    path: Path,
+    arguments: tuple[str, ...],
+    export: str | None,
+    overrides: Mapping[str, Any],
+    strict: bool,
+    *,
+    partition: str,
+    has_memory: bool,
 ) -> dict[str, Any]:
     """Return the request body for a job that runs a script with its #SBATCH directives.
 
-    `overrides` has the script fields that the command line sets.
+    `overrides` has the script fields that the command line sets. `partition` and `has_memory` describe its
+    --partition and --memory.
     """
     try:
         text = check_script(path.read_bytes())
@@ -54,6 +64,8 @@ def script_body(
         raise CommandError(f"{path}: {error}") from None
     options = {**parsed.values, "export": export} if export else parsed.values
     _warn(path, options, overrides, strict)
+    if not others and not has_memory:
+        options = _with_partition_memory(options, partition)
     submission = Submission(
         text=text,
         file=str(path.absolute()),
@@ -66,6 +78,16 @@ def script_body(
         limits=current_limits(),
     )
     return job_body(expand_host_files(options), submission, [expand_host_files(each.values) for each in others])
+
+
+def _with_partition_memory(directives: Mapping[str, str], partition: str) -> dict[str, str]:
+    """Add the default memory of the job's partition, unless the script requests memory."""
+    options = dict(directives)
+    if "mem" in options:
+        return options
+    if partition:
+        options["partition"] = partition
+    return with_default_memory(lambda method, path, body: connect.agents().request(method, path, body).json(), options)
 
 
 def adapt_to_lab(body: dict[str, Any], runtime: str, *, strict: bool) -> None:

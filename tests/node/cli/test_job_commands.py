@@ -267,3 +267,18 @@ def test_unreachable_home_and_unknown_job_have_different_exit_codes(fofoca: Call
     agent.prepare("GET", "/v1/jobs/1002", ApiProblem(503, unreachable))
     agent.prepare("GET", "/v1/jobs/1003", ApiProblem(404, {"detail": "no job 1003"}))
     assert [fofoca("job", id).code for id in ("1002", "1003")] == [75, 2]
+
+
+@pytest.mark.parametrize(("options", "gib"), [((), 2), (("--partition", "big"), 8), (("--memory", "3G"), 3)])
+def test_submitted_script_gets_its_partitions_default_memory(fofoca, agent, tmp_path, options, gib):
+    script = tmp_path / "job.sh"
+    script.write_text("#!/bin/sh\n#SBATCH -c 2\ntrue\n")
+    partitions = [
+        {"name": "main", "default": True, "memory_per_cpu_bytes": 1 << 30},
+        {"name": "big", "memory_per_node_bytes": 8 << 30},
+    ]
+    agent.prepare("GET", "/v1/settings/partition", partitions)
+    agent.prepare("POST", "/v1/jobs", {"id": 1001})
+    assert fofoca("submit", *options, str(script)).code == 0
+    (body,) = [body for method, _, body in agent.requests if method == "POST"]
+    assert body["memory_bytes"] == gib << 30
