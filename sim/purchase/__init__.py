@@ -1,9 +1,11 @@
 """Plan the purchase of nodes for an existing cluster. Start with `planner.plan_purchase`.
 
-`request.py` defines the question and `result.py` the answer, which `summary.py` and `report.py` present.
+`request.py` defines the question and `result.py` the answer, which `overview.py`, `summary.py` and `report.py` present.
 
-`evidence.py` checks the simulation against the history, with `calibration.py`, `backtest.py`, `causes.py` and
-`doubts.py`. `future.py` derives the future cluster, and `offers.py` adds nodes to it. `demand.py` compares its load
-with its capacity, `forecasts.py` replays it, and `confidence.py` searches for a purchase that suffices in most of the
-`periods.py`.
+1. `evidence.py` compares the record with a replay. It finds `hidden_rules.py`, `causes.py` and `doubts.py`.
+2. `future.py` derives the future cluster, `offers.py` adds nodes to it, and `growth.py` adds jobs.
+3. `forecasts.py` replays the `draws.py` of those jobs, and `baseline.py` applies the change to the recorded waits.
+4. `outlook.py` judges the waits in all `periods.py`, and `search.py` finds the cheapest sufficient purchase.
+
+`calibration.py` has the fitted models that a request can choose instead of the record, and `backtest.py` their errors.
 """

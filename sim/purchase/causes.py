@@ -25,7 +25,6 @@ from sim.purchase.calibration import independent_groups
 from sim.purchase.demand import CPU, GPUS, MEMORY, RESOURCES
 from sim.replay.job_shapes import GPU, Host
 from sim.replay.jobs import AGENTS, Schedule
-from sim.replay.workload import Workload
 from sim.results.measures import mean
 from sim.results.validation import NEGLIGIBLE_S
 
@@ -74,22 +73,11 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
         yield f"Overcommit memory by {OVERCOMMIT:g} ({safe})", scenario.with_size(Cluster(memory))
 
 
-class Ceiling(NamedTuple):
-    """The most that a user or account ever ran at once, and the share of all recorded waiting at that level."""
-
-    owner: str
-    jobs: int
-    cores: int
-    share: float
-
-
 class Causes(NamedTuple):
     """Each cause's share of the waiting time. Without waiting, all are 0."""
 
     shares: dict[str, float]
     mean_wait_s: float
-    ceilings: Sequence[Ceiling] = ()
-    """The signs of limits that the scenario lacks, starting with the strongest."""
 
 
 class Attribution:
@@ -102,11 +90,11 @@ class Attribution:
         has_limits = self._scenario.settings != list(scenario.settings)
         self.starts_s = (scenario.replay() if has_limits else self._unlimited).starts_s
 
-    def replayed(self, partition: str = "") -> Causes:
-        """Attribute the simulated waits of a partition's jobs, or of all jobs."""
+    def replayed(self) -> Causes:
+        """Attribute the simulated waits."""
         work = self._unlimited.workload
         limited, unlimited = (
-            {job: at_s - work.submit_s[job] for job in _jobs_in(work, partition) if (at_s := starts[job]) is not None}
+            {job: at_s - work.submit_s[job] for job in range(len(work)) if (at_s := starts[job]) is not None}
             for starts in (self.starts_s, self._unlimited.starts_s)
         )
         samples = _samples(work.submit_s, unlimited)
@@ -116,36 +104,28 @@ class Attribution:
         shares = {name: (1 - limits) * counts[name] / max(1, counts.total()) for name in CAUSES}
         return Causes(shares | {LIMITS: limits}, mean_wait_s)
 
-    def recorded(self, partition: str = "") -> Causes | None:
+    def recorded(self) -> Causes | None:
         """Attribute the recorded waits. Return None if there are none, or if they are negligible."""
         work = self._scenario.source.workload
-        jobs = _jobs_in(work, partition) if work.recorded_waits_s else ()
+        jobs = range(len(work)) if work.recorded_waits_s else ()
         waits = {job: wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None}
         if (mean_wait_s := mean(list(waits.values()))) < NEGLIGIBLE_S:
             return None
-        replayed = self.replayed(partition)
+        replayed = self.replayed()
         if (explained := replayed.mean_wait_s / mean_wait_s) >= 1:
             return Causes(replayed.shares, mean_wait_s)
         shares = {name: share * explained for name, share in replayed.shares.items()}
-        shortages, ceilings = _recorded_shortages(self._scenario, _samples(work.submit_s, waits))
+        shortages = _recorded_shortages(self._scenario, _samples(work.submit_s, waits))
         extra = {name: max(0.0, share - shares[name]) for name, share in shortages.items()}
         scale = min(1.0, (1 - explained) / (sum(extra.values()) or 1.0))
         shares = {name: share + extra.get(name, 0.0) * scale for name, share in shares.items()}
-        return Causes(shares | {UNEXPLAINED: max(0.0, 1 - sum(shares.values()))}, mean_wait_s, ceilings)
+        return Causes(shares | {UNEXPLAINED: max(0.0, 1 - sum(shares.values()))}, mean_wait_s)
 
 
-def _jobs_in(work: Workload, partition: str) -> Sequence[int]:
-    return (
-        [job for job, each in enumerate(work.details) if each.partition == partition] if partition else range(len(work))
-    )
+def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]) -> dict[str, float]:
+    """Return the share of the samples in which each resource was short.
 
-
-def _recorded_shortages(
-    scenario: Scenario, samples: Sequence[tuple[float, int]]
-) -> tuple[dict[str, float], list[Ceiling]]:
-    """Return the share of the samples in which each resource was short, and the owners who waited at their peak.
-
-    A sample of such an owner is no evidence of a shortage, because a limit may have held the job anyway.
+    A sample whose owner ran at their peak is no evidence of a shortage, because a limit may have held the job.
     """
     work = scenario.source.workload
     free: dict[int, list[int]] = {}
@@ -176,7 +156,6 @@ def _recorded_shortages(
             now = running[owner] = count + change, used + change * amounts[0]
             peaks[owner] = max(peak[0], now[0]), max(peak[1], now[1])
     shortages: Counter[str] = Counter()
-    at_peak: Counter[str] = Counter()
     for job, short, levels in observed:
         capped = [
             owner
@@ -184,10 +163,8 @@ def _recorded_shortages(
             if count and peaks[owner][1] < WHOLE_CLUSTER * cores[job]
             if count == peaks[owner][0] or used + work.needs[job] > peaks[owner][1]
         ]
-        at_peak.update(capped[:1])
         shortages.update([] if capped else [GPUS] if GPUS in short else short[:1])
-    ceilings = [Ceiling(owner, *peaks[owner], count / len(samples)) for owner, count in at_peak.most_common()]
-    return {name: count / len(samples) for name, count in shortages.items()}, ceilings
+    return {name: count / len(samples) for name, count in shortages.items()}
 
 
 def _samples(submit_s: Sequence[float], waits: Mapping[int, float]) -> list[tuple[float, int]]:

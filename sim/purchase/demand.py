@@ -82,8 +82,8 @@ class Demand:
                 if work.submit_s[job] >= last_period_s:
                     last[index] += amount * run_s / (work.submit_s[0] + span_s - last_period_s)
 
-    def loads(self, scenario: Scenario, growth: Mapping[str, float], share: float = 1.0) -> list[Load]:
-        """Return the loads on the scenario's nodes after `share` of the growth period.
+    def loads(self, scenario: Scenario, growth: Mapping[str, float]) -> list[Load]:
+        """Return the loads on the scenario's nodes after the growth.
 
         A load is that of the whole history or of its last period, whichever is higher, because a rise may be permanent.
         A partition's load includes the jobs of the partitions that have no other nodes. A history of less than a day
@@ -109,7 +109,7 @@ class Demand:
             for index, (resource, capacity) in enumerate(zip(RESOURCES, capacities, strict=True)):
                 mean, recent = (
                     sum(
-                        rates[period][index] * growth_factor(growth, account, share)
+                        rates[period][index] * growth_factor(growth, account, 1.0)
                         for (name, account), rates in self._rates.items()
                         if name in inside
                     )
@@ -159,7 +159,7 @@ def with_unserved(source: BatchTrace) -> Workload:
         remedy = f"A plan can add at most {UNSERVED_MAX:,}. Remove the largest pending arrays from the history."
         raise BadValue("trace", f"a history with {count:,} jobs that never started", remedy)
     used_share, typical_s = sum(ran.run_s) / sum(ran.estimate_s), median(ran.run_s)
-    users = {each.user: number for each, number in zip(ran.details, ran.users, strict=False)}
+    users = {ran.details_of(job).user: number for job, number in enumerate(ran.users)}
     work, knows_memory = ran.select(range(len(ran))), source.knows_memory
     end_s = max(ran.submit_s[-1], *(each.submit_s for each in unserved))
     for each in unserved:

@@ -8,15 +8,13 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from sim.planning.scenario import Scenario
-from sim.purchase.calibration import JOBS_MIN, recorded_delays
-from sim.purchase.causes import UNEXPLAINED, Causes
 from sim.purchase.demand import unknown_jobs
+from sim.purchase.hidden_rules import HiddenRules
 from sim.purchase.offers import Offer, partition_members
 from sim.purchase.request import WaitTarget
 from sim.replay.jobs import AGENTS
 from sim.replay.workload import Workload
-from sim.results.measures import format_wait
-from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR
+from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR, Validation
 
 UNEXPLAINED_MAX = 0.5
 UNKNOWN_JOBS_MAX = 1 / 3
@@ -27,7 +25,6 @@ EXCESS_MAX, RUNS_MIN = 0.02, 50
 """Suspended jobs and rounded times cause a small excess."""
 RELEVANT_SHARE = 0.1
 """Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
-CEILING_SHARE = 0.25
 FEW_UNSERVED = 0.01
 """Below this share, stuck jobs cause a doubt only if they decide a metric."""
 
@@ -82,7 +79,7 @@ def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterat
 
 
 def _share_beyond_capacity(scenario: Scenario) -> float:
-    """Return the share of the recorded core time for which the cluster has no cores. A fitted model would add them."""
+    """Return the share of the recorded core time for which the cluster has no cores."""
     work, changes = scenario.source.workload, []
     for job, wait_s in enumerate(work.recorded_waits_s):
         if wait_s is not None:
@@ -96,33 +93,23 @@ def _share_beyond_capacity(scenario: Scenario) -> float:
     return beyond / total if total > 0 else 0.0
 
 
-def wait_doubts(
-    scenario: Scenario, metric: WaitTarget, causes: Causes | None, starts_s: Sequence[float | None]
-) -> Iterator[Doubt]:
-    """Yield the doubts about one metric, given the causes of its jobs' recorded waits and the best model's starts."""
-    waits = _paired_waits(scenario.source.workload, starts_s, metric)
-    recorded_s, simulated_s = map(metric.statistic, waits)
-    relevant_s = max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
-    if causes and causes.shares[UNEXPLAINED] > UNEXPLAINED_MAX and recorded_s > relevant_s:
-        where = f" in partition {metric.partition}" if metric.partition else ""
-        reason = (
-            f"The nodes and settings do not explain {causes.shares[UNEXPLAINED]:.0%} of the recorded waiting{where}."
-        )
-        if _suggests_limits(causes):
-            top = causes.ceilings[0]
-            reason += (
-                f" For example, {top.owner} never ran more than {top.jobs} jobs or {top.cores} cores at once, and "
-                "waited at that level, which suggests a limit."
-            )
-        yield Doubt(reason, _missing(scenario, causes))
-    elif len(waits[0]) >= JOBS_MIN and (
-        max(recorded_s, simulated_s) + relevant_s > ROUGH_FACTOR * (min(recorded_s, simulated_s) + relevant_s)
-    ):
-        reason = (
-            f"The recorded {metric.label} is {format_wait(recorded_s)}, but the best simulation of the same jobs gives "
-            f"{format_wait(simulated_s)}."
-        )
-        yield Doubt(reason, _missing(scenario, causes) if recorded_s > simulated_s else ["cluster"])
+def contradicts_inputs(scenario: Scenario, validation: Validation) -> bool:
+    """Return whether the described cluster cannot have had the recorded waits, so that no forecast can use them."""
+    if not validation.recorded_mean_wait_s and validation.replayed_mean_wait_s >= NEGLIGIBLE_S:
+        return True
+    return _share_beyond_capacity(scenario) > EXCESS_MAX
+
+
+def persistent_wait_doubt(scenario: Scenario, rules: HiddenRules) -> Doubt:
+    """Return the doubt for a target that a purchase meets in a plain replay, but not if the record is trusted."""
+    reason = "The nodes and settings do not explain the recorded waits. If their cause remains, no purchase is enough."
+    signs = {
+        "limits": bool(rules.limits),
+        "gpu_requests": _lacks_gpu_requests(scenario),
+        "memory_requests": not scenario.source.knows_memory,
+        "holds": bool(rules.downtime or rules.holds_s) or not rules.limits,
+    }
+    return Doubt(" ".join([reason, *rules.describe()]), [name for name, is_present in signs.items() if is_present])
 
 
 def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
@@ -152,29 +139,6 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
             reason = f"{count:,} jobs waited and never started, but the described cluster had room for them."
             yield Doubt(reason, ["limits", "holds"])
             return
-
-
-def idle_doubts(scenario: Scenario, metrics: Sequence[WaitTarget], starts_s: Sequence[float | None]) -> Iterator[Doubt]:
-    """Yield a doubt if the waiting beside idle resources alone misses a target, unless the plain replay has it too.
-
-    Such waiting can be a small share of the total and still make up the whole tail.
-    """
-    work = scenario.source.workload
-    if not work.recorded_waits_s:
-        return
-    replayed = work.select(range(len(work)))
-    replayed.recorded_waits_s = [
-        None if start_s is None else start_s - at_s for start_s, at_s in zip(starts_s, work.submit_s, strict=True)
-    ]
-    delays_s = recorded_delays(scenario), recorded_delays(scenario.with_workload(replayed))
-    for metric in metrics:
-        recorded_s, simulated_s = (metric.statistic(_of_jobs(work, each, metric)) for each in delays_s)
-        if recorded_s > max(NEGLIGIBLE_S, metric.target.bound, ROUGH_FACTOR * simulated_s):
-            reason = (
-                f"Counting only the time during which enough resources were idle, the recorded {metric.label} is "
-                f"{format_wait(recorded_s)}. The nodes and settings do not explain this, and new nodes may not help."
-            )
-            yield Doubt(reason, ["limits", "holds"])
 
 
 def _core_s(work: Workload) -> float:
@@ -224,19 +188,6 @@ def _paired_waits(
     return [each[0] for each in pairs], [each[1] for each in pairs]
 
 
-def _suggests_limits(causes: Causes) -> bool:
-    return sum(each.share for each in causes.ceilings) >= CEILING_SHARE
-
-
 def _lacks_gpu_requests(scenario: Scenario) -> bool:
     work = scenario.source.workload
     return bool(len(work)) and any(each.gpus for each in scenario.hosts) and not any(each.gpus for each in work.details)
-
-
-def _missing(scenario: Scenario, causes: Causes | None) -> list[str]:
-    signs = {
-        "limits": causes is not None and _suggests_limits(causes),
-        "gpu_requests": _lacks_gpu_requests(scenario),
-        "memory_requests": not scenario.source.knows_memory,
-    }
-    return [name for name, is_present in signs.items() if is_present] + ["holds"] * (not signs["limits"])

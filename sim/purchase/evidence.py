@@ -1,71 +1,102 @@
-"""Check the simulation against a site's history: fit and choose the models, and collect the doubts."""
+"""Compare a site's record with a replay of its history, and choose the way to forecast its waits."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import prod
 from typing import NamedTuple
 
 from sim.errors import BadValue
 from sim.planning.scenario import Scenario
 from sim.purchase.backtest import Backtest, backtest
+from sim.purchase.baseline import Baseline
 from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate, first_half_of
 from sim.purchase.causes import Attribution, Causes
-from sim.purchase.doubts import Doubt, idle_doubts, input_doubts, wait_doubts
+from sim.purchase.doubts import Doubt, contradicts_inputs, input_doubts
+from sim.purchase.draws import Draw, Measured
 from sim.purchase.forecasts import Progress
-from sim.purchase.hidden_limits import Level, hidden_limits
+from sim.purchase.hidden_rules import HiddenRules, infer_rules
+from sim.purchase.periods import Periods
 from sim.purchase.request import AUTO, WaitTarget
 from sim.results.validation import GOOD, Validation, compare_waits
 
-CREDIBLE_FACTOR = 1.25
-"""A model whose error is within this factor of the best model's error cannot be ruled out."""
+RECORDED = "recorded"
+"""The name of the default method, if the record differs from the plain replay."""
+
+
+class Method(NamedTuple):
+    """A way to forecast waits."""
+
+    model: WaitModel = WaitModel()
+    rules: HiddenRules = HiddenRules()
+    baseline: Baseline | None = None
 
 
 class Evidence(NamedTuple):
     """The result of replaying the history on today's cluster."""
 
     validation: Validation
-    calibration: Calibration | None
-    models: Sequence[WaitModel]
-    credible: Sequence[WaitModel]
-    """The models in which a purchase must succeed, starting with the best one."""
     backtests: Sequence[Backtest]
     """One backtest for each metric."""
-    causes: Causes | None
+    default: Method = Method()
+    calibration: Calibration | None = None
+    recorded: Measured | None = None
+    causes: Causes | None = None
     """The causes of the recorded waits, if there are any."""
-    doubts: Sequence[Doubt]
-    not_started: int
-    hidden_limits: dict[str, Level]
+    doubts: Sequence[Doubt] = ()
+    not_started: int = 0
+
+    @property
+    def models(self) -> Sequence[WaitModel]:
+        return self.calibration.models if self.calibration else [WaitModel()]
+
+    def method(self, name: str) -> Method:
+        """Return the method for AUTO or for the name of a model. Raises BadValue if that model was not fitted."""
+        if name == AUTO:
+            return self.default
+        for model in self.models:
+            if model.name == name:
+                return Method(model)
+        raise BadValue("model", name, "Calibration needs 100 jobs with recorded waits in each half of the trace.")
 
 
-def weigh_evidence(today: Scenario, metrics: Sequence[WaitTarget], model: str, progress: Progress) -> Evidence:
-    """Replay the history. `model` is AUTO or the name of a model. Raises BadValue if that model cannot be fitted."""
+def weigh_evidence(
+    today: Scenario, metrics: Sequence[WaitTarget], periods: Periods, model: str, progress: Progress, *,
+    compares_models: bool,
+) -> Evidence:  # fmt: skip
+    """Replay the history. The fitted models are computed if `model` names one, or for comparison."""
     work = today.source.workload
     if not len(work):
-        tests = [backtest(work, {PLAIN: []}, each) for each in metrics]
-        return Evidence(compare_waits(work, []), None, [WaitModel()], [WaitModel()], tests, None, [], 0, {})
+        return Evidence(compare_waits(work, []), [backtest(work, {PLAIN: []}, metric) for metric in metrics])
     progress("replaying the trace on today's cluster")
     attribution = Attribution(today)
     starts_s = attribution.starts_s
+    validation = compare_waits(work, starts_s)
     # The second half must not decide which models it tests.
     is_accurate = compare_waits(work, starts_s[: first_half_of(work)]).verdict == GOOD
-    calibration = None if is_accurate and model in (AUTO, PLAIN) else calibrate(today, starts_s, progress)
-    models = calibration.models if calibration else [WaitModel()]
+    calibration = None
+    if model not in (AUTO, PLAIN) or (compares_models and not is_accurate):
+        calibration = calibrate(today, starts_s, progress)
     by_model = calibration.starts_s if calibration else {PLAIN: starts_s}
-    tests = [backtest(work, by_model, each) for each in metrics]
-    factors = {name: prod(each.errors[name].factor for each in tests) ** (1 / len(tests)) for name in by_model}
-    ranked = sorted(models, key=lambda each: factors[each.name])
-    if model == AUTO:
-        credible = [each for each in ranked if factors[each.name] <= CREDIBLE_FACTOR * factors[ranked[0].name]]
-    elif not (credible := [each for each in models if each.name == model]):
-        raise BadValue("model", model, "Calibration needs 100 jobs with recorded waits in each half of the trace.")
-    progress("attributing the waiting time")
-    causes = {name: attribution.recorded(name) for name in dict.fromkeys(["", *(each.partition for each in metrics)])}
+    backtests = [backtest(work, by_model, metric) for metric in metrics]
+    progress("comparing the replay with the recorded waits")
+    recorded = None
+    method = Method()
+    if validation.jobs:
+        recorded = Draw(work, HiddenRules(), metrics, periods).measure(work.recorded_waits_s)
+        if not contradicts_inputs(today, validation):
+            method = _from_record(today, starts_s, recorded, metrics, periods)
     doubts = list(input_doubts(today, starts_s))
-    for metric in metrics:
-        doubts += wait_doubts(today, metric, causes[metric.partition], by_model[credible[0].name])
-    doubts = doubts or list(idle_doubts(today, metrics, starts_s))
-    doubts = list({each.reason: each for each in doubts}.values())
-    validation = compare_waits(work, starts_s)
-    limits = hidden_limits(today, starts_s)
-    return Evidence(validation, calibration, models, credible, tests, causes[""], doubts, starts_s.count(None), limits)
+    causes = attribution.recorded()
+    return Evidence(validation, backtests, method, calibration, recorded, causes, doubts, starts_s.count(None))
+
+
+def _from_record(
+    today: Scenario, starts_s: Sequence[float | None], recorded: Measured, metrics: Sequence[WaitTarget],
+    periods: Periods,
+) -> Method:  # fmt: skip
+    work = today.source.workload
+    rules = infer_rules(today, starts_s)
+    draw = Draw(work, rules, metrics, periods)
+    replayed = draw.measure(draw.replay(today, WaitModel()) if any(rules) else draw.waits_of(starts_s))
+    name = RECORDED if any(rules) or replayed != recorded else PLAIN
+    return Method(WaitModel(name), rules, Baseline(recorded, replayed, draw.floor))

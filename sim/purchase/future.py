@@ -15,26 +15,26 @@ from scheduler.placement.fit import fits
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster, NodeType
 from sim.planning.scenario import Replica, Scenario
-from sim.purchase.growth import grow
+from sim.purchase.growth import growth_factor
 from sim.purchase.periods import ROUNDING
 from sim.purchase.request import PurchaseRequest
 from sim.replay.job_shapes import GPU
 
 
 class Future(NamedTuple):
-    """A cluster before the purchase, with its jobs."""
+    """A cluster before the purchase. Its scenario still has the jobs of the history."""
 
     scenario: Scenario
     requests: Sequence[Resources] = ()
     """The service replicas that need a node, because they are waiting, new or larger, or their node was retired."""
-    share: float = 0.0
-    """The part of the growth period that has passed."""
+    growth: Mapping[str, float] = {}
+    """The growth in the number of jobs until then, by account."""
 
 
 def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
     """Return the cluster after some months. Raises BadValue if a node to retire does not exist."""
     share = months / request.months
-    scenario = today.with_workload(grow(today.source.workload, request.growth, share, request.seed * 1000))
+    growth = {account: growth_factor(request.growth, account, share) - 1 for account in request.growth}
     retired = retired_nodes(today, request.retire) if request.retire and share >= 1 else set()
     factor, counts = (1 + request.service_growth) ** share, Counter(each.service for each in today.services)
     # A service with one replica gets a larger one, because a second replica would double even a slow growth.
@@ -49,8 +49,8 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
         if wanted != each.request or not each.node or each.node in retired:
             moving.append(each)
             requests.append(wanted)
-    scenario = _released(scenario, moving)
-    return Future(_without_nodes(scenario, retired) if retired else scenario, _largest_first(requests), share)
+    scenario = _released(today, moving)
+    return Future(_without_nodes(scenario, retired) if retired else scenario, _largest_first(requests), growth)
 
 
 def _scaled(request: Resources, factor: float) -> Resources:

@@ -40,7 +40,7 @@ def pattern_share(work: Workload) -> float:
 
 
 def grow(
-    work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: int = 0, history: Workload | None = None
+    work: Workload, growth: Mapping[str, float], share: float = 1.0, seed: int = 0, phase: float = 0.5
 ) -> Workload:
     """Return the workload after growth, such as 0.3 for 30% more jobs, by account. The key "" applies to all others.
 
@@ -48,20 +48,20 @@ def grow(
     job at the same time of day. It stays on its day with the probability `pattern_share`, so that peaks grow too, and
     otherwise moves to a random day. Jobs are chosen evenly from small to large, so that the demand grows by the same
     factor as the number of jobs. A higher growth includes all jobs that a lower growth adds. `seed` selects the days
-    of the added jobs. If `work` was drawn from a `history`, that determines the pattern, because a draw repeats days.
+    of the added jobs. `phase`, from 0 to 1, selects the jobs. Evenly spaced phases copy all jobs equally often.
     """
     if not (share and any(growth.values()) and len(work)):
         return work
     first_s = work.submit_s[0]
     span_s = work.submit_s[-1] - first_s
-    days, same_day_share = int(span_s // DAY_S) + 1, pattern_share(work if history is None else history)
+    days, same_day_share = int(span_s // DAY_S) + 1, pattern_share(work)
     ranks: Counter[str] = Counter()
     jobs: list[tuple[float, int]] = []
     for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):
         account = work.details[job].account if work.details else EVERY_ACCOUNT
         account = account if account in growth else EVERY_ACCOUNT
         factor = growth_factor(growth, account, share)
-        copies = int(factor + (0.5 + ranks[account] * GOLDEN_RATIO) % 1)
+        copies = int(factor + (phase + ranks[account] * GOLDEN_RATIO) % 1)
         ranks[account] += 1
         offset_s = work.submit_s[job] - first_s
         unmoved = copies if work.details_of(job).carried else min(1, copies)

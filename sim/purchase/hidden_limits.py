@@ -1,112 +1,123 @@
 """Find the limits of users and accounts that a history shows but the inputs lack.
 
-Such a limit can cause little of today's waiting, and still be what keeps any purchase from meeting a target.
+Such a limit can cause little of today's waiting, and still prevent every purchase from meeting a target.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from sim.planning.scenario import Scenario
-from sim.purchase.calibration import recorded_delays
 from sim.purchase.causes import WHOLE_CLUSTER
-from sim.purchase.doubts import RELEVANT_SHARE, Doubt
-from sim.purchase.periods import periods_of, split
-from sim.purchase.request import WaitTarget
 from sim.replay.workload import Workload
-from sim.results.validation import NEGLIGIBLE_S
 
 HELD_JOBS_MIN = 3
+JOBS = "jobs"
+CORES = "cores"
 
 
-class Level(NamedTuple):
-    """An amount that one owner runs at once."""
+class Limit(NamedTuple):
+    """The number of jobs or cores that an owner can run at once."""
 
-    jobs: int = 0
-    cores: int = 0
-
-
-def hidden_limits(today: Scenario, replayed_starts_s: Sequence[float | None]) -> dict[str, Level]:
-    """Return the owners who waited at their peak beside idle resources, although a replay lets them exceed it."""
-    work, limits = today.source.workload, {}
-    if not work.recorded_waits_s:
-        return {}
-    waits = zip(work.submit_s, work.recorded_waits_s, strict=True)
-    starts_s = [None if wait_s is None else at_s + wait_s for at_s, wait_s in waits]
-    delays_s = recorded_delays(today)
-    for owner, jobs in _by_owner(work).items():
-        if len(delayed := [job for job in jobs if delays_s[job]]) < HELD_JOBS_MIN:
-            continue
-        peak, levels = _levels(work, jobs, starts_s, {job: delays_s[job] / 2 for job in delayed})
-        held = sum(each.jobs == peak.jobs or each.cores + work.needs[job] > peak.cores for job, each in levels.items())
-        is_pattern = held >= max(HELD_JOBS_MIN, len(delayed) / 2) and peak.cores < WHOLE_CLUSTER * today.processors
-        replayed = _levels(work, jobs, replayed_starts_s, {})[0]
-        if is_pattern and replayed.jobs > peak.jobs and replayed.cores > peak.cores:
-            limits[owner] = peak
-    return limits
+    unit: str
+    amount: int
 
 
-def limit_doubts(limits: dict[str, Level], future: Workload, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
-    """Yield a doubt if the limits alone, on any number of nodes, cause waiting that matters to a target."""
-    if not limits:
-        return
-    waits_s, by_owner, totals_s = [0.0] * len(future), _by_owner(future), dict.fromkeys(limits, 0.0)
-    for owner, limit in limits.items():
-        for job, wait_s in _waits(future, by_owner.get(owner, ()), limit):
-            waits_s[job] = max(waits_s[job], wait_s)
-            totals_s[owner] += wait_s
-    periods = split(future, periods_of(future).edges_s)
-    for metric in metrics:
-        samples = ([waits_s[job] for job in each if metric.applies(future, job)] for each in periods)
-        relevant_s = max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
-        if any(each and metric.statistic(each) > relevant_s for each in samples):
-            limit = limits[owner := max(totals_s, key=totals_s.__getitem__)]
-            reason = (
-                f"The {owner} never ran more than {limit.jobs} jobs or {limit.cores} cores at once, and waited at that "
-                "level beside idle resources. This suggests a limit, whose waiting no purchase removes."
-            )
-            yield Doubt(reason, ["limits"])
-            return
-
-
-def _by_owner(work: Workload) -> dict[str, list[int]]:
+def jobs_by_owner(work: Workload) -> dict[str, list[int]]:
+    """Return the jobs of each owner, such as "user ana" or "account physics"."""
     jobs: dict[str, list[int]] = {}
-    for job, details in enumerate(work.details):
-        for kind, name in (("user", details.user), ("account", details.account)):
-            if name:
-                jobs.setdefault(f"{kind} {name}", []).append(job)
+    for job in range(len(work)):
+        details = work.details_of(job)
+        if work.users[job] >= 0:
+            jobs.setdefault(f"user {details.user}", []).append(job)
+        if details.account:
+            jobs.setdefault(f"account {details.account}", []).append(job)
     return jobs
 
 
+def find_limits(
+    work: Workload,
+    starts_s: Sequence[float | None],
+    delays_s: Sequence[float],
+    replayed_starts_s: Sequence[float | None],
+    cores: int,
+) -> dict[str, Limit]:
+    """Return the owners who waited at their peak beside idle resources, although a replay lets them exceed it."""
+    limits = {}
+    sizes = {unit: _sizes(work, unit) for unit in (JOBS, CORES)}
+    for owner, jobs in jobs_by_owner(work).items():
+        before_s = {job: delays_s[job] / 2 for job in jobs if delays_s[job]}
+        most_held = max(HELD_JOBS_MIN, len(before_s) / 2) - 0.5
+        if len(before_s) < most_held:
+            continue
+        for unit, amounts in sizes.items():
+            peak, levels = _levels(work, jobs, amounts, starts_s, before_s)
+            held = sum(level + amounts[job] > peak for job, level in levels.items())
+            if held <= most_held or peak >= WHOLE_CLUSTER * cores:
+                continue
+            if _levels(work, jobs, amounts, replayed_starts_s, {})[0] > peak:
+                limits[owner] = Limit(unit, peak)
+                most_held = held
+    return limits
+
+
+def apply_limits(work: Workload, ready_s: Sequence[float], limits: Mapping[str, Limit]) -> list[float]:
+    """Return the time at which each job would start under the limits, on a cluster of unlimited size."""
+    starts_s = list(ready_s)
+    if not limits:
+        return starts_s
+    sizes = {unit: _sizes(work, unit) for unit in (JOBS, CORES)}
+    by_owner = jobs_by_owner(work)
+    for owner, limit in limits.items():
+        arrivals = sorted((starts_s[job], job) for job in by_owner.get(owner, ()))
+        for job, start_s in _limited_starts(work, arrivals, sizes[limit.unit], limit.amount):
+            starts_s[job] = start_s
+    return starts_s
+
+
+def _sizes(work: Workload, unit: str) -> Sequence[int]:
+    return work.needs if unit == CORES else [1] * len(work)
+
+
 def _levels(
-    work: Workload, jobs: Sequence[int], starts_s: Sequence[float | None], before_s: dict[int, float]
-) -> tuple[Level, dict[int, Level]]:
+    work: Workload,
+    jobs: Sequence[int],
+    amounts: Sequence[int],
+    starts_s: Sequence[float | None],
+    before_s: Mapping[int, float],
+) -> tuple[int, dict[int, int]]:
     """Return the peak of some jobs, and their level at the given time before the start of each job in `before_s`."""
     events: list[tuple[float, int, int]] = []
     for job in jobs:
-        if (start_s := starts_s[job]) is not None:
+        start_s = starts_s[job]
+        if start_s is not None:
             events += (start_s, 1, job), (start_s + work.run_s[job], -1, job)
-            events += [(start_s - before_s[job], 0, job)] if job in before_s else []
-    now, peak, levels = Level(), Level(), {}
+            if job in before_s:
+                events.append((start_s - before_s[job], 0, job))
+    level = peak = 0
+    levels = {}
     for _, change, job in sorted(events):
-        now = Level(now.jobs + change, now.cores + change * work.needs[job])
-        peak = Level(max(peak.jobs, now.jobs), max(peak.cores, now.cores))
+        level += change * amounts[job]
+        peak = max(peak, level)
         if not change:
-            levels[job] = now
+            levels[job] = level
     return peak, levels
 
 
-def _waits(work: Workload, jobs: Sequence[int], limit: Level) -> Iterator[tuple[int, float]]:
-    """Yield the wait of each job of one owner, if the jobs start in order and only the limit holds them."""
+def _limited_starts(
+    work: Workload, arrivals: Sequence[tuple[float, int]], amounts: Sequence[int], limit: int
+) -> Iterator[tuple[int, float]]:
+    """Yield the start of each job of one owner, if the jobs start in order and only the limit delays them."""
     running: list[tuple[float, int]] = []
-    now_s, cores = float("-inf"), 0
-    for job in jobs:
-        now_s = max(now_s, work.submit_s[job])
-        while running and (len(running) >= limit.jobs or cores + work.needs[job] > limit.cores):
+    now_s = float("-inf")
+    level = 0
+    for ready_s, job in arrivals:
+        now_s = max(now_s, ready_s)
+        while running and level + amounts[job] > limit:
             end_s, freed = heappop(running)
-            now_s, cores = max(now_s, end_s), cores - freed
-        heappush(running, (now_s + work.run_s[job], work.needs[job]))
-        cores += work.needs[job]
-        yield job, now_s - work.submit_s[job]
+            now_s = max(now_s, end_s)
+            level -= freed
+        heappush(running, (now_s + work.run_s[job], amounts[job]))
+        level += amounts[job]
+        yield job, now_s

@@ -6,28 +6,38 @@ from collections.abc import Sequence
 from typing import Any
 
 from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
-from sim.purchase.forecasts import Forecast
+from sim.purchase.evidence import RECORDED
+from sim.purchase.outlook import Forecast
+from sim.purchase.overview import overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import (
     describe_causes,
     describe_load,
-    describe_nodes,
     load_rows,
-    money,
     ranked_causes,
     summary,
 )
+from sim.purchase.wording import describe_nodes, money
 from sim.results.measures import format_wait
 from sim.results.report import Part, page
 
-MODEL_LABELS = {PLAIN: "plain replay", CAPACITY: "fitted capacity", CALIBRATED: "fitted capacity and delays"}
+MODEL_LABELS = {
+    RECORDED: "recorded waits",
+    PLAIN: "plain replay",
+    CAPACITY: "fitted capacity",
+    CALIBRATED: "fitted capacity and delays",
+}
 
 
 def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -> str:
     """Return a self-contained HTML report. `notes` are added to the plan's assumptions."""
     texts = dict(summary(plan))
     headline, _, rest = texts["Recommendation"].partition("\n")
-    parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest}]
+    parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": not plan.meets_targets}]
+    parts += [_table(*table) for table in overview(plan)]
+    if plan.verdict != CANNOT_TELL:
+        parts += _order(plan)
+    parts.append({"kind": "divider", "title": "Appendix"})
     if rows := load_rows(plan):
         columns = ["today", f"in {plan.request.months} months", "with the purchase"][: len(rows[0]) - 1]
         parts.append(_table("Demand and capacity", texts["Demand and capacity"].partition("\n")[0], columns, rows))
@@ -35,7 +45,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
         {"kind": "answers", "pairs": [[name, texts[name]] for name in ("Uncertainty", "Basis") if name in texts]}
     )
     if plan.verdict != CANNOT_TELL:
-        parts += [*_order(plan), *_cost_chart(plan)]
+        parts += _cost_chart(plan)
         parts.append({"kind": "answers", "pairs": [["Without a purchase", texts["Without a purchase"]]]})
         if len(plan.by_month) > 1 and plan.basis.jobs:
             points = [(month, each.waits_s[0]) for month, each in plan.by_month.items()]
@@ -151,15 +161,16 @@ def _evidence(plan: PurchasePlan) -> list[Part]:
         columns = ["jobs", "recorded mean wait", "replayed mean wait", "accuracy"]
         parts.append(_table("Accuracy on past jobs", "A plain replay on today's cluster.", columns, rows))
     if plan.calibration is not None and plan.verdict != CANNOT_TELL:
+        ratios = {name: f"{validation.ratio:.2f}" for name, validation in plan.calibration.held_out.items()}
         rows = [
-            [MODEL_LABELS[name] + " (used)" * (name == plan.model), f"{plan.calibration.held_out[name].ratio:.2f}",
+            [MODEL_LABELS[name] + " (used)" * (name == plan.model), ratios.get(name, ""),
              *_cells(plan, each.forecast),
              money(each.cheapest.cost) if each.cheapest else "none found" if each.searched else "not searched"]
             for name, each in plan.models.items()
         ]  # fmt: skip
         about = (
-            "The ratio compares predicted with recorded mean waits in the second half of the history, which also "
-            "helped to choose the model. 1 is exact."
+            "The ratio compares predicted with recorded mean waits in the second half of the history. 1 is exact. "
+            "The purchases of the unused models meet the targets only on the history as a whole."
         )
         columns = ["ratio", *_columns(plan), "best purchase in this model"]
         parts.append(_table("The recommendation in each model", about, columns, rows))

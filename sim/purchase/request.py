@@ -87,18 +87,18 @@ class PurchaseRequest(Record):
     """The number of spare nodes for each type that is bought."""
     model: str = AUTO
     replays: int = 0
-    """The number of replays after which the search stops refining. With 0, it depends on the number of jobs."""
+    """The number of purchases after which the search stops refining. With 0, it depends on the number of jobs."""
     exact: bool = False
     """Whether to replay even a long trace with the agents' queue, and not with its faster approximation."""
     _: KW_ONLY
     confidence: float = 0.9
-    """The share of future periods in which the targets must be met. With 0, only the history as a whole counts."""
+    """The share of simulated periods in which the targets must be met. With 0, only the history as a whole counts."""
     retire: Sequence[str] = ()
     """The nodes and node types that leave the cluster when the new nodes arrive."""
     service_growth: float = 0.0
     """The growth in the resources of services within `months`."""
     seed: int = 0
-    """Selects the added jobs, the drawn periods and the failures."""
+    """Selects the added jobs and the failures with which the recommendation is checked."""
 
     def check(self, work: Workload) -> None:
         """Raise BadValue if the request is incomplete, or names a partition or account that has no jobs."""

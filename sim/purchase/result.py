@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple
 
 from sim.purchase.backtest import Backtest
@@ -11,7 +11,9 @@ from sim.purchase.calibration import Calibration
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
 from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, Load
 from sim.purchase.doubts import Doubt
-from sim.purchase.forecasts import Forecast
+from sim.purchase.hidden_rules import HiddenRules
+from sim.purchase.options import SPREADSHEET
+from sim.purchase.outlook import Forecast
 from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
 from sim.records import Record
 from sim.results.validation import NEGLIGIBLE_S, Validation
@@ -34,6 +36,30 @@ class Purchase(NamedTuple):
     forecast: Forecast
 
 
+class Option(NamedTuple):
+    """A purchase that the report compares with the recommendation."""
+
+    purchase: Purchase
+    load: float | None
+    """The highest load of any resource and partition."""
+    risk: float | None
+    """The share of the simulated periods that miss a target."""
+    risk_with_more_demand: float | None
+    """The same share with the margin of the plan, or with 10% more demand if it has none."""
+
+
+class Recorded(NamedTuple):
+    """The recorded value of each metric, for the jobs that ran."""
+
+    waits_s: Sequence[float]
+    periods_s: Sequence[Sequence[float]]
+    begins_s: Sequence[float]
+    """The time at which each period begins."""
+    is_used: bool
+    """Whether the forecasts start from these waits."""
+    rules: HiddenRules
+
+
 class ModelRange(NamedTuple):
     """The view of one wait model."""
 
@@ -49,12 +75,13 @@ class Confidence(NamedTuple):
 
     reached: bool
     period_days: int
-    """The length of a period, or 0 if the history is too short to draw periods from."""
+    """The length of a period, or 0 if the history is shorter than two days."""
     history: tuple[int, int]
     """The number of periods of the history in which the targets are met, and the number of periods."""
     drawn: tuple[int, int]
+    """The same numbers for the periods of all draws."""
     intervals_s: Sequence[tuple[float, float]]
-    """The 90% interval of each metric in a future period, including the model's error. It needs drawn periods."""
+    """The 90% interval of each metric over the periods of all draws."""
 
 
 NOT_SAMPLED = Confidence(True, 0, (0, 0), (0, 0), ())
@@ -133,6 +160,15 @@ class PurchasePlan(Record):
     """The mean of the waits that `causes` describes."""
     causes_are_recorded: bool = False
     """Whether `causes` describes recorded waits. Otherwise, it describes the forecast without a purchase."""
+    recorded: Recorded | None = None
+    margin: float = 0.0
+    """The share by which the demand may exceed the expectation before the recommendation misses its confidence."""
+    options: Mapping[str, Option] = field(default_factory=dict)
+    """The cheaper, recommended and safer purchases, and the one that grows capacity in proportion to demand."""
+
+    def meets(self, waits_s: Sequence[float]) -> bool:
+        """Return whether one value for each metric meets all targets."""
+        return all(metric.is_met(wait_s) for metric, wait_s in zip(self.metrics, waits_s, strict=True))
 
     @property
     def has_goal(self) -> bool:
@@ -159,6 +195,34 @@ class PurchasePlan(Record):
     def meets_targets(self) -> bool:
         """Whether the recommendation meets all targets with the requested confidence, or there are none."""
         return not self.has_goal or self.verdict in (BUY, BUY_NOTHING)
+
+    @property
+    def spreadsheet_difference(self) -> str | None:
+        """The reason why the recommendation differs from growing the capacity in proportion to the demand."""
+        if SPREADSHEET not in self.options or self.verdict == CANNOT_TELL:
+            return None
+        proportional = self.options[SPREADSHEET].purchase
+        if proportional.add == self.recommendation.add:
+            return "The plan agrees."
+        if self.needed is not None or not self.has_goal:
+            return "The plan follows the budget instead."
+        if not self.is_feasible:
+            return "That does not meet the targets either."
+        if proportional.cost == self.recommendation.cost:
+            return "The plan chooses other nodes at the same cost."
+        if proportional.cost > self.recommendation.cost:
+            return "The plan costs less, because the targets can be met at a higher load than today's."
+        return f"The plan costs more, because {self._shortfall(proportional.forecast)}."
+
+    def _shortfall(self, proportional: Forecast) -> str:
+        if proportional.score.unrunnable:
+            return "some jobs or replicas would not fit on those nodes"
+        if not all(forecast.score.met for forecast in (self.today, *self.today.periods)):
+            when = " in busy periods" if self.today.score.met else ""
+            return f"today's load is already too high for the targets{when}"
+        if all(period.score.met for period in proportional.periods) and self.margin:
+            return "those nodes leave too little margin for a busier period than any in the history"
+        return "those nodes would miss the targets too often in busy periods"
 
     @property
     def main_cause(self) -> str:
@@ -226,6 +290,7 @@ class PurchasePlan(Record):
                 "intervals": dict(zip(keys, map(list, self.confidence.intervals_s), strict=False)),
                 "confidence": {
                     "requested": self.request.confidence,
+                    "margin": self.margin,
                     "period_days": self.confidence.period_days,
                     "history": dict(zip(("met", "tried"), self.confidence.history, strict=True)),
                     "drawn": dict(zip(("met", "tried"), self.confidence.drawn, strict=True)),
@@ -237,6 +302,9 @@ class PurchasePlan(Record):
                 "partitions": {each.node.name: list(each.partitions) for each in self.request.offers},
                 "variations": {"met": self.variations[0], "tried": self.variations[1]},
             },
+            "recorded": self.recorded and self._recorded(self.recorded),
+            "options": {name: self._option(option) for name, option in self.options.items()},
+            "spreadsheet_difference": self.spreadsheet_difference,
             "basis": self.basis._asdict(),
             "validation": self.validation.document(),
             "calibration": fitted
@@ -271,6 +339,27 @@ class PurchasePlan(Record):
             "frontier": [self._purchase(each) for each in self.frontier],
             "warnings": self.warnings,
             "assumed": self.assumptions,
+        }
+
+    def _recorded(self, recorded: Recorded) -> dict[str, Any]:
+        def row(waits_s: Sequence[float]) -> dict[str, Any]:
+            waits = {metric.key: wait_s for metric, wait_s in zip(self.metrics, waits_s, strict=True)}
+            return {"waits": waits, "meets_targets": self.meets(waits_s) if self.has_goal else None}
+
+        periods = zip(recorded.begins_s, recorded.periods_s, strict=True)
+        return {
+            **row(recorded.waits_s),
+            "periods": [{"begin_s": begin_s, **row(waits_s)} for begin_s, waits_s in periods],
+            "used": recorded.is_used,
+            **recorded.rules.document(),
+        }
+
+    def _option(self, option: Option) -> dict[str, Any]:
+        return {
+            **self._purchase(option.purchase),
+            "load": option.load,
+            "risk": option.risk,
+            "risk_with_more_demand": option.risk_with_more_demand,
         }
 
     def _forecast(self, forecast: Forecast) -> dict[str, Any]:

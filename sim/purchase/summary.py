@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from sim.purchase.backtest import summarize
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
 from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, SERVICES
 from sim.purchase.doubts import MISSING_INPUTS
-from sim.purchase.forecasts import Forecast
-from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, Purchase, PurchasePlan
+from sim.purchase.evidence import RECORDED
+from sim.purchase.outlook import Forecast
+from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, PurchasePlan
+from sim.purchase.wording import describe_nodes, describe_period, money, plural
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
 
@@ -31,7 +32,6 @@ MAIN_CAUSES = {
     OVERLOAD: "The load is high, so jobs queue for cores even if they arrive evenly.",
     BURSTS: "The cores suffice on average, but not at busy times.",
 }
-LARGE_MARGIN, LONG_HISTORY_S = 1.5, 90 * 86_400.0
 RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
 
 
@@ -49,23 +49,10 @@ def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
     return [(heading, "\n".join(lines)) for heading, lines in sections if lines]
 
 
-def money(amount: float) -> str:
-    return f"{amount:,.2f}".removesuffix(".00")
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s'[: number != 1]}"
-
-
-def describe_nodes(purchase: Purchase) -> str:
-    *others, last = [_count(count, f"{name} node") for name, count in purchase.add.items()] or ["nothing"]
-    return f"{', '.join(others)} and {last}" if others else last
-
-
 def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
     unrunnable = forecast.score.unrunnable
     if not plan.basis.jobs:
-        text = f"no node has room for {_count(unrunnable, 'service replica')}" if unrunnable else "all services fit"
+        text = f"no node has room for {plural(unrunnable, 'service replica')}" if unrunnable else "all services fit"
         return text + " while nodes are down" * (plan.basis.failures is not None)
     pairs = zip(plan.metrics, forecast.waits_s, strict=True)
     text = " and ".join(f"the {each.label} is {format_wait(value)}" for each, value in pairs)
@@ -85,8 +72,8 @@ def describe_load(plan: PurchasePlan) -> str:
         if growth
     ]
     parts += [f"{request.service_growth:.0%} more resources for services"] * bool(request.service_growth)
-    text = f"{' and '.join(parts)} in {_count(request.months, 'month')}" if parts else "today's load"
-    return f"{text}, and without the {_count(plan.basis.nodes_retired, 'retired node')}" if request.retire else text
+    text = f"{' and '.join(parts)} in {plural(request.months, 'month')}" if parts else "today's load"
+    return f"{text}, and without the {plural(plan.basis.nodes_retired, 'retired node')}" if request.retire else text
 
 
 def _recommendation(plan: PurchasePlan) -> list[str]:
@@ -97,21 +84,11 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         return ["Cannot tell whether a purchase would help.", *reasons, *remedies, override, *_cautions(plan)]
     best, request, lines = plan.recommendation, plan.request, _headline(plan)
     if best.add and request.spare:
-        lines.append(f"This includes {_count(request.spare, 'spare node')} of each type.")
+        lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
     lines.append(f"With {'the purchase and ' * bool(best.add)}{describe_load(plan)}, {_waits(plan, best.forecast)}.")
     lines += _verdicts(plan)
-    low, high = plan.cost_range
-    if low < high and plan.is_feasible:
-        lines.append(
-            "Depending on the period of the history and the model of waiting, meeting the targets costs "
-            f"{money(low)} to {money(high)}."
-        )
-        if best.cost > LARGE_MARGIN * low and plan.basis.span_s < LONG_HISTORY_S:
-            lines.append("This history is short for such a choice. A longer one may lower or raise the cost.")
-    if plan.is_feasible and (unsolved := plan.models_without_solution):
-        lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {money(request.budget)}.")
         lines += _other_budget(plan)
@@ -140,8 +117,9 @@ def _headline(plan: PurchasePlan) -> list[str]:
         return [
             f"No purchase{within} meets the targets with {request.confidence:.0%} confidence.",
             f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in enough periods.",
-            "Busy periods or the simulation's error on past periods exceed the margin. Add any limits that the inputs "
-            "lack, relax a target, or lower --confidence.",
+            "Raise the budget, relax a target, or lower --confidence."
+            if plan.needed
+            else "In those periods, jobs wait for reasons that more nodes do not remove, such as limits or downtime.",
         ]
     if best.add:
         return [f"Buy {describe_nodes(best)} for {money(best.price)}."]
@@ -150,11 +128,6 @@ def _headline(plan: PurchasePlan) -> list[str]:
     return [
         f"No purchase{within} meets the targets." if within else "No number of the offered nodes meets the targets."
     ]
-
-
-def _period(plan: PurchasePlan) -> str:
-    days = plan.confidence.period_days
-    return "week" if days == 7 else f"period of {days} days" if days else "period like the history"
 
 
 def _verdicts(plan: PurchasePlan) -> list[str]:
@@ -171,8 +144,9 @@ def _verdicts(plan: PurchasePlan) -> list[str]:
         return ["No target counts as met while jobs of any partition cannot run."]
     if lines and plan.meets_targets and plan.confidence.drawn[1]:
         lines.append(
-            f"The purchase is sized to do so in any one {_period(plan)} with {plan.request.confidence:.0%} confidence"
-            + (", if this short history is typical." if plan.basis.span_s < SHORT_HISTORY_S else ".")
+            f"It also does so in at least {plan.request.confidence:.0%} of the simulated periods"
+            + (f", even with {plan.margin:.0%} more demand" if plan.margin else "")
+            + (", but this short history may not be typical." if plan.basis.span_s < SHORT_HISTORY_S else ".")
         )
     return lines
 
@@ -203,11 +177,11 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     lines, basis = [], plan.basis
     if basis.jobs_left_out:
         lines.append(
-            f"Caution: this result omits {basis.jobs_left_out:,} of {_count(basis.jobs + basis.jobs_unserved, 'job')}, "
+            f"Caution: this result omits {basis.jobs_left_out:,} of {plural(basis.jobs + basis.jobs_unserved, 'job')}, "
             f"which the described nodes and settings cannot run. {basis.left_out_example}".rstrip()
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
-        lines.append(f"Caution: this result omits {_count(basis.jobs_unknown, 'job')} that never started.")
+        lines.append(f"Caution: this result omits {plural(basis.jobs_unknown, 'job')} that never started.")
     if basis.jobs_unserved and not any(each.kind == BATCH for each in plan.loads[0]):
         lines.append("Caution: jobs were left waiting, and a history of less than a day cannot show the load.")
     if basis.jobs and not basis.knows_memory and (any(plan.request.growth.values()) or plan.request.retire):
@@ -229,7 +203,8 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     overloaded = [each.partition for each in plan.loads[-1] if each.kind == BATCH and each.share >= 1]
     if plan.meets_targets and (overloaded or plan.recommendation.forecast.unstable):
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))
-        lines.append(f"Caution: the queue{f' of partition {where}' * bool(where)} still grows without bound.")
+        queue = f"the queue of partition {where}" if where else "the queue"
+        lines.append(f"Caution: if this load lasts, {queue} still grows without bound.")
     if plan.model == PLAIN and plan.validation.verdict == UNRELIABLE:
         lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
     met, tried = plan.variations
@@ -253,7 +228,7 @@ def _demand(plan: PurchasePlan) -> list[str]:
     lines = []
     for name, today, future, *bought in load_rows(plan):
         line = f"{name[0].upper()}{name[1:]}: {today} today"
-        line += f", {future} in {_count(plan.request.months, 'month')}" * (len(plan.by_month) > 1)
+        line += f", {future} in {plural(plan.request.months, 'month')}" * (len(plan.by_month) > 1)
         lines.append("".join([line, *(f", {each} with the purchase" for each in bought), "."]))
     about = "The load is the demand divided by the capacity." + " From 100%, the cluster cannot keep up." * bool(
         plan.basis.jobs
@@ -263,14 +238,14 @@ def _demand(plan: PurchasePlan) -> list[str]:
 
 def _basis(plan: PurchasePlan) -> list[str]:
     basis = plan.basis
-    gpus = f" and {_count(basis.gpus, 'GPU')}" if basis.gpus else ""
-    where = f"that its {_count(basis.replicas, 'service replica')} do not use" if basis.replicas else "in total"
-    cores = _count(basis.cores, "whole core" if basis.replicas else "core")
-    lines = [f"Today's cluster has {_count(basis.nodes, 'node')} with {cores}{gpus} {where}."]
+    gpus = f" and {plural(basis.gpus, 'GPU')}" if basis.gpus else ""
+    where = f"that its {plural(basis.replicas, 'service replica')} do not use" if basis.replicas else "in total"
+    cores = plural(basis.cores, "whole core" if basis.replicas else "core")
+    lines = [f"Today's cluster has {plural(basis.nodes, 'node')} with {cores}{gpus} {where}."]
     if basis.jobs:
-        lines.append(f"The history has {_count(basis.jobs, 'job')} and covers {format_wait(basis.span_s)}.")
+        lines.append(f"The history has {plural(basis.jobs, 'job')} and covers {format_wait(basis.span_s)}.")
     if basis.jobs_unserved:
-        lines.append(f"The forecasts add {_count(basis.jobs_unserved, 'job')} that waited but never started.")
+        lines.append(f"The forecasts add {plural(basis.jobs_unserved, 'job')} that waited but never started.")
     if basis.jobs and basis.span_s < SHORT_HISTORY_S:
         lines.append("A history of less than two weeks may not be typical. Use several weeks if you can.")
     if plan.basis.failures is not None:
@@ -288,13 +263,19 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
         and max(plan.validation.recorded_mean_wait_s, plan.validation.replayed_mean_wait_s) < NEGLIGIBLE_S
     ):
         lines.append("The jobs that ran hardly waited, so the history cannot show how accurately waiting is simulated.")
+    elif plan.model == RECORDED:
+        lines.append(
+            "The forecasts start from the recorded waits, and take only the effect of growth and new nodes from "
+            f"replays. A plain replay gives a mean wait of {format_wait(plan.validation.replayed_mean_wait_s)}, "
+            f"against a recorded {format_wait(plan.validation.recorded_mean_wait_s)}."
+        )
     elif plan.model == PLAIN:
         jobs = "past jobs of all partitions together" if plan.validation.partitions else "past jobs"
         lines.append(f"The accuracy on {jobs} is {plan.validation.verdict}. {plan.validation.describe()}")
     else:
         lines.append(
             f"A plain replay of the past gives a mean wait of {format_wait(plan.validation.replayed_mean_wait_s)}, "
-            f"against a recorded {format_wait(plan.validation.recorded_mean_wait_s)}. The plan therefore uses a model "
+            f"against a recorded {format_wait(plan.validation.recorded_mean_wait_s)}. The plan uses a model "
             "that was fitted to the first half of the history."
         )
     lines += [
@@ -302,14 +283,6 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
         for name, each in plan.validation.partitions
         if each.verdict != plan.validation.verdict and any(name == metric.partition for metric in plan.metrics)
     ]
-    for metric, each in zip(plan.metrics, plan.backtests, strict=True):
-        own, unchanged = summarize(each.predictions), summarize(each.unchanged)
-        if own["periods"] and plan.causes_are_recorded:
-            lines.append(
-                f"In a backtest, the 90% interval contained the recorded {metric.label} in {own['covered']} of "
-                f"{own['periods']} held-out periods. The typical error was a factor of {own['error']:.1f}, against "
-                f"{unchanged['error']:.1f} for the forecast that nothing changes."
-            )
     if plan.recommendation.add and not plan.exhaustive and plan.verdict != CANNOT_TELL:
         lines.append("The search stopped at its limit of replays, so a slightly better purchase may exist.")
     return [*lines, *plan.warnings]
@@ -318,26 +291,28 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
 def _spread(plan: PurchasePlan) -> list[str]:
     """Describe how the result varies between periods."""
     lines = [
-        f"In a future {_period(plan)}, the {metric.label} is between {format_wait(low_s)} and {format_wait(high_s)} "
-        "(90% interval)."
+        f"In a simulated {describe_period(plan)}, the {metric.label} is between {format_wait(low_s)} and "
+        f"{format_wait(high_s)} (90% interval)."
         for metric, (low_s, high_s) in zip(plan.metrics, plan.confidence.intervals_s, strict=False)
     ]
     if not (plan.request.targets and plan.is_feasible):
         return (
             [] if plan.basis.jobs_left_out and not plan.is_feasible else lines
         )  # The waits would omit the jobs that cannot run.
-    met, tried = plan.variations if plan.variations[1] else plan.confidence.drawn
-    if tried:
+    met, tried = plan.variations
+    if tried > plan.confidence.history[1]:
         lines.append(
-            f"The targets are met in {met} of {tried} random mixes of the history's busy and quiet days. These mixes "
+            f"In a separate check, the targets are met in {met} of {tried} simulated periods. These "
             "cannot show a change in the kinds of jobs or in the cluster's rules."
         )
     met, tried = plan.confidence.history
     if tried > 1:
-        lines.append(f"They are met in {met} of the {tried} periods of the history, with the same growth.")
+        lines.append(f"The targets are met in {met} of the {tried} periods of the history, with the same growth.")
     if plan.by_period:
         answers = "; ".join("none is enough" if each is None else describe_nodes(each) for each in plan.by_period)
         lines.append(f"The purchases for these periods alone, from the oldest: {answers}.")
+    if unsolved := plan.models_without_solution:
+        lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
     return lines
 
 

@@ -23,6 +23,7 @@ from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.purchase.request import PurchaseRequest
+    from sim.purchase.result import PurchasePlan
 
 RECORDED = "recorded"
 PROGRESS_S = 10.0
@@ -52,7 +53,7 @@ TEXT_WIDTH = 110
 @click.option("--retire", "retire_texts", multiple=True, metavar="NODES",
               help="Nodes that leave the cluster, such as c[1-4], or a node type. Can be repeated.")  # fmt: skip
 @click.option("--confidence", default="90%", show_default=True, metavar="PERCENT",
-              help="Share of future periods in which the targets must be met. With 0, only the history as a whole "
+              help="Share of simulated periods that must meet the targets. With 0, only the history as a whole "
                    "counts.")  # fmt: skip
 @click.option("--months", type=click.IntRange(1, 120), default=12, show_default=True,
               help="Time in which the load grows by --growth.")  # fmt: skip
@@ -63,12 +64,12 @@ TEXT_WIDTH = 110
     "--failures", metavar="every=30d,repair=2h", help="Meet the targets although each node fails at this rate."
 )
 @click.option("--model", type=click.Choice(["auto", "plain", "capacity", "calibrated"]), default="auto",
-              show_default=True, help="Model of waiting on which to base the recommendation.")  # fmt: skip
+              show_default=True, help="Model of waiting. `auto` starts from the recorded waits.")  # fmt: skip
 @click.option("--replays", type=click.IntRange(1, 100_000), metavar="N",
-              help="Stop refining the search after N replays.  [default: 12 to 400, fewer for longer "
+              help="Stop refining the search after N purchases.  [default: 12 to 400, fewer for longer "
                    "traces]")  # fmt: skip
 @click.option("--seed", type=click.IntRange(0, 10**9), default=0, show_default=True,
-              help="Seed for the added jobs, the drawn periods and the failures.")  # fmt: skip
+              help="Seed for the added jobs and the failures with which the recommendation is checked.")  # fmt: skip
 @click.option("--exact", is_flag=True, help="Replay even a long trace with the agents' queue. This is much slower.")
 @click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file.")
 @strict_option
@@ -98,6 +99,7 @@ def plan(
     from sim.purchase.request import PurchaseRequest, parse_wait_target
     from sim.purchase.summary import summary
     from sim.replay.outages import parse_rate
+    from sim.results.validation import GOOD
     from sim.text_files import Findings
 
     no_goal = CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
@@ -122,6 +124,8 @@ def plan(
     with progress_line(PROGRESS_S) as show:
         result = plan_purchase(scenario, request, rate, show)
     print_validation(result.validation)
+    if result.recorded and result.recorded.is_used and result.validation.verdict != GOOD:
+        print("validation: The plan therefore starts from the recorded waits.", file=sys.stderr)
     for line in result.assumptions:
         print(f"assumed: {line}", file=sys.stderr)
     if report is not None:
@@ -131,13 +135,25 @@ def plan(
         about = findings_document(*findings)
         print_json({**result.document(), **about, "assumed": [*result.assumptions, *about["assumed"]]})
     else:
-        print("\n\n".join(f"{heading}\n{_indent(text)}" for heading, text in summary(result)))
+        _print_plan(result)
     if not result.is_feasible:
         remedy = "Raise --budget" if budget is not None else "Change the settings, offer other node types"
         raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
     for number, line in enumerate(summary(result)[0][1].splitlines() if as_json else ()):
         if line.startswith("Caution: ") or not (number or result.meets_targets):
             print(f"warning: {line.removeprefix('Caution: ')}", file=sys.stderr)
+
+
+def _print_plan(result: PurchasePlan) -> None:
+    from sim.purchase.overview import overview
+    from sim.purchase.summary import summary
+
+    recommendation, *appendix = (f"{heading}\n{_indent(text)}" for heading, text in summary(result))
+    tables = [
+        "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
+        for table in overview(result)
+    ]
+    print("\n\n".join([recommendation, *tables, "Appendix\n--------", *appendix]))
 
 
 def _indent(text: str) -> str:

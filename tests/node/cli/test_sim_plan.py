@@ -168,7 +168,7 @@ def test_cost_range_mentions_models_in_which_no_purchase_suffices() -> None:
     today = sim.Scenario(sim.read_batch("dump", 1000), sim.Cluster((sim.NodeType("old", 16, "64G", gpus=2),)))
     plan = sim.plan_purchase(today, sim.PurchaseRequest([sim.parse_offer(GPU)], [sim.parse_wait_target("max_wait<2h")]))
     plan.models["calibrated"] = plan.models["plain"]._replace(cheapest=None, searched=True)
-    assert "In 1 of the 2 models of waiting, no purchase meets" in summary(plan)[0][1]
+    assert "In 1 of the 2 models of waiting, no purchase meets" in dict(summary(plan))["Uncertainty"]
     assert "Caution: the targets are met in only 4 of 10" in summary(plan._replace(variations=(4, 10)))[0][1]
 
 

@@ -112,6 +112,16 @@ def test_report_has_a_step_chart_and_both_neighbours(fofoca):
     assert names[1:4] == ["1 new node", "2 new nodes (recommended)", "3 new nodes"]
 
 
+def test_record_and_options_precede_the_appendix(fofoca):
+    Path("dump").write_text(HEADER + "".join(ran(job, 0, job // 2 * HOUR, HOUR) for job in range(8)))
+    words = ("--slurm-conf", "slurm.conf", "--node-type", NODE, "--target", "max_wait<90m", "--report", "plan.html")
+    first_screen = " ".join(fofoca("sim", "plan", "dump", *words).out.split("Appendix")[0].split())
+    assert "longest wait 90 min 3.0 h *" in first_screen
+    assert "cheaper 1 new node 1 2.0 h 100% 100% recommended 2 new nodes 2 60 min 0% 0% safer 3" in first_screen
+    page = json.loads(Path("plan.html").read_text().split('id="data">')[1].split("</script>")[0])
+    assert [part["title"] for part in page["parts"][1:5]] == ["Recorded waits", "Options", "Nodes to order", "Appendix"]
+
+
 def test_all_nodes_of_a_partition_can_be_retired(fofoca):
     Path("slurm.conf").write_text("NodeName=c[1-2] CPUs=16\nPartitionName=p Nodes=c1\nPartitionName=q Nodes=c2\n")
     rows = [ran(1, 0, 0, HOUR), ran(2, DAY, 0, HOUR).replace("|p|", "|q|")]
@@ -245,10 +255,10 @@ def test_plan_declines_if_a_minor_hidden_limit_would_outlast_the_purchase(fofoca
         for day in range(6)
         for turn in range(6)
     ]
-    result = plan(fofoca, own + others, "--target", "p99_wait<2h", "--confidence", "0")
+    result = plan(fofoca, own + others, "--target", "p99_wait<30m", "--confidence", "0")
     assert result["verdict"] == "cannot_tell"
     assert "user ana never ran more than 1 jobs" in result["doubts"][-1]["reason"]
-    assert plan(fofoca, own + others, "--target", "p50_wait<2h", "--confidence", "0")["doubts"] == []
+    assert plan(fofoca, own + others, "--target", "p99_wait<2h", "--confidence", "0")["verdict"] == "buy"
 
 
 def test_growth_without_memory_requests_has_a_caution(fofoca):

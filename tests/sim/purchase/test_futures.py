@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from random import Random
 
 import pytest
@@ -10,6 +9,7 @@ import pytest
 from sim.planning.scenario import Scenario
 from sim.purchase.calibration import WaitModel
 from sim.purchase.growth import grow, pattern_share
+from sim.purchase.margin import demand_margin
 from sim.purchase.periods import periods_of
 from sim.replay.jobs import AGENTS
 from sim.replay.outages import Outage
@@ -35,17 +35,13 @@ def test_growth_doubles_a_weekly_peak():
     assert on_peak_days(grow(work, {"": 1.0})) > 1.9 * on_peak_days(work)
 
 
-def test_drawn_week_has_one_peak():
-    work = history(10)
-    for seed in range(10):
-        drawn, start_s = periods_of(work).draw(work, seed)
-        days = Counter(each // DAY_S for each in drawn.submit_s if each >= start_s)
-        assert sum(count > 150 for count in days.values()) == 1
+def test_weekly_peak_needs_no_larger_margin_than_random_days():
+    peaked, even = (demand_margin(work, periods_of(work), 0.9) for work in (history(10), history(1)))
+    assert 0 < peaked <= even
 
 
 def test_independent_arrivals_have_no_pattern():
     assert pattern_share(history(1)) == 0
-    assert periods_of(history(1)).cycle == 1
 
 
 def test_jobs_that_were_already_running_are_not_drawn_as_arrivals():
@@ -53,7 +49,7 @@ def test_jobs_that_were_already_running_are_not_drawn_as_arrivals():
     work.submit_s[:20] = [0.0] * 20
     work.details = [Details("ana", carried=job < 20) for job in range(len(work))]
     for seed in range(10):
-        drawn = grow(periods_of(work).draw(work, seed)[0], {"": 1.0})
+        drawn = grow(work, {"": 1.0}, seed=seed)
         assert [at_s for at_s, each in zip(drawn.submit_s, drawn.details, strict=True) if each.carried] == [0.0] * 40
 
 

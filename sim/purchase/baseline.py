@@ -1,0 +1,46 @@
+"""Take today's waits from the record, and only their change from the simulation.
+
+No replay reproduces a real site, but its error is similar before and after a change. A forecast is therefore the
+recorded wait, moved by the difference between two replays of the same period. Without a change, it equals the record.
+"""
+
+from __future__ import annotations
+
+from math import sqrt
+from typing import NamedTuple
+
+from sim.purchase.draws import Measured
+from sim.results.validation import NEGLIGIBLE_S
+
+OFFSET_SHARE = 0.05
+"""Simulated queueing below this share of the recorded wait is too little to show how that wait would change."""
+
+
+class Baseline(NamedTuple):
+    """The waits of the history's own jobs on today's cluster."""
+
+    recorded: Measured
+    replayed: Measured
+    floor: Measured
+    """The part of the replayed waits that hidden rules cause."""
+
+    def adjust(self, future: Measured, floor: Measured) -> Measured:
+        """Return the forecast for a replay. `floor` has the waits of its jobs on a cluster of unlimited size."""
+        tables = (future, floor, *self)
+        rows_s = [list(map(_adjust_s, *rows)) for rows in zip(*(table.rows_s for table in tables), strict=True)]
+        mean_wait_s = _adjust_s(*(table.mean_wait_s for table in tables))
+        is_artefact = self.replayed.falls_behind and not self.recorded.falls_behind
+        return Measured(rows_s, mean_wait_s, future.falls_behind and not is_artefact, future.unrunnable)
+
+
+def _adjust_s(future_s: float, future_floor_s: float, recorded_s: float, replayed_s: float, floor_s: float) -> float:
+    """Return one forecast wait. It rises with `future_s`, and does not depend on any target."""
+    offset_s = max(NEGLIGIBLE_S, OFFSET_SHARE * recorded_s)
+    if recorded_s < replayed_s:
+        if future_s <= replayed_s:
+            return recorded_s * (future_s / replayed_s)
+        return recorded_s + (future_s - replayed_s) * sqrt((recorded_s + offset_s) / (replayed_s + offset_s))
+    # The waiting that the replay lacks shrinks in proportion to the queueing. It grows more slowly, because a small
+    # simulated wait can multiply many times.
+    change = (max(0.0, future_s - future_floor_s) + offset_s) / (max(0.0, replayed_s - floor_s) + offset_s)
+    return recorded_s + (future_s - replayed_s) + (recorded_s - replayed_s) * (min(change, sqrt(change)) - 1)

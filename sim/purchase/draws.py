@@ -1,0 +1,109 @@
+"""Replay one draw of the future jobs, and measure its waits in each period."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from itertools import pairwise
+from typing import NamedTuple
+
+from sim.planning.scenario import Scenario
+from sim.purchase.calibration import WaitModel
+from sim.purchase.demand import covered_s
+from sim.purchase.downtime import Uptime
+from sim.purchase.hidden_rules import HiddenRules
+from sim.purchase.periods import Periods, split
+from sim.purchase.request import WaitTarget
+from sim.replay.jobs import AGENTS
+from sim.replay.workload import DAY_S, Workload
+from sim.results.measures import mean
+
+ROUNDING_S = 1e-6
+BACKLOG_MAX = 0.1
+"""The share of a history's core time that may still be waiting at its end."""
+
+
+class Measured(NamedTuple):
+    """The waits of one schedule."""
+
+    rows_s: Sequence[Sequence[float]]
+    """The value of each metric. The first row is the history as a whole, and the others are its periods."""
+    mean_wait_s: float
+    falls_behind: bool
+    """Whether the waits rise throughout, and leave a large backlog. Limits or poor packing can do so at any load."""
+    unrunnable: int = 0
+
+
+def can_replay(scenario: Scenario) -> bool:
+    """Return whether there are jobs and nodes. A pool of processors must also hold the largest job."""
+    work = scenario.source.workload
+    return bool(len(work)) and scenario.processors >= (1 if scenario.policy == AGENTS else max(work.needs))
+
+
+class Draw:
+    """A workload under a site's hidden rules. All purchases replay the same draws, so their results are paired."""
+
+    def __init__(self, work: Workload, rules: HiddenRules, metrics: Sequence[WaitTarget], periods: Periods) -> None:
+        self.work = work
+        self._metrics = metrics
+        self._uptime = Uptime(rules.downtime)
+        self._ready_s = rules.ready_times_s(work)
+        self._order = sorted(range(len(work)), key=self._ready_s.__getitem__)
+        self._queued = work.select(self._order)
+        self._queued.submit_s = [self._uptime.from_real(self._ready_s[job]) for job in self._order]
+        self._span_s = covered_s(work)
+        self._rows = [
+            [[job for job in jobs if metric.applies(work, job)] for metric in metrics]
+            for jobs in (range(len(work)), *split(work, periods.edges_s))
+        ]
+
+    @cached_property
+    def floor(self) -> Measured:
+        """The waits that the hidden rules cause on a cluster of unlimited size."""
+        return self.measure([ready_s - at_s for ready_s, at_s in zip(self._ready_s, self.work.submit_s, strict=True)])
+
+    def replay(self, scenario: Scenario, model: WaitModel) -> list[float | None]:
+        """Return each job's wait on the scenario's cluster, or None if the job cannot run."""
+        scenario = scenario.with_workload(self._queued)
+        if not can_replay(scenario):
+            return [None] * len(self.work)
+        return self.waits_of(model.starts(scenario))
+
+    def waits_of(self, starts_s: Sequence[float | None]) -> list[float | None]:
+        """Convert the start times of a replay, which are in the order of the queue."""
+        waits_s: list[float | None] = [None] * len(self.work)
+        to_real = self._uptime.to_real
+        for job, start_s in zip(self._order, starts_s, strict=True):
+            if start_s is not None:
+                wait_s = to_real(start_s) - self.work.submit_s[job]
+                waits_s[job] = wait_s if wait_s > ROUNDING_S else 0.0
+        return waits_s
+
+    def measure(self, waits_s: Sequence[float | None]) -> Measured:
+        rows_s = [
+            [metric.statistic(_known(waits_s, jobs)) for metric, jobs in zip(self._metrics, row, strict=True)]
+            for row in self._rows
+        ]
+        falls_behind = any(self._falls_behind(waits_s, jobs) for jobs in self._rows[0])
+        return Measured(rows_s, mean(_known(waits_s, range(len(waits_s)))), falls_behind)
+
+    def _falls_behind(self, waits_s: Sequence[float | None], jobs: Sequence[int]) -> bool:
+        if self._span_s < DAY_S:
+            return False
+        cuts = [len(jobs) * quarter // 4 for quarter in range(5)]
+        means_s = [mean(_known(waits_s, jobs[begin:end])) for begin, end in pairwise(cuts)]
+        if means_s != sorted(means_s) or means_s[-1] <= 2 * means_s[0]:
+            return False
+        work = self.work
+        end_s = work.submit_s[0] + self._span_s
+        total = backlog = 0.0
+        for job in jobs:
+            core_s = work.needs[job] * work.run_s[job]
+            total += core_s
+            if work.submit_s[job] + (waits_s[job] or 0.0) > end_s:
+                backlog += core_s
+        return backlog > BACKLOG_MAX * total
+
+
+def _known(waits_s: Sequence[float | None], jobs: Sequence[int]) -> list[float]:
+    return [wait_s for job in jobs if (wait_s := waits_s[job]) is not None]

@@ -1,0 +1,64 @@
+"""Choose the purchases to show beside the recommendation: a cheaper one, a safer one, and a spreadsheet's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import ceil
+
+from sim.planning.fleet_search import Fleet, FleetSearch, Score
+from sim.purchase.demand import Load
+from sim.purchase.offers import Offer
+
+CHEAPER, RECOMMENDED, SAFER, SPREADSHEET = "cheaper", "recommended", "safer", "spreadsheet"
+STEP = 0.1
+"""The share of the total cores by which the cheaper and the safer option differ from the recommendation."""
+EXTRA_DEMAND = 0.1
+"""The unexpected demand with which each option is also tested, if the plan has no margin."""
+EVALUATIONS_MAX = 60
+TOLERANCE = 1e-6
+
+
+def neighbours(fleet: Fleet, offers: Sequence[Offer], cores: int) -> tuple[Fleet, Fleet]:
+    """Return a smaller and a larger fleet with the same mix of types. `cores` is the size without a purchase."""
+    mix = fleet
+    if not any(fleet):
+        best_value = min(offers, key=lambda offer: offer.node.price / offer.node.cpu_milli)
+        mix = tuple(int(offer is best_value) for offer in offers)
+    share = STEP * (cores + cores_of(fleet, offers)) / cores_of(mix, offers)
+    if any(fleet):
+        share = min(1.0, share)  # The purchase may be for a small partition of a large cluster.
+    steps = [max(1, round(count * share)) if count else 0 for count in mix]
+    smaller = tuple(max(0, count - step) for count, step in zip(fleet, steps, strict=True))
+    larger = tuple(count + step for count, step in zip(fleet, steps, strict=True))
+    return smaller, larger
+
+
+def cores_of(fleet: Fleet, offers: Sequence[Offer]) -> int:
+    return sum(count * ceil(offer.node.cpu_milli / 1000) for count, offer in zip(fleet, offers, strict=True))
+
+
+def proportional_fleet(
+    today: Sequence[Load], loads_with: Callable[[Fleet], Sequence[Load]], costs: Sequence[float], first_guess: Fleet
+) -> Fleet | None:
+    """Return the cheapest fleet that keeps the highest load of each partition at today's level, if there is one.
+
+    Partitions that no offer can relieve are ignored.
+    """
+    without = _highest(loads_with((0,) * len(costs)))
+    relieved = _highest(loads_with((1,) * len(costs)))
+    goals = {key: share for key, share in _highest(today).items() if share and relieved.get(key) != without.get(key)}
+    if not goals:
+        return None
+
+    def score(fleet: Fleet) -> Score:
+        loads = _highest(loads_with(fleet))
+        # A partition whose nodes are all retired has no load.
+        excess = max(loads.get(key, 1 / TOLERANCE) / share for key, share in goals.items())
+        return Score(0, excess, excess, excess <= 1 + TOLERANCE)
+
+    search = FleetSearch(costs, lambda fleets: list(map(score, fleets)), EVALUATIONS_MAX)
+    return search.cheapest(first_guess)
+
+
+def _highest(loads: Sequence[Load]) -> dict[tuple[str, str], float]:
+    return {(load.kind, load.partition): load.share for load in sorted(loads, key=lambda load: load.share)}

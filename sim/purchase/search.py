@@ -1,0 +1,123 @@
+"""Choose the cheapest purchase that meets the targets, or the best one within the budget.
+
+The order in which purchases are tried depends only on the cluster and the offers. With one node type, a request that
+accepts fewer purchases therefore never gets a cheaper answer, even where an additional node lengthens a simulated wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import ceil
+from typing import NamedTuple
+
+from sim.planning.fleet_search import Fleet, FleetSearch, Score
+from sim.purchase.forecasts import Forecaster, Trial
+from sim.purchase.goal import Criterion, Goal, Step
+from sim.purchase.outlook import Outlook
+from sim.purchase.request import PurchaseRequest
+
+FIRST_GUESS = 0.5
+"""The size of the first purchase that is tried, as a share of today's cores."""
+
+
+class Choice(NamedTuple):
+    """The result of a search."""
+
+    fleet: Fleet | None
+    """None if there is no budget and no purchase meets the targets on the history as a whole."""
+    exhaustive: bool = False
+    needed: Fleet | None = None
+    """The sufficient purchase, if it exceeds the budget."""
+
+
+def on_whole_history(outlook: Outlook) -> Score:
+    return outlook.forecast.score
+
+
+def with_confidence(outlook: Outlook) -> Score:
+    return outlook.score
+
+
+class PurchaseSearch:
+    """Searches the offers of one request. `cores` is the size of today's cluster."""
+
+    def __init__(self, forecaster: Forecaster, request: PurchaseRequest, cores: int, replays_max: int) -> None:
+        self._forecaster = forecaster
+        self._request = request
+        self._replays_max = replays_max
+        cpu_milli = max(1, cores) * 1000 * FIRST_GUESS / len(request.offers)
+        self.first_guess = tuple(ceil(cpu_milli / offer.node.cpu_milli) for offer in request.offers)
+
+    def choose(self, trial: Trial, full_goal: Goal, *, has_goal: bool) -> Choice:
+        """Return the best purchase. If none suffices, the margin is dropped, and then the confidence."""
+        budget = self._request.budget
+        fleet = None
+        goals = [full_goal, Goal([trial], with_confidence), Goal([trial], on_whole_history)]
+        for goal in goals if has_goal else ():
+            search = self._search_for(goal)
+            fleet = search.cheapest(self.first_guess)
+            if fleet is not None and not goal.criterion(self._forecaster.get(trial, fleet)).met:
+                # By chance, the higher demand was packed better than the expected one, which must pass in any case.
+                search = self._search_for(goal._replace(path=[Step(True, [trial]), *goal.path]))
+                fleet = search.cheapest(self.first_guess)
+            if fleet is None:
+                continue
+            if budget is None or search.cost(fleet) <= budget:
+                return Choice(fleet, search.exhaustive)
+            search = self._search(goal.trials[0], goal.criterion)
+            best = search.best_within(budget)
+            if self._forecaster.get(trial, best).forecast.score.met:
+                return Choice(best, search.exhaustive, fleet)
+            break
+        if budget is None:
+            return Choice(None)
+        search = self._search(trial, on_whole_history)
+        best = search.best_within(budget)
+        if self._request.targets:
+            best = self._without_useless_nodes(trial, best)
+        return Choice(best, search.exhaustive, fleet)
+
+    def cheapest(self, trial: Trial) -> Fleet | None:
+        """Return the cheapest purchase that meets the targets on the history as a whole."""
+        return self._search_for(Goal([trial], on_whole_history)).cheapest(self.first_guess)
+
+    def for_period(self, trial: Trial, period: int, candidates: Sequence[Fleet]) -> Fleet | None:
+        """Return the first candidate that meets the targets in one period, without the nodes that it does not need."""
+        search = self._search(trial, lambda outlook: outlook.forecast.periods[period].score)
+        return next((search.trim(fleet) for fleet in candidates if search.score(fleet).met), None)
+
+    def _without_useless_nodes(self, trial: Trial, fleet: Fleet) -> Fleet:
+        """Remove the nodes that improve no metric, or that only improve a metric beyond its target."""
+        goal = self._forecaster.get(trial, fleet).forecast
+
+        def is_as_good(outlook: Outlook) -> Score:
+            forecast = outlook.forecast
+            runs_as_much = (forecast.score.unrunnable, forecast.unstable) <= (goal.score.unrunnable, goal.unstable)
+            waits_as_little = all(
+                wait_s <= best_s or (target.is_met(wait_s) and not forecast.unstable)
+                for target, wait_s, best_s in zip(self._request.targets, forecast.waits_s, goal.waits_s, strict=True)
+            )
+            return forecast.score._replace(met=runs_as_much and waits_as_little)
+
+        return self._search(trial, is_as_good).trim(fleet)
+
+    def _search_for(self, goal: Goal) -> FleetSearch:
+        """Return a search that does not replay overloaded clusters."""
+        forecaster = self._forecaster
+        trial = goal.trials[0]
+
+        def evaluate(fleets: Sequence[Fleet]) -> list[Score]:
+            forecaster.all((trial, fleet) for fleet in fleets if forecaster.exclusion(trial, fleet) is None)
+            return [goal.score(forecaster, fleet) for fleet in fleets]
+
+        return self._fleet_search(evaluate)
+
+    def _search(self, trial: Trial, criterion: Criterion) -> FleetSearch:
+        def evaluate(fleets: Sequence[Fleet]) -> list[Score]:
+            return [criterion(outlook) for outlook in self._forecaster.all((trial, fleet) for fleet in fleets)]
+
+        return self._fleet_search(evaluate)
+
+    def _fleet_search(self, evaluate: Callable[[Sequence[Fleet]], list[Score]]) -> FleetSearch:
+        costs = [offer.cost(self._request.years) for offer in self._request.offers]
+        return FleetSearch(costs, evaluate, self._replays_max, [cost * self._request.spare for cost in costs])

@@ -1,0 +1,79 @@
+"""Discard the offered node types that can run none of a cluster's work."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import ceil
+
+from scheduler.model.resources import format_amount
+from sim.errors import BadValue
+from sim.planning.cluster import Cluster
+from sim.planning.node_fit import describe_oversized
+from sim.planning.scenario import Scenario
+from sim.purchase.future import Future, place_services
+from sim.purchase.offers import Expansion, Offer
+
+AMPLE_MIN = 64
+
+
+def useful_offers(today: Scenario, future: Future, offers: Sequence[Offer]) -> tuple[Expansion, list[str]]:
+    """Return the useful offers, and a warning for each other one. Raises BadValue if no purchase can be of use."""
+    expansion = Expansion(today, offers)
+    reasons = [_why_useless(today, future, expansion, offer) for offer in expansion.offers]
+    expansion.offers = [offer for offer, reason in zip(expansion.offers, reasons, strict=True) if not reason]
+    warnings = list(filter(None, reasons))
+    _check_offers(future, expansion, warnings)
+    return expansion, warnings
+
+
+def ample_cluster(today: Scenario, expansion: Expansion) -> Scenario:
+    """Return the cluster with enough nodes of every offered type for any one job."""
+    return expansion.apply(today, [_ample_count(today, offer.node.cpu_milli) for offer in expansion.offers])
+
+
+def _ample_count(today: Scenario, cpu_milli: int) -> int:
+    """Return a number of nodes on which even the largest job fits."""
+    work = today.source.workload
+    return max(AMPLE_MIN, ceil(max(work.needs, default=0) * 1000 / cpu_milli), *(each.nodes for each in work.details))
+
+
+def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: Offer) -> str:
+    """Return a warning if no job or replica could run on an offer's nodes, or else an empty string."""
+    source = today.source
+    alone = Cluster((offer.node.with_count(_ample_count(today, offer.node.cpu_milli)),))
+    if len(place_services(Scenario(source, alone), requests := future.requests)[1]) < len(requests):
+        return ""
+    if not len(source.workload):
+        return f"Node type {offer.node.name} can hold no service replica and was not tried." if requests else ""
+    work, shapes = source.workload, Scenario(source, alone).queue().shapes
+    partitions = {"", *offer.partitions}
+    jobs = [
+        job for job, _ in enumerate(work.ids) if not offer.partitions or work.details_of(job).partition in partitions
+    ]
+    one_node = [int(each is offer) for each in expansion.offers]
+    hosts = expansion.apply(today, one_node).hosts
+    other_models = {model for host in hosts if host.gpus for model in host.gpu_models} - set(hosts[-1].gpu_models)
+    example = ""
+    for job in jobs:
+        details = work.details_of(job)
+        if shapes.job(work.needs[job], work.estimate_s[job], details):
+            if not details.gpus or details.gpu_model not in other_models:
+                return ""
+            example = example or (
+                f"For example, job {work.ids[job]} used the GPU model {details.gpu_model}. If the new GPUs can run "
+                "such jobs, omit the key model."
+            )
+    where = f" of its partitions ({', '.join(offer.partitions)})" if offer.partitions else ""
+    example = example or describe_oversized(source, [offer.node])
+    return f"Node type {offer.node.name} can run no job{where} and was not tried. {example}".strip()
+
+
+def _check_offers(future: Future, expansion: Expansion, warnings: list[str]) -> None:
+    """Raise BadValue if no offer is of use, or if no number of nodes can hold the services."""
+    requests = future.requests
+    scenario = expansion.apply(future.scenario, [len(requests)] * len(expansion.offers))
+    for each in place_services(scenario, requests)[1]:
+        size = f"{format_amount('cpu', each.cpu_milli)} and {format_amount('memory', each.memory_bytes)}"
+        raise BadValue("node-type", "the list of types", f"No type can hold a service replica that needs {size}.")
+    if not expansion.offers:
+        raise BadValue("node-type", "the list of types", " ".join(warnings))

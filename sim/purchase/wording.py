@@ -1,0 +1,23 @@
+"""The phrases that all presentations of a purchase plan share."""
+
+from __future__ import annotations
+
+from sim.purchase.result import Purchase, PurchasePlan
+
+
+def money(amount: float) -> str:
+    return f"{amount:,.2f}".removesuffix(".00")
+
+
+def plural(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s'[: number != 1]}"
+
+
+def describe_nodes(purchase: Purchase) -> str:
+    *others, last = [plural(count, f"{name} node") for name, count in purchase.add.items()] or ["nothing"]
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def describe_period(plan: PurchasePlan) -> str:
+    days = plan.confidence.period_days
+    return "week" if days == 7 else f"period of {days} days" if days else "period like the history"
