@@ -72,12 +72,7 @@ def _time(clock: Clock) -> dict[str, object]:
         "trio.from_thread:check_cancelled": nothing,
         # The real process's CPU time and memory would make the length of /metrics differ between runs.
         "prometheus_client:ProcessCollector": returning(None),
-        "concurrent.futures:ThreadPoolExecutor": returning(SimpleNamespace(submit=_call)),
     }
-
-
-def _call(function: Callable[..., object], *arguments: Any, **options: Any) -> None:
-    function(*arguments, **options)
 
 
 def _sockets(network: Network) -> dict[str, object]:
