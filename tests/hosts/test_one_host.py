@@ -309,6 +309,11 @@ def test_system_container_keeps_its_files_across_the_reboot(host: Host) -> None:
     assert changes(host) == []
 
 
+def test_halt_stops_a_system_container(host: Host) -> None:
+    host.attempt("fofoca container attach box -- systemctl halt")  # The session can end before the command returns.
+    assert host.wait_until("fofoca container ls | grep -iE '^box .*stopped'")
+
+
 def test_purge_leaves_nothing_behind(host: Host) -> None:
     host.run("fofoca container rm --force box")
     host.run("cd /usr/local/bin && find . -lname fofoca-slurm -delete && rm fofoca-slurm")  # The operator added them.

@@ -1,42 +1,97 @@
-"""Serve a site over HTTPS from two emulated hosts, and restore its volume after its host has lost power."""
+"""Build a Compose project on two emulated hosts, serve it over HTTPS, and restore it after its host has lost power.
+
+The tests share the hosts and run in the order of this file.
+"""
 
 from __future__ import annotations
 
 import re
 
-from tests.hosts.machines import on_each
+import pytest
+
+from tests.downloads import BUILDER
+from tests.hosts.machines import Host, on_each
+from tests.hosts.own_state import changes
 from tests.hosts.usage import type_from_guide
 
-SERVE = "sh -c 'test -e /d/index.html || echo new >/d/index.html; exec httpd -f -p 8000 -h /d'"
+DOCKERFILE = """
+FROM busybox
+RUN echo built >/page
+CMD test -e /d/index.html || cp /page /d/index.html; exec httpd -f -p 8000 -h /d
+"""
+PROJECT = """
+services:
+  web: {build: ., cpus: 0.2, mem_limit: 32m, restart: always, ports: ["80:8000"], volumes: ["data:/d"]}
+volumes:
+  data: {external: true}
+"""
 FETCH = "curl --silent --fail --max-time 30 --cacert /root/ca.pem --connect-to ::127.0.0.1: https://shop.example/"
+RUN = "fofoca run --image busybox --cpu 100m --memory 32M"
+OUTSIDE_ADDRESS = "192.168.1.1"
+"""The address of the site's bridge, which belongs to no host of the cluster."""
 
 
-def test_site_survives_an_agent_restart_and_the_loss_of_its_host(boot) -> None:
+@pytest.fixture(scope="module")
+def hosts(boot) -> list[Host]:
     first, second = hosts = boot(2)
     on_each(hosts, lambda host: type_from_guide(host, "apt install ./fofoca_*.deb"))
     first.run("apt-get install -y caddy && systemctl disable --now caddy")
     second.run(re.search("fofoca cluster join .*", first.run("fofoca cluster create --hosts 1"))[0])
     first.run("fofoca settings set volumes/all size_max=1G && fofoca ingress set --nodes n1")
     first.wait_until("fofoca volume create data --node n2")
-    options = "--image busybox --cpu 100m --memory 32M --volume data:/d --ingress shop.example:8000"
-    first.run(f"fofoca service deploy shop --detach {options} -- {SERVE}")
-    assert first.wait_until(f"fofoca ingress certificate show >/root/ca.pem && {FETCH}") == "new\n"
+    return hosts
 
-    # Containers reach the ingress of their own node and that of another node.
+
+@pytest.fixture(scope="module")
+def shop(hosts: list[Host]) -> None:
+    first = hosts[0]
+    BUILDER.build()
+    first.write("buildah.tar", BUILDER.path.read_bytes())
+    first.run("fofoca image import buildah buildah.tar")
+    first.run("fofoca settings set policy/default user_images_max=10G nesting=everyone")
+    first.run("mkdir shop")
+    first.write("shop/Dockerfile", DOCKERFILE)
+    first.write("shop/compose.yaml", PROJECT)
+    first.run("cd shop && fofoca compose up --ingress shop.example")
+    first.wait_until("fofoca ingress certificate show >/root/ca.pem")
+
+
+def test_internal_task_cannot_reach_outside_hosts(hosts: list[Host]) -> None:
+    ping = f"sh -c 'ping -c 1 -W 5 {OUTSIDE_ADDRESS} >/dev/null && echo reached || echo refused'"
+    assert hosts[0].run(f"{RUN} -- {ping}") == "reached\n"
+    assert hosts[0].run(f"{RUN} --internal -- {ping}") == "refused\n"
+
+
+def test_built_project_is_served_over_https(hosts: list[Host], shop: None) -> None:
+    assert hosts[0].wait_until(FETCH) == "built\n"
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_containers_reach_the_ingress(hosts: list[Host], shop: None, node: str) -> None:
+    first = hosts[0]
     request = rf"(printf 'GET / HTTP/1.0\nHost: shop.example\n\n'; sleep 5) | nc -w 20 {first.address} 80"
-    for node in ("n1", "n2"):
-        response = first.run(
-            f'fofoca run --image busybox --cpu 100m --memory 32M --constraint node={node} -- sh -c "{request}"'
-        )
-        assert "Location: https://shop.example/" in response
+    response = first.run(f'{RUN} --constraint node={node} -- sh -c "{request}"')
+    assert "Location: https://shop.example/" in response
 
+
+def test_ingress_keeps_running_through_agent_restart(hosts: list[Host], shop: None) -> None:
+    first = hosts[0]
     caddy = first.run("pgrep -x caddy")
-    first.run("fofoca exec shop -- sh -c 'echo saved >/d/index.html'; systemctl stop fofoca")
-    assert first.run(FETCH) == "saved\n"
-    first.run("systemctl start fofoca")
-    first.wait_until("fofoca volume backup set data --every never && fofoca volume backup create data")
+    first.run("systemctl stop fofoca")
+    try:
+        assert first.run(FETCH) == "built\n"
+    finally:
+        first.run("systemctl start fofoca")
+    first.wait_until("fofoca exec shop-web -- true")
     assert first.run("pgrep -x caddy") == caddy
 
+
+def test_project_is_restored_after_the_loss_of_its_host(hosts: list[Host], shop: None) -> None:
+    first, second = hosts
+    first.wait_until("fofoca volume backup set data --every never && fofoca volume backup create data")
+    first.run("fofoca exec shop-web -- sh -c 'echo saved >/d/index.html'")
+    first.run("fofoca volume backup create data")
+    assert on_each(hosts, changes) == [[], []]
     second.cut_power()
     first.wait_until("fofoca nodes | grep -E '^n2 +failed'")
     first.run("fofoca volume restore --lost-host n2")
