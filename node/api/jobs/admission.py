@@ -123,9 +123,13 @@ async def _admit_change(
     if change.source is Source.DEFINITION:
         if kind in (Work.JOB, Work.SCHEDULE):
             # A job's owner can run commands in it, so another user's job must not get the caller's host account.
-            if kind is Work.SCHEDULE or request.owner == context.principal.name:
+            # Released programs may rely on that for schedules, which therefore only get a warning.
+            is_own = request.owner == context.principal.name
+            if kind is Work.SCHEDULE or is_own:
                 spec = _with_host_user(context, spec)
             spec, warnings = _with_allowed_groups(_with_network_mode(context, spec))
+            if spec.user is not None and not is_own:
+                warnings.append(_shared_account_warning(spec.user.name, request.owner))
         if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
             spec = replace(spec, networking=replace(spec.networking, isolated=True))
     if request.is_regular_user and change.affects(_PARTITION):
@@ -165,6 +169,11 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
         # That account cannot write a script's output file into the submitter's directory.
         spec = replace(spec, user=context.services.admin_account)
     return spec
+
+
+def _shared_account_warning(account: str, owner: str) -> JobWarning:
+    text = f"the jobs run as the local account {account}, and {owner} can run commands in them"
+    return JobWarning(f"{text}. To avoid that, let {owner} create the schedule", "")
 
 
 def _with_network_mode(context: RequestContext, spec: JobSpec) -> JobSpec:
