@@ -34,7 +34,7 @@ ALLOWED = {
     "node/base/host/preflight/checks.py": {"; "},
     "node/slurm/commands/submission.py": {"\n"},
     # A failed start and a replay's counts of refused jobs have only a text.
-    "node/containers/runtime/start_failure.py": {"KILLED"},
+    "node/containers/runtime/start_failure.py": {"KILLED", "NOT_CREATED"},
     "node/cli/sim/size.py": {"EXCEEDS_CAPACITY"},
     # scontrol itself writes this tag into the reason of a drain.
     "node/slurm/node_outages.py": {"SET_DOWN"},
