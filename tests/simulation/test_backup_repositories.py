@@ -7,6 +7,7 @@ import shutil
 import pytest
 import trio
 
+from node.backup.volumes import copies
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 
 
@@ -195,8 +196,8 @@ async def test_set_aside_volume_and_build_cache_are_not_listed_as_risks(cluster)
     for name in ("build-cache", "other", ""):
         assert await volume.transfer(kind="restore", backup=backup, to=name) == ""
     assert len(await volume.request("GET", "/v1/volumes")) == 4
-    copies = await volume.request("GET", "/v1/cluster/single-copies")
-    assert [copy["name"] for copy in copies if copy["kind"] == "volume"] == ["ana/other"]
+    single = await volume.request("GET", "/v1/cluster/single-copies")
+    assert [copy["name"] for copy in single if copy["kind"] == "volume"] == ["ana/other"]
     assert 'fofoca_volumes{backup="none"} 1.0' in (await cluster.request("n1", "GET", "/metrics")).text
 
 
@@ -234,3 +235,21 @@ async def test_backup_does_not_verify_a_repository_whose_files_were_only_touched
     before = await volume.back_up("one")
     next(cluster.hosts[before["repository"]].data_dir.glob("backups/*/data/*/*")).touch()
     assert (await volume.back_up("two"))["verified_unix_s"] == before["verified_unix_s"]
+
+
+@simulated
+async def test_restarted_agent_completes_the_second_copy_of_an_interrupted_backup(cluster):
+    volume = await Volume.create(cluster, 3)
+    first, _ = (await volume.back_up("one"))["nodes"]
+    volume.file().write_text("two")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(copies, "synchronize", lambda *_, **__: trio.sleep_forever())
+        await volume.request("POST", "/v1/volumes/data/transfers", {"kind": "backup"})
+        await trio.sleep(10)
+        cluster.hosts[volume.node].crash()
+    await trio.sleep(1)
+    cluster.heal()
+    await trio.sleep(45)
+    cluster.hosts[first].destroy()
+    await trio.sleep(30)
+    assert await volume.history() == ["one", "two"]

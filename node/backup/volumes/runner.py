@@ -65,6 +65,8 @@ class VolumeBackups:
         self._verifications: dict[str, trio.CancelScope] = {}
         self._verification_slot = trio.CapacityLimiter(1)
         self._distribute_after_s: dict[str, float] = {}
+        self._synchronized: set[str] = set()
+        """The volumes whose copies this agent has compared. An earlier agent may have crashed before it copied."""
         self._claimed: dict[str, int] = {}
         """The version of each volume that its repository in S3 is known to record."""
         self._claim_after_s: dict[str, float] = {}
@@ -105,7 +107,10 @@ class VolumeBackups:
         catalogue = self.catalogue
         if key in self._restores and self._restores[key].finished.is_set():
             self._finish_restore(key)
-        if key in self._restores or catalogue.writer(key) != self._node or self._lock(key).locked():
+        if catalogue.writer(key) != self._node:
+            self._synchronized.discard(key)
+            return None
+        if key in self._restores or self._lock(key).locked():
             return None
         if self._needs_claim(key) and trio.current_time() >= self._claim_after_s.get(key, 0.0):
             return self._claim_in_background
@@ -122,7 +127,7 @@ class VolumeBackups:
         is_awaited = bool(unreachable) and trio.current_time() < self._reachable_s[key] + REPLACE_COPY_S
         if trio.current_time() < self._distribute_after_s.get(key, 0.0):
             return None
-        if catalogue.should_move(key) or (self._is_misplaced(key) and not is_awaited):
+        if catalogue.should_move(key) or (self._needs_copying(key) and not is_awaited):
             return self._distribute
         return None
 
@@ -154,8 +159,10 @@ class VolumeBackups:
             await restic.claim(Claim(version, time.time()))
         self._claimed[key] = version
 
-    def _is_misplaced(self, key: str) -> bool:
+    def _needs_copying(self, key: str) -> bool:
         layout = self.catalogue.layout(key)
+        if len(layout.current.nodes) > 1 and key not in self._synchronized:
+            return True
         return any(self.catalogue.is_misplaced(key, repository) for repository in (layout.current, *layout.retired))
 
     async def _distribute(self, key: str) -> None:
@@ -163,6 +170,7 @@ class VolumeBackups:
         try:
             async with self._lock(key), self._slots:
                 await Maintenance(catalogue, key).distribute()
+            self._synchronized.add(key)
             if catalogue.should_move(key):
                 raise Conflict(catalogue.status(key).copy_error or "no other host accepts it")
         except (NodeError, OSError) as failure:
@@ -171,7 +179,7 @@ class VolumeBackups:
                 catalogue.record(key, error=f"{MOVE_FAILED}: {failure}", error_code=MOVE_FAILED_CODE)
             raise
         finally:
-            if self._is_misplaced(key) or catalogue.should_move(key):
+            if self._needs_copying(key) or catalogue.should_move(key):
                 self._distribute_after_s[key] = trio.current_time() + RETRY_S
         status = catalogue.status(key)
         if (status.error_code or released_reasons.backup_error_code(status.error)) == MOVE_FAILED_CODE:
@@ -309,6 +317,7 @@ class VolumeBackups:
                 await maintenance.distribute()
                 raise
         await maintenance.distribute(is_pruned=True)
+        self._synchronized.add(key)
 
     async def _add_backup(self, key: str, restic: Restic, parent: str) -> None:
         entry = self._require_local(key)
