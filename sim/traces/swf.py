@@ -18,18 +18,22 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from itertools import islice
-from math import isfinite
+from math import ceil, isfinite
 from pathlib import Path
+from statistics import median
 from typing import IO
 
 from sim.errors import BadTrace
 from sim.replay.workload import Details, Job, Workload, peak_processors
 from sim.text_files import Findings, open_text
 from sim.traces.batch_trace import DUPLICATE, GAVE_UP_S, NO_RUN_TIME, BatchTrace, Unserved, warn_about_missing_estimates
-from sim.values import QUOTED_CHARS_MAX, DecimalComma
+from sim.values import DIGITS_MAX, QUOTED_CHARS_MAX, DecimalComma
 from sim.values import parse_number as read_number
 
 FIELDS = 18
+MEMORY_FIELD = 9
+TYPICAL_MEMORY_KIB_MAX = 256 << 20
+"""A higher median request per processor shows that the file uses another unit, as some published logs do."""
 LINES_MAX = 10_000_000
 LINES_PER_WRITE = 10_000
 COMPLETED, CANCELLED = 1, 5
@@ -72,6 +76,7 @@ class _Reader:
         self.ran: list[tuple[float, float, int]] = []
         self.unestimated = 0
         self.waits: dict[Job, float] = {}
+        self.memory_kib: dict[Job, float] = {}
         self.unserved: dict[tuple[float, float], Unserved] = {}
 
     def read(self, lines: Iterable[str]) -> None:
@@ -89,7 +94,9 @@ class _Reader:
                     int(fields[7]), int(fields[8]), int(fields[11]), len(fields),
                 )  # fmt: skip
                 if job is not None:
-                    self.waits[job] = int(fields[2]) if fields[2].isdecimal() else _wait_s(fields[2])
+                    self.waits[job] = int(fields[2]) if fields[2].isdecimal() else _optional_number(fields[2])
+                    if fields[MEMORY_FIELD] != "-1":
+                        self.memory_kib[job] = _optional_number(fields[MEMORY_FIELD])
                 else:
                     self._note_unserved(fields)
             except (ValueError, IndexError):
@@ -130,6 +137,7 @@ class _Reader:
             )
             self.processors = in_use
         self.workload.sort()
+        self._add_memory()
         if any(wait_s >= 0 for wait_s in self.waits.values()):
             waits = (self.waits.get(job, -1) for job in self.workload)
             self.workload.recorded_waits_s = [wait_s if wait_s >= 0 else None for wait_s in waits]
@@ -137,6 +145,15 @@ class _Reader:
         return BatchTrace(
             self.workload, self.processors, self.bad, self.bad.left_out, 0.0, list(self.unserved.values())
         )
+
+    def _add_memory(self) -> None:
+        requests_kib = [request_kib for request_kib in self.memory_kib.values() if request_kib > 0]
+        if not requests_kib:
+            return
+        if median(requests_kib) > TYPICAL_MEMORY_KIB_MAX:
+            self.bad.assume("the requested memory in field 10 is too large to be in KB per processor, so it is ignored")
+            return
+        self.workload.details = [_details(job.user, job.need, self.memory_kib.get(job, 0)) for job in self.workload]
 
     def _drop_repeated(self) -> None:
         """Remove duplicate lines, which can occur in concatenated files."""
@@ -171,7 +188,8 @@ class _Reader:
             self.ran.append((start_s, start_s + run_s, allocated))
         parsed = self.take(job, submit_s, run_s, allocated, requested, requested_s, user, FIELDS)
         if parsed is not None:
-            self.waits[parsed] = _wait_s(fields[2])
+            self.waits[parsed] = _optional_number(fields[2])
+            self.memory_kib[parsed] = _optional_number(fields[MEMORY_FIELD])
         else:
             self._note_unserved(fields)
         return parsed
@@ -179,12 +197,12 @@ class _Reader:
     def _note_unserved(self, fields: list[str]) -> None:
         """Record a skipped job as demand if it was cancelled after a long wait, or as unknown without that evidence."""
         job, submit_s, run_s, requested, limit_s, user = (_number(fields[index]) for index in (0, 1, 3, 7, 8, 11))
-        wait_s = _wait_s(fields[2])
+        wait_s = _optional_number(fields[2])
         is_cancelled = fields[10].removesuffix(".0") == str(CANCELLED) and wait_s >= 0
         if run_s >= 0 or submit_s < 0 or (is_cancelled and wait_s < GAVE_UP_S):
             return
         need = max(0, int(requested)) if is_cancelled else 0
-        details = Details(f"u{int(user)}")
+        details = _details(int(user), need, _optional_number(fields[MEMORY_FIELD]))
         self.unserved[job, submit_s] = Unserved(submit_s, max(0, limit_s), need, details, waited_s=max(0, wait_s))
 
     def _header(self, line: str) -> None:
@@ -246,6 +264,12 @@ class _Reader:
         self.left_out_ids.append(job)
 
 
+def _details(user: int, need: int, processor_kib: float) -> Details:
+    """Return a job's details. SWF has no node count, but a job with one processor has one node."""
+    memory_mib = ceil(processor_kib * need / 1024) if 0 < processor_kib * need < 10**DIGITS_MAX else 0
+    return Details(f"u{user}", memory_mib=memory_mib, nodes=1 if need == 1 else 0)
+
+
 def _check_field_count(fields: int) -> None:
     if fields != FIELDS:
         raise ValueError(f"the line has {fields} fields, but a job needs {FIELDS}")
@@ -264,8 +288,8 @@ def _number(text: str) -> float:
         return value
 
 
-def _wait_s(text: str) -> float:
-    """Parse a recorded wait. The replay does not need it, so an invalid value counts as unknown (-1)."""
+def _optional_number(text: str) -> float:
+    """Parse a recorded wait or memory. A replay works without it, so an invalid value counts as unknown (-1)."""
     try:
         return _number(text)
     except ValueError:

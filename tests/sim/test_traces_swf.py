@@ -37,6 +37,18 @@ def test_job_is_read_with_times_processors_and_user(tmp_path: Path) -> None:
     assert trace.processors == 8
 
 
+@pytest.mark.parametrize("run", [10, 10.5])
+def test_requested_memory_is_in_kilobytes_per_processor(tmp_path: Path, run: float) -> None:
+    trace = read_swf(write(tmp_path, line(1, 5, run).replace("60 -1", "60 2097152"), line(2)))
+    assert [(details.user, details.memory_mib) for details in trace.workload.details] == [("u3", 0), ("u3", 8192)]
+
+
+def test_requested_memory_in_bytes_is_reported_and_ignored(tmp_path: Path) -> None:
+    trace = read_swf(write(tmp_path, line(1).replace("60 -1", f"60 {4 << 30}")))
+    assert not trace.knows_memory
+    assert "field 10" in trace.bad.assumed[0]
+
+
 def test_gzip_is_detected_by_content(tmp_path: Path) -> None:
     path = tmp_path / "trace.swf"
     path.write_bytes(gzip.compress(("; MaxProcs: 8\n" + line(1)).encode()))
