@@ -3,7 +3,7 @@
     python -m benchmarks.sim.plan_month [--jobs 100000] [--days 30] [--keep DIRECTORY] [OPTIONS OF SIM PLAN]
 
 The site is a larger version of the one in `site_week.py`. Its recorded waits are random holds, which a plain replay
-does not reproduce, so the plan includes calibration.
+does not reproduce.
 """
 
 from __future__ import annotations

@@ -52,24 +52,22 @@ class FleetSearch:
     """One search over node counts. `costs` has the positive cost of one node of each type.
 
     `surcharges` has a fixed cost for each type, which applies if the fleet contains that type.
+    A bisection ends early if it can save at most the share `tolerance` of the cost.
     `scores` holds every fleet that was tried. `exhaustive` is true if no untried fleet can be better than the result.
     """
 
     def __init__(
         self, costs: Sequence[float], evaluate: Callable[[Sequence[Fleet]], Sequence[Score]], replays_max: int,
-        surcharges: Sequence[float] = (),
+        surcharges: Sequence[float] = (), tolerance: float = 0.0,
     ) -> None:  # fmt: skip
         self.scores: dict[Fleet, Score] = {}
         self.exhaustive = False
         self._costs = costs
         self._surcharges = surcharges or [0.0] * len(costs)
         self._evaluate = evaluate
+        self._tolerance = tolerance
         self._replays_max = replays_max
         self._nothing = (0,) * len(costs)
-
-    def with_evaluation(self, evaluate: Callable[[Sequence[Fleet]], Sequence[Score]]) -> FleetSearch:
-        """Return a new search with the same costs and limit."""
-        return FleetSearch(self._costs, evaluate, self._replays_max, self._surcharges)
 
     def cost(self, fleet: Fleet) -> float:
         return float(sum(map(mul, self._costs, fleet)) + sum(compress(self._surcharges, fleet)))
@@ -141,6 +139,9 @@ class FleetSearch:
             (each[kind] for each in failed if each[kind] < high and _covers(each, _with(fleet, kind, 0))), default=-1
         )
         while high - low > 1:
+            saving = (high - low - 1) * self._costs[kind]
+            if low >= 0 and saving <= self._tolerance * self.cost(_with(fleet, kind, high)):
+                break
             counts = {low + max(1, (high - low) * step // (BATCH + 1)) for step in range(1, BATCH + 1)}
             probes = sorted({0, high // 2} if low < 0 else counts)
             self._try(_with(fleet, kind, count) for count in probes)
@@ -171,6 +172,7 @@ class FleetSearch:
         best = self._best()
         ample = tuple(max(count, floor(self.cost(best) / cost)) for count, cost in zip(best, self._costs, strict=True))
         lowest = self._nothing
+        self._tolerance = 0.0  # The bounds must be exact.
         for kind, count in enumerate(best):
             if count and self._may_continue():
                 lowest = _with(lowest, kind, self._fewest(_with(ample, kind, count), kind, lambda score: score.met))

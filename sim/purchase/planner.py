@@ -38,6 +38,8 @@ FAST_JOBS_MIN = 200
 """Traces of this length are replayed with `FastQueue`, unless the request is exact."""
 THOROUGH_JOBS_MAX = 20_000
 """For a longer history, the plan omits the comparison with other growths and some diagnostics."""
+LONG_TOLERANCE = 0.05
+"""The share of the cost below which a saving is not worth more replays of a long history."""
 ALL_MODELS_JOBS_MAX = 500
 DRAWN_JOBS = 6000
 """The number of jobs in all draws together. A long history needs fewer draws, because its jobs average out."""
@@ -107,7 +109,8 @@ class _Planner:
             self._request, self._metrics, self._expansion, scenario, self._ample, self._periods, failures, progress
         )
         replays = request.replays or max(REPLAYS_MIN, min(REPLAYS_MAX, JOB_REPLAYS // effort // draws))
-        self._search = PurchaseSearch(self._forecaster, self._request, scenario.processors, replays)
+        tolerance = 0.0 if self._is_thorough else LONG_TOLERANCE
+        self._search = PurchaseSearch(self._forecaster, self._request, scenario.processors, replays, tolerance)
 
     def plan(self) -> PurchasePlan:
         evidence = self._evidence
@@ -238,7 +241,7 @@ class _Planner:
 
     def _variations(self, fleet: Fleet) -> tuple[int, int]:
         """Test a fleet on the draws of the request's seed, which had no part in its selection."""
-        if not self._request.targets:
+        if not (self._request.targets and self._is_thorough):
             return 0, 0
         trial = self._trials.draw("further draws", self._future, self._method, seed=self._request.seed + 1)
         return self._forecaster.get(trial, fleet).samples_met
@@ -323,6 +326,11 @@ class _Planner:
         if unplaced or not can_replay(scenario):
             return {}
         trials = {name: self._changed(history, name, changed) for name, changed in free_changes(scenario)}
+        if not self._is_thorough:
+            # A change that leaves the cluster overloaded cannot suffice, and its long queue is slow to replay.
+            trials = {
+                name: trial for name, trial in trials.items() if not self._forecaster.exclusion(trial, self._nothing)
+            }
         outlooks = self._forecaster.all((trial.first_draws(1), self._nothing) for trial in trials.values())
         results = {}
         for (name, trial), first in zip(trials.items(), outlooks, strict=True):

@@ -41,10 +41,13 @@ def with_confidence(outlook: Outlook) -> Score:
 class PurchaseSearch:
     """Searches the offers of one request. `cores` is the size of today's cluster."""
 
-    def __init__(self, forecaster: Forecaster, request: PurchaseRequest, cores: int, replays_max: int) -> None:
+    def __init__(
+        self, forecaster: Forecaster, request: PurchaseRequest, cores: int, replays_max: int, tolerance: float
+    ) -> None:
         self._forecaster = forecaster
         self._request = request
         self._replays_max = replays_max
+        self._tolerance = tolerance
         cpu_milli = max(1, cores) * 1000 * FIRST_GUESS / len(request.offers)
         self.first_guess = tuple(ceil(cpu_milli / offer.node.cpu_milli) for offer in request.offers)
 
@@ -82,9 +85,12 @@ class PurchaseSearch:
         return self._search_for(Goal([trial], on_whole_history)).cheapest(self.first_guess)
 
     def for_period(self, trial: Trial, period: int, candidates: Sequence[Fleet]) -> Fleet | None:
-        """Return the first candidate that meets the targets in one period, without the nodes that it does not need."""
+        """Return a small purchase that meets the targets in one period. The search begins with the candidates."""
         search = self._search(trial, lambda outlook: outlook.forecast.periods[period].score)
-        return next((search.trim(fleet) for fleet in candidates if search.score(fleet).met), None)
+        for fleet in candidates:
+            if search.score(fleet).met:
+                return search.trim(fleet)
+        return search.cheapest(self.first_guess)
 
     def _without_useless_nodes(self, trial: Trial, fleet: Fleet) -> Fleet:
         """Remove the nodes that improve no metric, or that only improve a metric beyond its target."""
@@ -120,4 +126,6 @@ class PurchaseSearch:
 
     def _fleet_search(self, evaluate: Callable[[Sequence[Fleet]], list[Score]]) -> FleetSearch:
         costs = [offer.cost(self._request.years) for offer in self._request.offers]
-        return FleetSearch(costs, evaluate, self._replays_max, [cost * self._request.spare for cost in costs])
+        return FleetSearch(
+            costs, evaluate, self._replays_max, [cost * self._request.spare for cost in costs], self._tolerance
+        )

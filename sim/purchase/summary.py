@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
 from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, SERVICES
-from sim.purchase.doubts import MISSING_INPUTS
+from sim.purchase.doubts import MISSING_INPUTS, UNEXPLAINED_MAX
 from sim.purchase.evidence import RECORDED
 from sim.purchase.outlook import Forecast
 from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, PurchasePlan
@@ -205,6 +205,12 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))
         queue = f"the queue of partition {where}" if where else "the queue"
         lines.append(f"Caution: if this load lasts, {queue} still grows without bound.")
+    is_changing = bool(plan.recommendation.add) or len(plan.by_month) > 1
+    if plan.model == RECORDED and is_changing and plan.causes[UNEXPLAINED] > UNEXPLAINED_MAX:
+        lines.append(
+            f"Caution: the nodes and settings do not explain {plan.causes[UNEXPLAINED]:.0%} of the recorded waiting, "
+            "so the effect of growth and new nodes is uncertain. Add any limits with --assoc and --qos."
+        )
     if plan.model == PLAIN and plan.validation.verdict == UNRELIABLE:
         lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
     met, tried = plan.variations

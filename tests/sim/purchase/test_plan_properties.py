@@ -11,6 +11,7 @@ import sim
 from sim.purchase.goal import growths_on_path
 from sim.purchase.hidden_limits import Limit
 from sim.purchase.hidden_rules import infer_rules
+from sim.purchase.summary import summary
 from sim.replay.workload import DAY_S
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
@@ -111,6 +112,12 @@ def test_no_purchase_is_recommended_against_waits_that_holds_cause():
     result = plan(site("holds", 1, 0.4), HOUR_S)
     assert result.verdict == "cannot_tell"
     assert "holds" in result.doubts[0].missing
+
+
+def test_forecast_of_mostly_unexplained_waits_has_a_caution():
+    today = site("holds", 1, 0.3)
+    assert "Caution: the nodes and settings do not explain" in summary(plan(today, DAY_S, 0.3))[0][1]
+    assert "Caution" not in summary(plan(today, DAY_S))[0][1]
 
 
 def test_options_trade_cost_against_load_and_risk():
