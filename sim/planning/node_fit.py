@@ -34,5 +34,6 @@ def describe_oversized(source: BatchTrace, types: Sequence[NodeType]) -> str:
     for job in oversized_jobs(source, types):
         details = work.details_of(job)
         if details.nodes == 1 or (details.gpus and not gpus):  # Other jobs can be split.
-            return f"For example, job {work.ids[job]} needs {' and '.join(_shortages(source, job, _sizes(types)))}."
+            name = f"job {work.ids[job]}" if work.ids[job] else f"a job of {details.user}"  # Unserved jobs have no ID.
+            return f"For example, {name} needs {' and '.join(_shortages(source, job, _sizes(types)))}."
     return ""

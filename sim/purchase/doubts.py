@@ -100,16 +100,20 @@ def contradicts_inputs(scenario: Scenario, validation: Validation) -> bool:
     return _share_beyond_capacity(scenario) > EXCESS_MAX
 
 
-def persistent_wait_doubt(scenario: Scenario, rules: HiddenRules) -> Doubt:
+def persistent_wait_doubt(scenario: Scenario, rules: HiddenRules, outcome: str) -> Doubt:
     """Return the doubt for a target that a purchase meets in a plain replay, but not if the record is trusted."""
-    reason = "The nodes and settings do not explain the recorded waits. If their cause remains, no purchase is enough."
+    sentences = ["Jobs waited for reasons that the inputs lack, and that new nodes do not remove.", *rules.describe()]
+    if rules.limits:
+        sentences.append("If such a limit exists, raise it before you buy nodes.")
+    if outcome:
+        sentences.append(outcome)
     signs = {
         "limits": bool(rules.limits),
         "gpu_requests": _lacks_gpu_requests(scenario),
-        "memory_requests": not scenario.source.knows_memory,
+        "memory_requests": not (scenario.source.knows_memory or rules.limits or rules.downtime),
         "holds": bool(rules.downtime or rules.holds_s) or not rules.limits,
     }
-    return Doubt(" ".join([reason, *rules.describe()]), [name for name, is_present in signs.items() if is_present])
+    return Doubt(" ".join(sentences), [name for name, is_present in signs.items() if is_present])
 
 
 def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:

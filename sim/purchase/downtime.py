@@ -48,7 +48,8 @@ def find_downtime(work: Workload, starts_s: Sequence[float | None], cores: int) 
     has_several_users = len(set(work.users)) > 1
     found = []
     for started, (last_s, next_s) in enumerate(pairwise(begins_s), 1):
-        if next_s - last_s < GAP_MIN_S:
+        # After the last submission, jobs that the history lacks use the cluster.
+        if next_s - last_s < GAP_MIN_S or last_s >= submits_s[-1]:
             continue
         ended = bisect_right(ends_s, next_s)
         busy = taken[started] - freed[ended]
@@ -65,6 +66,8 @@ def find_downtime(work: Workload, starts_s: Sequence[float | None], cores: int) 
         begin_s = max(last_s, submits_s[started] - 1)
         draining_s = sum((end_s - begin_s) * need for end_s, need in ends[bisect_right(ends_s, begin_s) : ended])
         lost_s = max(0.0, (next_s - begin_s) * (1 - busy / cores) - draining_s / cores)
+        if lost_s < GAP_MIN_S:
+            continue
         deadline_s = max(begin_s, deadlines_s[started - 1])
         found.append(Downtime(begin_s, next_s, lost_s, deadline_s if deadline_s < next_s else None))
     return found

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
+from math import inf
 from typing import Any, NamedTuple
 
 from scheduler.model.settings import Reservation
 from sim.planning.scenario import Scenario
-from sim.purchase.calibration import recorded_delays
+from sim.purchase.calibration import JOBS_MIN, recorded_delays
 from sim.purchase.downtime import QUIET_S, Downtime, Uptime, find_downtime
 from sim.purchase.hidden_limits import Limit, apply_limits, find_limits, jobs_by_owner
 from sim.replay.workload import Workload
@@ -52,8 +53,8 @@ class HiddenRules(NamedTuple):
                 f"idle resources, which suggests a limit.{others if len(self.limits) > 1 else ''}"
             )
         if self.downtime:
-            total = format_wait(sum(interval.end_s - interval.begin_s for interval in self.downtime))
-            lines.append(f"No job started for a total of {total} although nodes were idle, which suggests downtime.")
+            total = format_wait(sum(interval.lost_s for interval in self.downtime))
+            lines.append(f"Pauses in which no job started cost {total} of the whole cluster, which suggests downtime.")
         if self.holds_s:
             lines.append(f"{len(self.holds_s):,} of the jobs waited beside idle resources, which suggests holds.")
         return lines
@@ -118,10 +119,12 @@ def _find_holds(work: Workload, delays_s: Sequence[float]) -> dict[JobKey, float
     ends_s = sorted(start_s + work.run_s[job] for start_s, job in runs)
     prompt = [(start_s, job) for start_s, job in runs if start_s - work.submit_s[job] <= NEGLIGIBLE_S]
     starts_s = [start_s for start_s, _ in runs]
+    # After the last submission in an excerpt of a log, the resources only appear to be idle.
+    complete_until_s = work.submit_s[-1] if len(work) >= JOBS_MIN else inf
     holds_s: dict[JobKey, list[float]] = {}
     for start_s, job in runs:
         released_s = work.submit_s[job]
-        if delays_s[job]:
+        if delays_s[job] and start_s <= complete_until_s:
             first_job = runs[bisect_left(starts_s, start_s - 1)][1]
             last_job = runs[bisect_right(starts_s, start_s + 1) - 1][1]
             is_alone = work.users[first_job] == work.users[job] == work.users[last_job]

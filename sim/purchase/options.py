@@ -12,6 +12,7 @@ from sim.purchase.offers import Offer
 CHEAPER, RECOMMENDED, SAFER, SPREADSHEET = "cheaper", "recommended", "safer", "spreadsheet"
 STEP = 0.1
 """The share of the total cores by which the cheaper and the safer option differ from the recommendation."""
+GRID = 0.05
 EXTRA_DEMAND = 0.1
 """The unexpected demand with which each option is also tested, if the plan has no margin."""
 EVALUATIONS_MAX = 60
@@ -30,7 +31,21 @@ def neighbours(fleet: Fleet, offers: Sequence[Offer], cores: int) -> tuple[Fleet
     steps = [max(1, round(count * share)) if count else 0 for count in mix]
     smaller = tuple(max(0, count - step) for count, step in zip(fleet, steps, strict=True))
     larger = tuple(count + step for count, step in zip(fleet, steps, strict=True))
+    if len(fleet) == 1:
+        smaller = (smaller[0] - smaller[0] % _grid_step(offers[0], cores),)
     return smaller, larger
+
+
+def slightly_smaller(fleet: Fleet, offers: Sequence[Offer], cores: int) -> list[Fleet]:
+    """Return the cheaper option and, for one node type, a few purchases between it and the fleet."""
+    smaller = neighbours(fleet, offers, cores)[0]
+    if len(fleet) == 1:
+        return [(count,) for count in range(smaller[0], fleet[0], _grid_step(offers[0], cores))]
+    return [smaller] if any(fleet) else []
+
+
+def _grid_step(offer: Offer, cores: int) -> int:
+    return max(1, round(GRID * cores / cores_of((1,), [offer])))
 
 
 def cores_of(fleet: Fleet, offers: Sequence[Offer]) -> int:

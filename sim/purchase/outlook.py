@@ -12,8 +12,9 @@ from sim.purchase.draws import Measured
 from sim.purchase.periods import ROUNDING
 from sim.purchase.request import WaitTarget
 
+CLEARANCE = 1.05
 NEAR_FLOOR = 1.25
-"""A wait within this factor of the wait on an unlimited cluster is no reason to buy more."""
+"""If the targets are out of reach, a wait within this factor of an unlimited cluster's is no reason to buy more."""
 
 
 class Forecast(NamedTuple):
@@ -36,7 +37,7 @@ class Outlook(NamedTuple):
     is_confident: bool
     """Whether the targets are met on the history as a whole, and in the requested share of the samples."""
     score: Score
-    """The same test for a search. It also accepts the samples that more nodes can hardly improve."""
+    """The same test for a search. If it is out of reach, it accepts waits that more nodes can hardly improve."""
 
     @property
     def samples_met(self) -> tuple[int, int]:
@@ -77,9 +78,23 @@ def judge(
         for waits_s, floors_s in zip(draw.rows_s[1:], floor.rows_s[1:], strict=True):
             samples.append(forecast(waits_s))
             avoidable.append(forecast(list(map(_avoidable_s, metrics, waits_s, floors_s))))
-    is_confident = _deciding_score(whole, samples, confidence).met
-    score = _deciding_score(whole, avoidable, confidence)
-    return Outlook(whole._replace(periods=periods), samples, is_confident, score)
+    strict = _deciding_score(whole, samples, confidence)
+    floors_s = [median_high(values_s) for values_s in zip(*(floor.rows_s[0] for floor in floors), strict=True)]
+    score = strict
+    if not _is_reachable(floors, metrics, confidence):
+        avoidable_whole = forecast(list(map(_avoidable_s, metrics, whole.waits_s, floors_s)))
+        score = _deciding_score(avoidable_whole, avoidable, confidence)
+    return Outlook(whole._replace(periods=periods), samples, strict.met, score)
+
+
+def _is_reachable(floors: Sequence[Measured], metrics: Sequence[WaitTarget], confidence: float) -> bool:
+    """Return whether a cluster of unlimited size clearly reaches the confidence."""
+
+    def meets(row_s: Sequence[float]) -> bool:
+        return all(metric.is_met(CLEARANCE * wait_s) for metric, wait_s in zip(metrics, row_s, strict=True))
+
+    periods_met = fmean(meets(row_s) for floor in floors for row_s in floor.rows_s[1:])
+    return periods_met >= confidence - ROUNDING and all(meets(floor.rows_s[0]) for floor in floors)
 
 
 def _avoidable_s(metric: WaitTarget, wait_s: float, floor_s: float) -> float:

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from sim.purchase.options import EXTRA_DEMAND, SPREADSHEET
+from sim.purchase.outlook import Forecast
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.wording import describe_nodes, describe_period, money
 from sim.replay.workload import DAY_S
@@ -70,6 +71,12 @@ def _day(plan: PurchasePlan, time_s: float) -> str:
     return f"{date.day} {date:%b}"
 
 
+def _wait(forecast: Forecast, metric: int) -> str:
+    if forecast.score.unrunnable:
+        return f"{forecast.score.unrunnable:,} cannot run"
+    return "unbounded" if forecast.unstable else format_wait(forecast.waits_s[metric])
+
+
 def _options(plan: PurchasePlan) -> Table | None:
     is_hopeless = not plan.is_feasible and plan.request.budget is None
     if plan.verdict == CANNOT_TELL or is_hopeless or not plan.options:
@@ -81,10 +88,8 @@ def _options(plan: PurchasePlan) -> Table | None:
         "cost": [money(purchase.cost) for purchase in purchases],
     }
     if plan.basis.jobs:
-        columns[plan.metrics[0].label] = [
-            "unbounded" if purchase.forecast.unstable else format_wait(purchase.forecast.waits_s[0])
-            for purchase in purchases
-        ]
+        for index, metric in enumerate(plan.metrics):
+            columns[metric.label] = [_wait(purchase.forecast, index) for purchase in purchases]
     for heading, shares in (
         ("load", [option.load for option in options]),
         ("risk", [option.risk for option in options]),

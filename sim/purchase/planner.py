@@ -27,9 +27,10 @@ from sim.purchase.result import Basis, Confidence, ModelRange, Option, Purchase,
 from sim.purchase.search import Choice, PurchaseSearch
 from sim.purchase.trials import DRAWS_MAX, Trials
 from sim.purchase.useful_offers import ample_cluster, useful_offers
+from sim.purchase.wording import describe_nodes
 from sim.replay.fast_queue import JobCache
 from sim.replay.jobs import AGENTS
-from sim.results.measures import percentile
+from sim.results.measures import format_wait, percentile
 
 JOB_REPLAYS = 600_000
 """The default effort of a search, as the number of jobs in all draws times the number of purchases."""
@@ -115,10 +116,12 @@ class _Planner:
     def plan(self) -> PurchasePlan:
         evidence = self._evidence
         source = self._today.source
-        history, goal, choice, doubts = self._choose()
+        expected = self._trials.draw("future jobs", self._future, self._method)
+        history, goal, choice, doubts = self._choose(expected)
         chosen = choice.fleet or self._nothing
-        options = self._options(history, goal, chosen)
-        by_month = self._months(history)
+        is_declined = doubts and self._request.model == AUTO
+        options = {} if is_declined else self._options(history, goal, chosen)
+        by_month = self._months(expected)
         causes = self._causes(history)
         return PurchasePlan(
             request=self._request,
@@ -138,7 +141,7 @@ class _Planner:
             doubts=doubts,
             by_month=by_month,
             today=by_month[0],
-            unchanged=self._forecaster.get(history, self._nothing).forecast,
+            unchanged=self._forecaster.get(expected, self._nothing).forecast,
             loads=[self._loads_today(), self._loads(self._future, self._nothing), self._loads(self._future, chosen)],
             causes=causes.shares,
             mean_wait_s=causes.mean_wait_s,
@@ -156,12 +159,11 @@ class _Planner:
 
     # --- The recommendation
 
-    def _choose(self) -> tuple[Trial, Goal, Choice, list[Doubt]]:
-        """Return the trial of the expected jobs, the goal, the purchase, and the doubts about it."""
+    def _choose(self, trial: Trial) -> tuple[Trial, Goal, Choice, list[Doubt]]:
+        """Return the trial that the plan uses, the goal, the purchase, and the doubts about it."""
         doubts = list(self._evidence.doubts)
         doubts += unserved_doubts(self._recorded, self._today, self._metrics)
         doubts += unrunnable_doubts(self._ample, self._metrics)
-        trial = self._trials.draw("future jobs", self._future, self._method)
         goal = self._trials.goal(trial, self._method, compares_growths=self._is_thorough)
         choice = self._search.choose(trial, goal, has_goal=self._has_goal)
         if choice.fleet is None and self._request.model == AUTO and trial.model.name != PLAIN:
@@ -169,13 +171,23 @@ class _Planner:
             plain_goal = self._trials.goal(plain, Method(), compares_growths=False)
             plain_choice = self._search.choose(plain, plain_goal, has_goal=True)
             if plain_choice.fleet is not None:
-                doubts.append(persistent_wait_doubt(self._recorded, self._method.rules))
+                doubts.append(
+                    persistent_wait_doubt(self._recorded, self._method.rules, self._outcome(trial, choice.closest))
+                )
                 self._method = Method()
                 trial = plain
                 goal = plain_goal
                 choice = plain_choice
         doubts += size_doubts(self._today, compress(self._request.offers, choice.fleet or ()))
         return trial, goal, choice, doubts
+
+    def _outcome(self, trial: Trial, closest: Fleet | None) -> str:
+        if closest is None:
+            return ""
+        purchase = self._purchase(trial, closest)
+        pairs = zip(self._metrics, purchase.forecast.waits_s, strict=True)
+        waits = " and ".join(f"the {metric.label} is {format_wait(wait_s)}" for metric, wait_s in pairs)
+        return f"If the causes remain and you buy {describe_nodes(purchase)}, {waits}. More nodes gain little."
 
     def _purchase(self, history: Trial, fleet: Fleet) -> Purchase:
         request = self._request
@@ -189,7 +201,7 @@ class _Planner:
 
     def _options(self, history: Trial, goal: Goal, chosen: Fleet) -> dict[str, Option]:
         offers = self._request.offers
-        cheaper, safer = neighbours(chosen, offers, self._future.scenario.processors)
+        cheaper, safer = neighbours(chosen, offers, self._recorded.processors)
         fleets = {CHEAPER: cheaper, RECOMMENDED: chosen, SAFER: safer}
         if not any(chosen):
             del fleets[CHEAPER]
@@ -207,11 +219,11 @@ class _Planner:
             higher_risk = None
             if self._is_thorough and self._request.targets:
                 busier = history.with_more_demand(self._margin or EXTRA_DEMAND)
-                if self._margin and fleet == chosen:
+                if self._margin and fleet in (cheaper, chosen):
                     busier = goal.deciding_trial(self._forecaster, fleet)
                 higher_risk = self._forecaster.get(busier, fleet).risk
             options[name] = Option(self._purchase(history, fleet), load, risk, higher_risk)
-        return options
+        return {name: option.bounded_by(options[RECOMMENDED]) for name, option in options.items()}
 
     # --- Evidence
 
@@ -272,14 +284,13 @@ class _Planner:
     def _months(self, history: Trial) -> dict[int, Forecast]:
         """Simulate today's cluster in enough months to find the first one in which it misses a target."""
         request = self._request
+        method = self._evidence.method(request.model)
         results = {request.months: self._forecaster.get(history, self._nothing).forecast}
         if not (any(request.growth.values()) or request.service_growth or request.retire):
             return {0: results[request.months]}
 
         def simulate(month: int) -> None:
-            trial = self._trials.draw(
-                f"month {month}", future_of(self._today, request, month), self._method, draws_max=1
-            )
+            trial = self._trials.draw(f"month {month}", future_of(self._today, request, month), method, draws_max=1)
             results[month] = self._forecaster.get(trial, self._nothing).forecast
 
         simulate(0)
@@ -373,6 +384,9 @@ class _Planner:
         notes.append(
             "Users submit the same kinds of jobs as in the trace, and do not submit more when waits get shorter."
         )
+        unserved = len(self._today.source.workload) - len(self._recorded.source.workload)
+        if unserved:
+            notes.append(f"{unserved:,} of the skipped jobs waited and never started, so they count as demand.")
         if any(request.growth.values()):
             notes.append("Growth adds copies of real jobs. The copies count toward their owners' limits.")
             if pattern_share(self._today.source.workload):

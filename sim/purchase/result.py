@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple
@@ -46,6 +47,27 @@ class Option(NamedTuple):
     """The share of the simulated periods that miss a target."""
     risk_with_more_demand: float | None
     """The same share with the margin of the plan, or with 10% more demand if it has none."""
+
+    def bounded_by(self, other: Option) -> Option:
+        """Return the option with results that are no worse than a smaller one's, and no better than a larger one's.
+
+        More nodes can lengthen a wait in one replay, but only by the chance of packing.
+        """
+        own = Counter(self.purchase.add)
+        others = Counter(other.purchase.add)
+        forecast = self.purchase.forecast
+        bound = other.purchase.forecast
+        if not (own < others or own > others) or forecast.score.unrunnable or bound.score.unrunnable:
+            return self
+        pick = min if own > others else max
+        waits_s = tuple(pick(pair) for pair in zip(forecast.waits_s, bound.waits_s, strict=True))
+        misses = pick(not forecast.score.met, not bound.score.met)
+        forecast = forecast._replace(waits_s=waits_s, score=forecast.score._replace(met=not misses))
+        risk, higher_risk = (
+            None if share is None or limit is None else pick(share, limit)
+            for share, limit in ((self.risk, other.risk), (self.risk_with_more_demand, other.risk_with_more_demand))
+        )
+        return Option(self.purchase._replace(forecast=forecast), self.load, risk, higher_risk)
 
 
 class Recorded(NamedTuple):
@@ -219,7 +241,7 @@ class PurchasePlan(Record):
             return "some jobs or replicas would not fit on those nodes"
         if not all(forecast.score.met for forecast in (self.today, *self.today.periods)):
             when = " in busy periods" if self.today.score.met else ""
-            return f"today's load is already too high for the targets{when}"
+            return f"today's cluster already misses the targets{when}"
         if all(period.score.met for period in proportional.periods) and self.margin:
             return "those nodes leave too little margin for a busier period than any in the history"
         return "those nodes would miss the targets too often in busy periods"

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from sim.planning.fleet_search import Fleet, FleetSearch, Score
 from sim.purchase.forecasts import Forecaster, Trial
 from sim.purchase.goal import Criterion, Goal, Step
+from sim.purchase.options import slightly_smaller
 from sim.purchase.outlook import Outlook
 from sim.purchase.request import PurchaseRequest
 
@@ -28,6 +29,8 @@ class Choice(NamedTuple):
     exhaustive: bool = False
     needed: Fleet | None = None
     """The sufficient purchase, if it exceeds the budget."""
+    closest: Fleet | None = None
+    """The purchase beyond which more nodes hardly help, if hidden rules prevent the targets."""
 
 
 def on_whole_history(outlook: Outlook) -> Score:
@@ -48,23 +51,28 @@ class PurchaseSearch:
         self._request = request
         self._replays_max = replays_max
         self._tolerance = tolerance
+        self._cores = cores
         cpu_milli = max(1, cores) * 1000 * FIRST_GUESS / len(request.offers)
         self.first_guess = tuple(ceil(cpu_milli / offer.node.cpu_milli) for offer in request.offers)
 
     def choose(self, trial: Trial, full_goal: Goal, *, has_goal: bool) -> Choice:
         """Return the best purchase. If none suffices, the margin is dropped, and then the confidence."""
         budget = self._request.budget
-        fleet = None
+        fleet = closest = None
         goals = [full_goal, Goal([trial], with_confidence), Goal([trial], on_whole_history)]
         for goal in goals if has_goal else ():
             search = self._search_for(goal)
-            fleet = search.cheapest(self.first_guess)
+            fleet = self._lowest(search)
             if fleet is not None and not goal.criterion(self._forecaster.get(trial, fleet)).met:
                 # By chance, the higher demand was packed better than the expected one, which must pass in any case.
                 search = self._search_for(goal._replace(path=[Step(True, [trial]), *goal.path]))
-                fleet = search.cheapest(self.first_guess)
+                fleet = self._lowest(search)
             if fleet is None:
                 continue
+            if not self._forecaster.get(trial, fleet).forecast.score.met:
+                closest = fleet
+                fleet = None
+                break
             if budget is None or search.cost(fleet) <= budget:
                 return Choice(fleet, search.exhaustive)
             search = self._search(goal.trials[0], goal.criterion)
@@ -73,7 +81,7 @@ class PurchaseSearch:
                 return Choice(best, search.exhaustive, fleet)
             break
         if budget is None:
-            return Choice(None)
+            return Choice(None, closest=closest)
         search = self._search(trial, on_whole_history)
         best = search.best_within(budget)
         if self._request.targets:
@@ -91,6 +99,17 @@ class PurchaseSearch:
             if search.score(fleet).met:
                 return search.trim(fleet)
         return search.cheapest(self.first_guess)
+
+    def _lowest(self, search: FleetSearch) -> Fleet | None:
+        """Bisect, and then look below the result, because one unlucky replay can hide cheaper sufficient fleets."""
+        fleet = search.cheapest(self.first_guess)
+        while fleet is not None and not self._tolerance:
+            smaller = slightly_smaller(fleet, self._request.offers, self._cores)
+            sufficient = next((candidate for candidate in smaller if search.score(candidate).met), None)
+            if sufficient is None:
+                break
+            fleet = sufficient
+        return fleet
 
     def _without_useless_nodes(self, trial: Trial, fleet: Fleet) -> Fleet:
         """Remove the nodes that improve no metric, or that only improve a metric beyond its target."""

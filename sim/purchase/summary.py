@@ -26,7 +26,7 @@ CAUSE_LABELS = {
     LIMITS: "limits on users, accounts and licences",
     RESERVATIONS: "nodes reserved for other jobs",
     FRAGMENTATION: "free resources scattered over nodes",
-    UNEXPLAINED: "unexplained",
+    UNEXPLAINED: "not explained by the nodes and settings",
 }
 MAIN_CAUSES = {
     OVERLOAD: "The load is high, so jobs queue for cores even if they arrive evenly.",
@@ -114,8 +114,9 @@ def _headline(plan: PurchasePlan) -> list[str]:
     within = " within the budget" * (request.budget is not None)
     if plan.verdict == LOW_CONFIDENCE:
         cost = f" for {money(best.price)}" * bool(best.add)
+        margin = f" and a margin of {plan.margin:.0%} more demand" if plan.margin else ""
         return [
-            f"No purchase{within} meets the targets with {request.confidence:.0%} confidence.",
+            f"No purchase{within} meets the targets with {request.confidence:.0%} confidence{margin}.",
             f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in enough periods.",
             "Raise the budget, relax a target, or lower --confidence."
             if plan.needed

@@ -112,6 +112,16 @@ def test_no_purchase_is_recommended_against_waits_that_holds_cause():
     result = plan(site("holds", 1, 0.4), HOUR_S)
     assert result.verdict == "cannot_tell"
     assert "holds" in result.doubts[0].missing
+    assert "More nodes gain little" in result.doubts[0].reason
+    assert (result.options, result.first_miss_month) == ({}, 0)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_budget_below_the_recommendation_does_not_suffice(seed):
+    today = site("holds", seed, 0.95)
+    result = plan(today, 12 * HOUR_S)
+    assert result.verdict == "buy"
+    assert not plan(today, 12 * HOUR_S, budget=result.options["cheaper"].purchase.cost).meets_targets
 
 
 def test_forecast_of_mostly_unexplained_waits_has_a_caution():
@@ -127,4 +137,4 @@ def test_options_trade_cost_against_load_and_risk():
     assert cheaper["load"] > recommended["load"] > safer["load"]
     assert cheaper["risk_with_more_demand"] > 0.1 >= recommended["risk_with_more_demand"]
     assert spreadsheet["add"] == {"new": NODES // 2}
-    assert "today's load is already too high" in document["spreadsheet_difference"]
+    assert "today's cluster already misses" in document["spreadsheet_difference"]
