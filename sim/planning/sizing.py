@@ -181,11 +181,9 @@ class _Search:
             low, high = high, high * 2
             if high > NODES_MAX or fleet(low) in self.saturated or self.price(fleet(low)) >= price_max:
                 return None
-        floor = low
-        while high - low > 1:
-            middle = (low + high) // 2
-            if floor < 0 and middle == 0 and not any(fleet(0)):
-                break
+        count_min = 0 if any(fleet(0)) else 1  # An empty fleet needs no trial.
+        while high - low > 1 and high > count_min:
+            middle = max(count_min, (low + high) // 2)
             low, high = (low, middle) if self.is_large_enough(fleet(middle)) else (middle, high)
         return fleet(high)
 

@@ -129,6 +129,15 @@ def test_sizing_finds_minimum_and_checks_next_smaller_size() -> None:
     assert len(set(evaluated)) == len(evaluated)
 
 
+@pytest.mark.parametrize("needed", [1, 2, 3, 7])
+def test_smallest_size_is_found_from_every_starting_size(needed) -> None:
+    targets = [parse_target("p95_wait<1m", BATCH_FIGURES)]
+    for start in range(20):
+        sizing = size(lambda fleet: figures_of(needed - fleet[0]), [NodeType("n", 1, "1G")], targets, 1.0, start)
+        assert sizing.best.counts == (needed,)
+        assert (0,) not in [trial.counts for trial in sizing.trials]
+
+
 def test_larger_size_that_misses_target_is_reported() -> None:
     """Ten nodes meet the target but eleven do not, which can happen with backfilling."""
 
