@@ -38,6 +38,7 @@ from sim.replay.job_shapes import Host as Node
 from sim.replay.job_shapes import JobShapes
 from sim.replay.jobs import RunInterval, Schedule, Watch
 from sim.replay.outages import Outage
+from sim.replay.watching import requests_stop
 from sim.replay.workload import Details, Workload
 
 ATTEMPTS_MAX = 100
@@ -171,7 +172,7 @@ class ManyHomes(Machines):
 
     def _report_progress(self, submitted: int) -> None:
         """Call `watch` for each submission and for each hour after the last. Raises Interrupted if it returns False."""
-        if self._watch is not None and not self._watch(submitted, self.kernel.now):
+        if self._watch is not None and requests_stop(self._watch(submitted, self.kernel.now)):
             raise Interrupted
 
     def _submit_one(self, job: int) -> None:

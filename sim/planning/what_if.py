@@ -41,6 +41,7 @@ from sim.agents.machines import QUIET_S, Host, Links, Machines, quiet_config
 from sim.errors import BadValue
 from sim.planning.cluster import NodeType
 from sim.planning.live_snapshot import Live
+from sim.replay.watching import requests_stop
 
 HORIZON_S = 7 * 86_400.0
 SETTLED_S = 60.0
@@ -49,7 +50,7 @@ NEW_JOBS_MAX = 1_000
 LEFT_GRACE_S = 30.0
 MESSAGE_BYTES = 1 << 20
 
-Watch = Callable[[float, float], bool]
+Watch = Callable[[float, float], bool | None]
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -353,7 +354,7 @@ class _Forecast(Machines):
             loads.settle(self.kernel.now)
         while self.kernel.now < self._horizon_s and not self._is_settled():
             self.kernel.run_until(min(self.kernel.now + STEP_S, self._horizon_s))
-            if watch is not None and not watch(self.kernel.now, self._horizon_s):
+            if watch is not None and requests_stop(watch(self.kernel.now, self._horizon_s)):
                 return False
         return True
 

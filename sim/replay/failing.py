@@ -22,6 +22,7 @@ from sim.errors import BadValue
 from sim.replay.backfill import PLANNERS, Planner
 from sim.replay.jobs import WATCH_EVERY_EVENTS, RunInterval, Schedule, StartTimes, Watch, check_workload
 from sim.replay.outages import Outage
+from sim.replay.watching import requests_stop
 from sim.replay.workload import Workload
 
 BLOCKER = -1
@@ -110,7 +111,7 @@ class _Run:
             else:
                 self._apply_outage_change()
             self.events += 1
-            if self.events % WATCH_EVERY_EVENTS == 0 and not watch(self._submitted, at_s):
+            if self.events % WATCH_EVERY_EVENTS == 0 and requests_stop(watch(self._submitted, at_s)):
                 return False
         return True
 

@@ -17,13 +17,14 @@ from sim.replay.agents_queue import AgentsQueue
 from sim.replay.backfill import PLANNERS, Planner
 from sim.replay.job_resolver import JobResolver, Rules
 from sim.replay.job_shapes import Host
+from sim.replay.watching import requests_stop
 from sim.replay.workload import Details, Workload
 
 WATCH_EVERY_EVENTS = 512
 AGENTS = "fofoca"
 """The name of the policy that uses the agents' real queue."""
 
-Watch = Callable[[int, float], bool]
+Watch = Callable[[int, float], bool | None]
 
 
 class RunInterval(NamedTuple):
@@ -155,5 +156,5 @@ def _play(
                 started_count += 1
             next_end_s = ends[0][0]
         events += 1
-        if events % WATCH_EVERY_EVENTS == 0 and not watch(submitted, now_s):
+        if events % WATCH_EVERY_EVENTS == 0 and requests_stop(watch(submitted, now_s)):
             return now_s, events, False

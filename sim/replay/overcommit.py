@@ -33,6 +33,7 @@ from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, NodeLimits, UsageG
 from sim.replay.recorded import Recordings
 from sim.replay.tasks import Landed, Visit, Watch
 from sim.replay.usage import FullUsage, Step, Usage, relatives_of
+from sim.replay.watching import requests_stop
 
 WATCH_EVERY = 512
 RATIO_MAX = 100.0
@@ -266,7 +267,7 @@ class _Run:
             self.tasks = number
             if not self.curve or self.now_s - self.curve[-1].time_s >= every_s:
                 self.curve.append(self._point())
-            if not watch(number, self.now_s):
+            if requests_stop(watch(number, self.now_s)):
                 return False
             self._advance_to(self.now_s + STEP_S)
         return True
@@ -286,7 +287,7 @@ class _Run:
                     self.landed.append(Landed(self.now_s, task.leave_s, task.demand, ""))
             if not self.curve or visit.arrive_s - self.curve[-1].time_s >= every_s:
                 self.curve.append(self._point())
-            if number % WATCH_EVERY == 0 and not watch(number, self.now_s):
+            if number % WATCH_EVERY == 0 and requests_stop(watch(number, self.now_s)):
                 return False
         return True
 

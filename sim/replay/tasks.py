@@ -25,12 +25,13 @@ from sim.errors import BadValue
 from sim.replay.fleet import Fleet, Placement, make_fleet
 from sim.replay.fragmentation import Fragmentation, TaskKind
 from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec
+from sim.replay.watching import requests_stop
 
 WATCH_EVERY = 64
 SHAPES_MAX = 1000
 ARRIVALS_PERCENT_MAX = 10_000
 
-Watch = Callable[[int, float], bool]
+Watch = Callable[[int, float], bool | None]
 
 
 class Visit(NamedTuple):
@@ -192,7 +193,7 @@ def _play(run: _Run, visits: Sequence[Visit], watch: Watch | None, landed: bool)
         if run.is_sample_due(len(visits)):
             passed = arrive_s if run.timed else run.arrived / run.capacity
             run.curve.append((passed, run.held / run.capacity))
-        if watch is not None and run.count % WATCH_EVERY == 0 and not watch(run.count, arrive_s):
+        if watch is not None and run.count % WATCH_EVERY == 0 and requests_stop(watch(run.count, arrive_s)):
             break
     return run.outcome(len(visits))
 

@@ -74,3 +74,14 @@ def test_capacity_plan_example_finds_documented_cluster(tmp_path: Path) -> None:
     output = run_example("capacity-plan", tmp_path, dict(os.environ))
     assert "\n2 large, 7 " in output
     assert re.findall(r"p95_wait_s +(\d+)", output) == ["33842", "3048"]
+
+
+@pytest.mark.parametrize(("result", "is_complete"), [(None, True), (True, True), (False, False)])
+def test_only_false_from_a_progress_callback_stops_a_replay(result, is_complete) -> None:
+    def watch(done, time):
+        return result
+
+    work = sim.lublin(jobs=600, processors=64, seed=1, load=0.5)
+    assert sim.replay_jobs(work, 64, "easy", watch=watch).complete is is_complete
+    nodes = [sim.NodeSpec("n1", 1000, 1000)]
+    assert sim.place(nodes, [sim.Demand(1, 1)] * 200, "best-fit", watch=watch).complete is is_complete
