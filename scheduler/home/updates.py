@@ -51,6 +51,8 @@ class UpdateStatus(msgspec.Struct, frozen=True):
     done: bool = False
     tasks: int = 0
     refusals: tuple[str, ...] = ()
+    refused_by: str = ""
+    """The first node that refused the update or did not respond."""
 
 
 @dataclass(slots=True)
@@ -71,6 +73,7 @@ class _PendingUpdate:
     applied: dict[AllocationId, str] = field(default_factory=dict)
     refusals: list[str] = field(default_factory=list)
     rolling_back: bool = False
+    refused_by: str = ""
 
 
 class JobUpdates(Component):
@@ -213,6 +216,7 @@ class JobUpdates(Component):
                 )
                 note = " keeps the new limits" if update.rolling_back else ""
                 update.refusals.append(f"task {index} on {node}{note}: {response.cause}{amounts}")
+                update.refused_by = update.refused_by or node
         self._settle(fx, response.job, update)
 
     def on_timer(self, fx: Effects, job_id: int) -> None:
@@ -228,6 +232,7 @@ class JobUpdates(Component):
                 update.applied[id_] = node  # It may have applied it, so roll it back.
                 note = " may keep the new limits" if update.rolling_back else ""
                 update.refusals.append(f"task {id_.index} on {node}{note}: no response")
+                update.refused_by = update.refused_by or node
         self._send_pending(fx, job_id, update)
         self._settle(fx, job_id, update)
 
@@ -256,7 +261,9 @@ class JobUpdates(Component):
         self._timers.cancel(("job_updates", job_id))
         if not update.refusals and job is not None:
             self._commit_update(fx, job, update)
-        self._outcomes[job_id] = UpdateStatus(update.revision, True, len(update.applied), tuple(update.refusals))
+        self._outcomes[job_id] = UpdateStatus(
+            update.revision, True, len(update.applied), tuple(update.refusals), update.refused_by
+        )
         self._outcomes.move_to_end(job_id)
         while len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)

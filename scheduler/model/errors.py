@@ -96,6 +96,14 @@ class JobBusy(OperationNotAllowed):
     error_code = "job-busy"
 
 
+class UpdateRefused(OperationNotAllowed):
+    """A node that runs tasks of the job refused an update, or did not respond to it."""
+
+    def __init__(self, message: str, node: str) -> None:
+        super().__init__(message)
+        self.node = node
+
+
 class OperatorRequired(SchedulerError):
     """The operation requires operator privileges."""
 

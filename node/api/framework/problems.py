@@ -54,6 +54,7 @@ from scheduler.model.errors import (
     UnknownJob,
     UnknownSchedule,
     UnknownService,
+    UpdateRefused,
 )
 from scheduler.model.job_warning import warning_fields
 from scheduler.model.risk import ConfirmationRequired
@@ -176,7 +177,7 @@ def _members(error: Exception) -> dict[str, Any]:
             text = value if isinstance(value, str) else _json(value)
             value = shorten(text, quoted=True)
         return {"field": error.field, "value": value, "expected": error.expected}
-    if isinstance(error, PeerRefused | PeerUnreachable):
+    if isinstance(error, PeerRefused | PeerUnreachable | UpdateRefused):
         return {"node": error.node}
     if isinstance(error, SchedulerError) and error.limit is not None:
         return {"limit": error.limit}

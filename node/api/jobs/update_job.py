@@ -26,7 +26,7 @@ from node.api.schema.resized_script import resized
 from node.api.schema.syntax import TASK_INDEX_MAX
 from node.base.errors import InvalidValue
 from scheduler.home.updates import UpdateStatus
-from scheduler.model.errors import JobBusy, OperationNotAllowed
+from scheduler.model.errors import JobBusy, UpdateRefused
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec, State
 from scheduler.model.job_warning import warning_fields
@@ -95,7 +95,8 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
                 raise
         await trio.sleep(BUSY_POLL_S)
     if outcome.refusals:
-        raise OperationNotAllowed(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
+        reasons = "; ".join(outcome.refusals).rstrip(".")
+        raise UpdateRefused(f"Cannot update job {job_id}: {reasons}.", outcome.refused_by)
     return TasksChangedDocument(job_id, outcome.tasks, **warning_fields(warnings))
 
 

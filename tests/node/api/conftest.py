@@ -191,7 +191,7 @@ class FakeJobs:
         self.amended.append((job_id, spec, tasks))
         if not self.amend_refusals:
             self.specs[job_id] = self.specs[job_id][0], spec
-        return UpdateStatus(1, True, 1, self.amend_refusals)
+        return UpdateStatus(1, True, 1, self.amend_refusals, "n2" if self.amend_refusals else "")
 
     async def wait(self, job_id: int, wait_s: float) -> JobView:
         with trio.move_on_after(wait_s):

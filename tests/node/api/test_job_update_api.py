@@ -111,6 +111,7 @@ async def test_update_refused_by_node_is_reported_with_node_name(cluster):
     async with cluster["n2"].client() as client:
         document = problem(await client.patch(f"/v1/jobs/{job}", json={"memory_bytes": 1 << 40}), 409, "not-possible")
     assert document["detail"] == f"Cannot update job {job}: task 0 on n2: memory: needs 9 more, free 5."
+    assert document["node"] == "n2"
 
 
 @pytest.mark.parametrize(

@@ -175,6 +175,7 @@ def test_update_that_does_not_fit_is_refused_with_dimension() -> None:
     outcome = amend(cluster, "n1", job, request=Resources(250, 4096 * MIB))
     assert outcome.done
     (refusal,) = outcome.refusals
+    assert refusal.startswith(f"task 0 on {outcome.refused_by}:")
     assert "memory" in refusal
     assert "needs" in refusal
     assert container_memory_mib(cluster, job) == {64}
@@ -257,7 +258,7 @@ def test_unresponsive_node_counts_as_refusal() -> None:
     cluster.run(20.0)
     outcome = cluster.agent(home).update_status(job)
     assert outcome.done
-    assert "no response" in outcome.refusals[0]
+    assert f"on {outcome.refused_by}: no response" in outcome.refusals[0]
 
 
 @pytest.mark.parametrize("seed", range(8))
