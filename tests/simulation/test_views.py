@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import trio
 
 from node.cli.commands.nodes import _node_row
@@ -71,5 +73,33 @@ def test_takeover_is_shown_after_the_failover_node_restarts():
         for viewer in ("n1", "n2", "n4"):
             assert (await listed(cluster, viewer, "/v1/nodes", "n3"))["stand_in"]
             assert (await cluster.request(viewer, "GET", "/v1/nodes/n3/tasks")).json() == []
+
+    simulate(1, scenario)
+
+
+def test_home_without_etcd_reports_itself_as_unhealthy_when_a_job_is_due():
+    async def scenario(cluster):
+        await cluster.start([HostSpec()] * 3, ha=True)
+        body = {"argv": ["serve"], "image": IMAGE, "queueing": {"begin_unix_s": time.time() + 10}}
+        assert (await cluster.request("n3", "POST", "/v1/jobs", json=body)).is_success
+        cluster.network.partition(["n3"], ["n1", "n2"])
+        for _ in range(3):
+            await trio.sleep(30)
+            assert "fofoca_node_unfit 1.0" in (await cluster.request("n3", "GET", "/metrics")).text
+            assert (await cluster.request("n3", "GET", "/health/ready")).status_code == 503
+
+    simulate(1, scenario)
+
+
+def test_node_stays_ready_while_it_lacks_the_image_of_one_job():
+    async def scenario(cluster):
+        await cluster.start([HostSpec(), HostSpec()])
+        cluster.hosts["n1"].power_cut()
+        body = {"argv": ["serve"], "image": IMAGE}
+        assert (await cluster.request("n2", "POST", "/v1/jobs", json=body)).is_success
+        with trio.fail_after(120):
+            while not (await listed(cluster, "n2", "/v1/nodes", "n2"))["trouble"]:
+                await trio.sleep(1)
+        assert (await cluster.request("n2", "GET", "/health/ready")).status_code == 200
 
     simulate(1, scenario)

@@ -258,6 +258,7 @@ class Monitoring:
             or not local_node.allocatable.cpu_milli
         ):
             reasons.append("the node has not joined its cluster yet")
-        elif local_node.trouble:
+        elif local_node.trouble and not local_node.accepting:
+            # One job's missing image is reported by every node, and must not remove them all from a load balancer.
             reasons.append(local_node.trouble)
         return JSONResponse({"ready": not reasons, "why": reasons}, status_code=503 if reasons else 200)
