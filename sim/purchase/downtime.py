@@ -46,7 +46,7 @@ def find_downtime(work: Workload, starts_s: Sequence[float | None], cores: int) 
     freed = [0, *accumulate(need for _, need in ends)]
     deadlines_s = list(accumulate((start_s + work.estimate_s[job] for start_s, job in runs), max))
     has_several_users = len(set(work.users)) > 1
-    found = []
+    periods = []
     for started, (last_s, next_s) in enumerate(pairwise(begins_s), 1):
         # After the last submission, jobs that the history lacks use the cluster.
         if next_s - last_s < GAP_MIN_S or last_s >= submits_s[-1]:
@@ -69,8 +69,8 @@ def find_downtime(work: Workload, starts_s: Sequence[float | None], cores: int) 
         if lost_s < GAP_MIN_S:
             continue
         deadline_s = max(begin_s, deadlines_s[started - 1])
-        found.append(Downtime(begin_s, next_s, lost_s, deadline_s if deadline_s < next_s else None))
-    return found
+        periods.append(Downtime(begin_s, next_s, lost_s, deadline_s if deadline_s < next_s else None))
+    return periods
 
 
 class Uptime:
