@@ -90,12 +90,22 @@ class HostRemoval:
             await self._archive.recall(machine.parts.home.jobs, {request.job for request in requests}, post)
         return [machine.parts.home.eligibility.job_watches.status(each, trio.current_time()) for each in requests]
 
+    def _has_work(self) -> bool:
+        """Return whether this home has sites, unfinished jobs, or cancelled tasks that have not exited.
+
+        A node removes a task's container only after the home has stored its result.
+        """
+        parts = self._machine.parts
+        if parts.sites.site_summaries() or parts.home.attempts.are_stopping():
+            return True
+        return any(job.stopping or not job.finished for job in parts.home.jobs.values())
+
     async def wait_until_handed_over(self) -> None:
         """Return when this failover agent is no longer needed, because its host was removed and it has no work."""
-        name, parts = self._machine.node, self._machine.parts
+        name = self._machine.node
         while True:
             await self._hosts.wait_until_removed(name)
-            has_work = bool(parts.sites.site_summaries()) or any(not job.finished for job in parts.home.jobs.values())
+            has_work = self._has_work()
             try:
                 if not has_work:
                     await self._usage.flush()

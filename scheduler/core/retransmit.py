@@ -110,6 +110,10 @@ class Retransmitter(Generic[K]):
         state = self._peers.get(peer)
         return state is not None and (key in state.sent or key in state.unsent)
 
+    def awaits_reachable_peer(self) -> bool:
+        """Return whether any reachable peer has unacknowledged messages."""
+        return any((state.sent or state.unsent) and self._reachable(peer) for peer, state in self._peers.items())
+
     def resend_all(self, peer: str) -> None:
         """Resend all unacknowledged messages to a peer that has become reachable."""
         state = self._peers.get(peer)

@@ -187,6 +187,10 @@ class Attempts(Component):
         """Stop retransmitting a stop request, because the attempt has exited or does not exist."""
         self._stops.acknowledge(node, id_)
 
+    def are_stopping(self) -> bool:
+        """Return whether a reachable node has yet to report the exit of an attempt that it must stop."""
+        return self._stops.awaits_reachable_peer()
+
     # --- Membership and timers
 
     def on_up(self, fx: Effects, node: str) -> None:

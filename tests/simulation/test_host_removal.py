@@ -90,3 +90,17 @@ def test_operation_fails_once_its_host_is_removed(path, body):
         assert "needs the host n3, which was removed" in str(operation)
 
     simulate(1, scenario)
+
+
+@simulated
+async def test_failover_agent_of_a_removed_host_waits_for_a_cancelled_task_to_exit(cluster):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    body = SERVER | {"argv": ["stubborn"], "stop_grace_s": 15, "constraints": ["node=n1"]}
+    job = await send(cluster, "POST", "jobs", body, node="n3")
+    await remove_n3(cluster)
+    await send(cluster, "DELETE", f"jobs/{job['id']}")
+    await trio.sleep(30)
+    assert not cluster.hosts["n1"].containers
+    assert any("failover finished" in line.message for line in cluster.logs)
+    (task,) = (await send(cluster, "GET", f"jobs/{job['id']}"))["tasks"]
+    assert task["result"]["exit_code"] == 137
