@@ -23,6 +23,7 @@ from sim.planning.cluster import Cluster
 from sim.planning.scenario import Scenario
 from sim.purchase.calibration import independent_groups
 from sim.purchase.demand import CPU, GPUS, MEMORY, RESOURCES
+from sim.purchase.request import WaitTarget
 from sim.replay.job_shapes import GPU, Host
 from sim.replay.jobs import AGENTS, Schedule
 from sim.results.measures import mean
@@ -80,6 +81,13 @@ class Causes(NamedTuple):
     mean_wait_s: float
 
 
+class Shortage(NamedTuple):
+    """A resource for which the jobs of a partition wait. The partition is "" if the jobs name none."""
+
+    partition: str
+    resource: str
+
+
 class Attribution:
     """Explains the waits of one scenario. It replays the scenario once, or twice if it has limits."""
 
@@ -90,28 +98,54 @@ class Attribution:
         has_limits = self._scenario.settings != list(scenario.settings)
         self.starts_s = (scenario.replay() if has_limits else self._unlimited).starts_s
 
-    def replayed(self) -> Causes:
-        """Attribute the simulated waits."""
+    def _waits_s(self, starts_s: Sequence[float | None]) -> dict[int, float]:
+        submit_s = self._unlimited.workload.submit_s
+        return {job: at_s - submit_s[job] for job in range(len(submit_s)) if (at_s := starts_s[job]) is not None}
+
+    def shortage(self, targets: Sequence[WaitTarget]) -> Shortage | None:
+        """Return the main shortage behind the targets that are missed even without limits, if there is one."""
         work = self._unlimited.workload
-        limited, unlimited = (
-            {job: at_s - work.submit_s[job] for job in range(len(work)) if (at_s := starts[job]) is not None}
-            for starts in (self.starts_s, self._unlimited.starts_s)
-        )
+        waits_s = self._waits_s(self._unlimited.starts_s)
+        missed_s = {}
+        for target in targets:
+            if not target.is_met(target.measure(work, waits_s)):
+                missed_s.update({job: wait_s for job, wait_s in waits_s.items() if target.applies(work, job)})
+        samples = _samples(work.submit_s, missed_s)
+        causes = _Sweep(self._scenario, self._unlimited, self._placed).classify(samples)
+        counts: Counter[Shortage] = Counter()
+        for (_, job), cause in zip(samples, causes, strict=True):
+            if cause in RESOURCES:
+                counts[Shortage(work.details_of(job).partition, cause)] += 1
+        if 2 * counts.total() <= len(samples):
+            return None
+        return counts.most_common(1)[0][0]
+
+    def replayed(self, allowed_s: Sequence[float] = ()) -> Causes:
+        """Attribute the simulated waits.
+
+        `allowed_s` has the time from which the limits that the inputs lack let each job start. Earlier waiting is
+        unexplained, because the replay's shortage is not what delayed the job.
+        """
+        work = self._unlimited.workload
+        limited = self._waits_s(self.starts_s)
+        unlimited = self._waits_s(self._unlimited.starts_s)
         samples = _samples(work.submit_s, unlimited)
-        counts = Counter(_Sweep(self._scenario, self._unlimited, self._placed).classify(samples))
+        allowed = [(time_s, job) for time_s, job in samples if not allowed_s or time_s >= allowed_s[job]]
+        counts = Counter(_Sweep(self._scenario, self._unlimited, self._placed).classify(allowed))
+        counts[UNEXPLAINED] = len(samples) - len(allowed)
         mean_wait_s = mean(list(limited.values()))
         limits = max(0.0, 1 - mean(list(unlimited.values())) / mean_wait_s) if mean_wait_s else 0.0
         shares = {name: (1 - limits) * counts[name] / max(1, counts.total()) for name in CAUSES}
         return Causes(shares | {LIMITS: limits}, mean_wait_s)
 
-    def recorded(self) -> Causes | None:
+    def recorded(self, allowed_s: Sequence[float]) -> Causes | None:
         """Attribute the recorded waits. Return None if there are none, or if they are negligible."""
         work = self._scenario.source.workload
         jobs = range(len(work)) if work.recorded_waits_s else ()
         waits = {job: wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None}
         if (mean_wait_s := mean(list(waits.values()))) < NEGLIGIBLE_S:
             return None
-        replayed = self.replayed()
+        replayed = self.replayed(allowed_s)
         if (explained := replayed.mean_wait_s / mean_wait_s) >= 1:
             return Causes(replayed.shares, mean_wait_s)
         shares = {name: share * explained for name, share in replayed.shares.items()}
@@ -119,7 +153,8 @@ class Attribution:
         extra = {name: max(0.0, share - shares[name]) for name, share in shortages.items()}
         scale = min(1.0, (1 - explained) / (sum(extra.values()) or 1.0))
         shares = {name: share + extra.get(name, 0.0) * scale for name, share in shares.items()}
-        return Causes(shares | {UNEXPLAINED: max(0.0, 1 - sum(shares.values()))}, mean_wait_s)
+        shares[UNEXPLAINED] += max(0.0, 1 - sum(shares.values()))
+        return Causes(shares, mean_wait_s)
 
 
 def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]) -> dict[str, float]:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from sim.planning.scenario import Scenario
 from sim.purchase.demand import unknown_jobs
+from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules
 from sim.purchase.offers import Offer, partition_members
 from sim.purchase.request import WaitTarget
@@ -52,6 +53,8 @@ class Doubt(NamedTuple):
 
     reason: str
     missing: Sequence[str]
+    finding: str = ""
+    """A headline for the plan, if the evidence points to one cause."""
 
 
 def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterator[Doubt]:
@@ -114,6 +117,20 @@ def persistent_wait_doubt(scenario: Scenario, rules: HiddenRules, outcome: str) 
         "holds": bool(rules.downtime or rules.holds_s) or not rules.limits,
     }
     return Doubt(" ".join(sentences), [name for name, is_present in signs.items() if is_present])
+
+
+def limit_finding(work: Workload, rules: HiddenRules, metrics: Sequence[WaitTarget]) -> str:
+    """Return a headline if the inferred limits alone make the jobs miss a target, or else an empty string."""
+    starts_s = apply_limits(work, work.submit_s, rules.limits)
+    waits_s = {job: start_s - work.submit_s[job] for job, start_s in enumerate(starts_s)}
+    if not rules.owners or all(metric.is_met(metric.measure(work, waits_s)) for metric in metrics):
+        return ""
+    if len(rules.owners) > 1:
+        return f"Limits on {len(rules.owners)} users or accounts appear to prevent the targets, even with new nodes."
+    [owner] = rules.owners
+    limit = rules.limits[owner]
+    size = f"{limit.amount}-{limit.unit.removesuffix('s')}"
+    return f"The {owner} appears to have a {size} limit, which prevents the targets even with new nodes."
 
 
 def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:

@@ -14,6 +14,7 @@ from sim.purchase.causes import Attribution, Causes
 from sim.purchase.doubts import Doubt, contradicts_inputs, input_doubts
 from sim.purchase.draws import Draw, Measured
 from sim.purchase.forecasts import Progress
+from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules, infer_rules
 from sim.purchase.periods import Periods
 from sim.purchase.request import AUTO, WaitTarget
@@ -86,7 +87,7 @@ def weigh_evidence(
         if not contradicts_inputs(today, validation):
             method = _from_record(today, starts_s, recorded, metrics, periods)
     doubts = list(input_doubts(today, starts_s))
-    causes = attribution.recorded()
+    causes = attribution.recorded(apply_limits(work, work.submit_s, method.rules.limits))
     return Evidence(validation, backtests, method, calibration, recorded, causes, doubts, starts_s.count(None))
 
 

@@ -62,6 +62,16 @@ def find_limits(
     return limits
 
 
+def distinct_owners(limits: Mapping[str, Limit], by_owner: Mapping[str, Sequence[int]]) -> list[str]:
+    """Return the owners whose limit does not follow from another one, as that of an account with one user does."""
+    distinct: dict[str, set[int]] = {}
+    for owner in sorted(limits, key=lambda owner: -len(by_owner[owner])):
+        jobs = set(by_owner[owner])
+        if not any(limits[other] == limits[owner] and jobs <= covered for other, covered in distinct.items()):
+            distinct[owner] = jobs
+    return list(distinct)
+
+
 def apply_limits(work: Workload, ready_s: Sequence[float], limits: Mapping[str, Limit]) -> list[float]:
     """Return the time at which each job would start under the limits, on a cluster of unlimited size."""
     starts_s = list(ready_s)

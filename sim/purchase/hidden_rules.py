@@ -15,7 +15,7 @@ from scheduler.model.settings import Reservation
 from sim.planning.scenario import Scenario
 from sim.purchase.calibration import JOBS_MIN, recorded_delays
 from sim.purchase.downtime import QUIET_S, Downtime, Uptime, find_downtime
-from sim.purchase.hidden_limits import Limit, apply_limits, find_limits, jobs_by_owner
+from sim.purchase.hidden_limits import Limit, apply_limits, distinct_owners, find_limits, jobs_by_owner
 from sim.replay.workload import Workload
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S
@@ -33,6 +33,8 @@ class HiddenRules(NamedTuple):
     downtime: Sequence[Downtime] = ()
     limits: Mapping[str, Limit] = {}
     holds_s: Mapping[JobKey, float] = {}
+    owners: Sequence[str] = ()
+    """The keys of `limits` to report, without those that repeat another owner's limit."""
 
     def ready_times_s(self, work: Workload) -> list[float]:
         """Return the time at which each job would start on a cluster of unlimited size."""
@@ -45,12 +47,13 @@ class HiddenRules(NamedTuple):
     def describe(self) -> list[str]:
         """Return one sentence for each kind of rule."""
         lines = []
-        if self.limits:
-            owner, limit = next(iter(self.limits.items()))
-            others = f" Other users or accounts with such a limit: {len(self.limits) - 1}."
+        if self.owners:
+            owner = self.owners[0]
+            limit = self.limits[owner]
+            others = f" Other users or accounts with such a limit: {len(self.owners) - 1}."
             lines.append(
                 f"The {owner} never ran more than {limit.amount} {limit.unit} at once, and waited at that level beside "
-                f"idle resources, which suggests a limit.{others if len(self.limits) > 1 else ''}"
+                f"idle resources, which suggests a limit.{others if len(self.owners) > 1 else ''}"
             )
         if self.downtime:
             total = format_wait(sum(interval.lost_s for interval in self.downtime))
@@ -88,7 +91,7 @@ def infer_rules(today: Scenario, replayed_starts_s: Sequence[float | None]) -> H
     holds_s = _find_holds(work, delays_s)
     if holds_s and 2 * _apparent_holds_s(today, replayed_starts_s) > sum(holds_s.values()):
         holds_s = {}
-    return HiddenRules(downtime, limits, holds_s)
+    return HiddenRules(downtime, limits, holds_s, distinct_owners(limits, by_owner))
 
 
 def _key(work: Workload, job: int) -> JobKey:

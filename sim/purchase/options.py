@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from math import ceil
 
 from sim.planning.fleet_search import Fleet, FleetSearch, Score
-from sim.purchase.demand import Load
+from sim.purchase.demand import GPUS, Load
 from sim.purchase.offers import Offer
 
 CHEAPER, RECOMMENDED, SAFER, SPREADSHEET = "cheaper", "recommended", "safer", "spreadsheet"
@@ -19,11 +19,27 @@ EVALUATIONS_MAX = 60
 TOLERANCE = 1e-6
 
 
-def neighbours(fleet: Fleet, offers: Sequence[Offer], cores: int) -> tuple[Fleet, Fleet]:
-    """Return a smaller and a larger fleet with the same mix of types. `cores` is the size without a purchase."""
+def relieving_offers(offers: Sequence[Offer], partition: str, loads: Sequence[Load]) -> list[Offer]:
+    """Return the offers that lower the highest load of a partition or, for "", of any partition."""
+    relevant = [load for load in loads if partition in ("", load.partition)]
+    if relevant:
+        highest = max(relevant, key=lambda load: load.share)
+        partition = highest.partition
+        if highest.resource == GPUS:
+            offers = [offer for offer in offers if offer.node.gpus]
+    return [offer for offer in offers if not partition or partition in offer.partitions]
+
+
+def neighbours(
+    fleet: Fleet, offers: Sequence[Offer], cores: int, preferred: Sequence[Offer] = ()
+) -> tuple[Fleet, Fleet]:
+    """Return a smaller and a larger fleet with the same mix of types.
+
+    `cores` is the size without a purchase. An empty fleet grows by one of the `preferred` offers, if there are any.
+    """
     mix = fleet
     if not any(fleet):
-        best_value = min(offers, key=lambda offer: offer.node.price / offer.node.cpu_milli)
+        best_value = min(preferred or offers, key=lambda offer: offer.node.price / offer.node.cpu_milli)
         mix = tuple(int(offer is best_value) for offer in offers)
     share = STEP * (cores + cores_of(fleet, offers)) / cores_of(mix, offers)
     if any(fleet):

@@ -5,9 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from sim.purchase.options import EXTRA_DEMAND, SPREADSHEET
+from sim.purchase.options import CHEAPER, EXTRA_DEMAND, SPREADSHEET
 from sim.purchase.outlook import Forecast
-from sim.purchase.result import CANNOT_TELL, PurchasePlan
+from sim.purchase.periods import ROUNDING
+from sim.purchase.result import BUY, CANNOT_TELL, Option, PurchasePlan
 from sim.purchase.wording import describe_nodes, describe_period, money
 from sim.replay.workload import DAY_S
 from sim.results.measures import format_wait
@@ -77,6 +78,38 @@ def _wait(forecast: Forecast, metric: int) -> str:
     return "unbounded" if forecast.unstable else format_wait(forecast.waits_s[metric])
 
 
+def _objection(plan: PurchasePlan, cheaper: Option) -> str:
+    """Return the first requirement that the cheaper option fails, as a clause."""
+    forecast = cheaper.purchase.forecast
+    if forecast.score.unrunnable:
+        return "some jobs or replicas could not run"
+    if forecast.unstable:
+        return "its queue grows without bound"
+    if not forecast.score.met:
+        return "it misses a target"
+    allowed = 1 - plan.request.confidence
+    excess = f"exceeds the {allowed:.0%} that --confidence {plan.request.confidence:.0%} allows"
+    if cheaper.risk is not None and cheaper.risk > allowed + ROUNDING:
+        return f"its risk of {cheaper.risk:.0%} {excess}"
+    margin = f"a margin of {plan.margin:.0%} more demand"
+    higher_risk = cheaper.risk_with_more_demand
+    if higher_risk is None:
+        skips = "the search of a long history skips small savings"
+        return f"the plan also requires {margin}, and {skips}" if plan.margin else skips
+    if not plan.margin:
+        return "it fails in a replay with less growth"
+    if higher_risk > allowed + ROUNDING:
+        return f"the plan keeps {margin} for busier periods. With that margin, its risk of {higher_risk:.0%} {excess}"
+    return f"it misses a target on the history as a whole with {margin}"
+
+
+def _label(plan: PurchasePlan, name: str) -> str:
+    budget = plan.request.budget
+    if budget is not None and plan.options[name].purchase.cost > budget + ROUNDING:
+        return f"{name} (over budget)"
+    return name
+
+
 def _options(plan: PurchasePlan) -> Table | None:
     is_hopeless = not plan.is_feasible and plan.request.budget is None
     if plan.verdict == CANNOT_TELL or is_hopeless or not plan.options:
@@ -100,7 +133,9 @@ def _options(plan: PurchasePlan) -> Table | None:
     lines = []
     if plan.request.targets:
         lines.append(f"The risk is how often a simulated {describe_period(plan)} misses a target.")
+    if plan.verdict == BUY and plan.has_goal and CHEAPER in plan.options:
+        lines.append(f"The cheaper option is not recommended, because {_objection(plan, plan.options[CHEAPER])}.")
     if SPREADSHEET in plan.options:
         lines.append(f"A spreadsheet grows the capacity in proportion to the demand. {plan.spreadsheet_difference}")
-    rows = [list(row) for row in zip(plan.options, *columns.values(), strict=True)]
+    rows = [[_label(plan, name), *cells] for name, *cells in zip(plan.options, *columns.values(), strict=True)]
     return Table("Options", "\n".join(lines), list(columns), rows)

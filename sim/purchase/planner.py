@@ -10,16 +10,32 @@ from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario
 from sim.purchase.backtest import COVERAGE
 from sim.purchase.calibration import PLAIN
-from sim.purchase.causes import CAUSES, Attribution, Causes, free_changes, without_limits
+from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, without_limits
 from sim.purchase.demand import Load, service_loads, unknown_jobs, with_unserved
-from sim.purchase.doubts import Doubt, persistent_wait_doubt, size_doubts, unrunnable_doubts, unserved_doubts
+from sim.purchase.doubts import (
+    Doubt,
+    limit_finding,
+    persistent_wait_doubt,
+    size_doubts,
+    unrunnable_doubts,
+    unserved_doubts,
+)
 from sim.purchase.draws import can_replay
 from sim.purchase.evidence import Method, weigh_evidence
 from sim.purchase.forecasts import Forecaster, Progress, Trial
 from sim.purchase.future import Future, future_of, place_services, retired_nodes
 from sim.purchase.goal import Goal
 from sim.purchase.growth import grow, pattern_share
-from sim.purchase.options import CHEAPER, EXTRA_DEMAND, RECOMMENDED, SAFER, SPREADSHEET, neighbours, proportional_fleet
+from sim.purchase.options import (
+    CHEAPER,
+    EXTRA_DEMAND,
+    RECOMMENDED,
+    SAFER,
+    SPREADSHEET,
+    neighbours,
+    proportional_fleet,
+    relieving_offers,
+)
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import periods_of
 from sim.purchase.request import AUTO, PurchaseRequest, parse_wait_target
@@ -120,7 +136,7 @@ class _Planner:
         history, goal, choice, doubts = self._choose(expected)
         chosen = choice.fleet or self._nothing
         is_declined = doubts and self._request.model == AUTO
-        options = {} if is_declined else self._options(history, goal, chosen)
+        options = {} if is_declined else self._options(history, goal, chosen, choice.needed)
         by_month = self._months(expected)
         causes = self._causes(history)
         return PurchasePlan(
@@ -155,6 +171,7 @@ class _Planner:
             recorded=self._record(),
             options=options,
             margin=self._margin,
+            shortage=None if is_declined or choice.needed else self._remaining_shortage(history, chosen),
         )
 
     # --- The recommendation
@@ -171,9 +188,9 @@ class _Planner:
             plain_goal = self._trials.goal(plain, Method(), compares_growths=False)
             plain_choice = self._search.choose(plain, plain_goal, has_goal=True)
             if plain_choice.fleet is not None:
-                doubts.append(
-                    persistent_wait_doubt(self._recorded, self._method.rules, self._outcome(trial, choice.closest))
-                )
+                rules = self._method.rules
+                doubt = persistent_wait_doubt(self._recorded, rules, self._outcome(trial, choice.closest))
+                doubts.append(doubt._replace(finding=limit_finding(trial.draws[0].work, rules, self._metrics)))
                 self._method = Method()
                 trial = plain
                 goal = plain_goal
@@ -199,10 +216,16 @@ class _Planner:
             self._forecaster.get(history, fleet).forecast,
         )
 
-    def _options(self, history: Trial, goal: Goal, chosen: Fleet) -> dict[str, Option]:
+    def _options(self, history: Trial, goal: Goal, chosen: Fleet, needed: Fleet | None) -> dict[str, Option]:
         offers = self._request.offers
-        cheaper, safer = neighbours(chosen, offers, self._recorded.processors)
-        fleets = {CHEAPER: cheaper, RECOMMENDED: chosen, SAFER: safer}
+        forecast = self._forecaster.get(history, chosen).forecast
+        waits = zip(self._metrics, forecast.waits_s, strict=True)
+        tightest, _ = max(waits, key=lambda pair: pair[1] / max(1.0, pair[0].target.bound))
+        preferred = relieving_offers(offers, tightest.partition, self._loads(self._future, chosen))
+        cheaper, safer = neighbours(chosen, offers, self._recorded.processors, preferred)
+        fleets = {CHEAPER: cheaper, RECOMMENDED: chosen, SAFER: needed or safer}
+        if self._has_goal and not forecast.score.met and needed is None:
+            del fleets[SAFER]  # No purchase meets the targets.
         if not any(chosen):
             del fleets[CHEAPER]
         costs = [offer.cost(self._request.years) for offer in offers]
@@ -219,7 +242,7 @@ class _Planner:
             higher_risk = None
             if self._is_thorough and self._request.targets:
                 busier = history.with_more_demand(self._margin or EXTRA_DEMAND)
-                if self._margin and fleet in (cheaper, chosen):
+                if self._margin and fleet in (cheaper, chosen, needed):
                     busier = goal.deciding_trial(self._forecaster, fleet)
                 higher_risk = self._forecaster.get(busier, fleet).risk
             options[name] = Option(self._purchase(history, fleet), load, risk, higher_risk)
@@ -318,6 +341,18 @@ class _Planner:
             return Causes(dict.fromkeys(CAUSES, 0.0), 0.0)
         self._progress("attributing the future waiting time")
         return Attribution(scenario).replayed()
+
+    def _remaining_shortage(self, history: Trial, chosen: Fleet) -> Shortage | None:
+        """Return the shortage that prevents the targets even with many nodes of every offered type."""
+        if not self._request.targets or self._forecaster.get(history, chosen).forecast.score.met:
+            return None
+        fleets = [self._search.first_guess, *self._forecaster.tried(history)]
+        largest = tuple(max(counts) for counts in zip(*fleets, strict=True))
+        scenario = self._forecaster.bought(self._future, largest)[0].with_workload(history.draws[0].work)
+        if not can_replay(scenario):
+            return None
+        self._progress("attributing the remaining waiting time")
+        return Attribution(without_limits(scenario)).shortage(self._metrics)
 
     def _changed(self, trial: Trial, name: str, scenario: Scenario) -> Trial:
         return trial._replace(name=f"{trial.name}, {name}", future=Future(scenario, (), self._future.growth))

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from sim.purchase.backtest import Backtest
 from sim.purchase.calibration import Calibration
-from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
+from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED, Shortage
 from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, Load
 from sim.purchase.doubts import Doubt
 from sim.purchase.hidden_rules import HiddenRules
@@ -187,6 +187,8 @@ class PurchasePlan(Record):
     """The share by which the demand may exceed the expectation before the recommendation misses its confidence."""
     options: Mapping[str, Option] = field(default_factory=dict)
     """The cheaper, recommended and safer purchases, and the one that grows capacity in proportion to demand."""
+    shortage: Shortage | None = None
+    """The shortage that prevents the targets, if the offered nodes do not remove it."""
 
     def meets(self, waits_s: Sequence[float]) -> bool:
         """Return whether one value for each metric meets all targets."""
@@ -224,12 +226,14 @@ class PurchasePlan(Record):
         if SPREADSHEET not in self.options or self.verdict == CANNOT_TELL:
             return None
         proportional = self.options[SPREADSHEET].purchase
+        if not self.meets_targets and not proportional.forecast.score.met:
+            return "That misses the targets."
         if proportional.add == self.recommendation.add:
-            return "The plan agrees."
+            return "The plan agrees." if self.meets_targets else "That does not reach the confidence either."
         if self.needed is not None or not self.has_goal:
             return "The plan follows the budget instead."
         if not self.is_feasible:
-            return "That does not meet the targets either."
+            return "The search did not find that purchase."
         if proportional.cost == self.recommendation.cost:
             return "The plan chooses other nodes at the same cost."
         if proportional.cost > self.recommendation.cost:

@@ -76,12 +76,29 @@ def describe_load(plan: PurchasePlan) -> str:
     return f"{text}, and without the {plural(plan.basis.nodes_retired, 'retired node')}" if request.retire else text
 
 
+def _finding(plan: PurchasePlan) -> str:
+    """Return the finding of the plan's only doubt. A further doubt would put that finding in question too."""
+    return plan.doubts[0].finding if len(plan.doubts) == 1 else ""
+
+
+def _shortage(plan: PurchasePlan) -> list[str]:
+    if plan.shortage is None:
+        return []
+    partition, resource = plan.shortage
+    where = f" in partition {partition}" if partition else ""
+    return [
+        f"Jobs{where} wait for {RESOURCE_LABELS[resource]}, and the offered nodes do not remove this shortage. "
+        f"Offer a node type that adds {RESOURCE_LABELS[resource]} for these jobs."
+    ]
+
+
 def _recommendation(plan: PurchasePlan) -> list[str]:
     if plan.verdict == CANNOT_TELL:
         remedies = dict.fromkeys(MISSING_INPUTS[name] for each in plan.doubts for name in each.missing)
         override = "To plan nevertheless, choose an assumption about the waits with --model."
         reasons = [each.reason for each in plan.doubts]
-        return ["Cannot tell whether a purchase would help.", *reasons, *remedies, override, *_cautions(plan)]
+        headline = _finding(plan) or "Cannot tell whether a purchase would help."
+        return [headline, *reasons, *remedies, override, *_cautions(plan)]
     best, request, lines = plan.recommendation, plan.request, _headline(plan)
     if best.add and request.spare:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
@@ -106,7 +123,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
                 f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, the targets "
                 "could be met. Raise the limits, and plan again."
             )
-    return [*lines, *(f"Caution: {each.reason}" for each in plan.doubts), *_cautions(plan)]
+    return [*lines, *_shortage(plan), *(f"Caution: {each.reason}" for each in plan.doubts), *_cautions(plan)]
 
 
 def _headline(plan: PurchasePlan) -> list[str]:
@@ -352,8 +369,10 @@ def _causes(plan: PurchasePlan) -> list[str]:
     shares = [f"{share:.0%}: {label}" for label, share in ranked_causes(plan) if share >= NOTABLE_SHARE]
     is_for_cores = bool(plan.loads[0]) and plan.causes[CPU] >= plan.causes[FRAGMENTATION]
     main = [MAIN_CAUSES[plan.main_cause]] if is_for_cores and plan.main_cause in MAIN_CAUSES else []
-    if plan.verdict == CANNOT_TELL:
+    if plan.verdict == CANNOT_TELL and not _finding(plan):
         main = ["These shares are unreliable too. For example, the backlog after an outage counts as a shortage."]
+    if plan.recorded and plan.recorded.rules.limits and plan.causes[UNEXPLAINED] >= NOTABLE_SHARE:
+        main.append("The unexplained share includes the waiting at the limits that the history suggests.")
     return [describe_causes(plan), *shares, *main] if shares else []
 
 

@@ -1,0 +1,106 @@
+"""The first screen of `fofoca sim plan` explains its options, and names what prevents the targets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import sim
+from node.cli.sim.scenario_files import read_scenario
+from sim.purchase.overview import overview
+
+BEGIN = 1_793_000_000
+HOUR = 3600
+CONF = """\
+NodeName=c[1-4] CPUs=8 RealMemory=32768
+NodeName=g[1-2] CPUs=8 RealMemory=32768 Gres=gpu:1
+PartitionName=cpu Nodes=c[1-4] Default=YES
+PartitionName=gpu Nodes=g[1-2]
+"""
+CPU = ("--node-type", "cpu:cpu=8,memory=32G,price=1")
+GPU = ("--node-type", "gpu:cpu=8,memory=32G,gpus=1,price=5")
+TARGET = ("--target", "p95_wait<10m")
+
+
+def write_bursts(*bursts):
+    """Write three days of one-hour jobs. A burst is (user, partition, jobs, jobs that ran at once)."""
+    rows = ["JobID|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocTRES\n"]
+    for submit in range(BEGIN, BEGIN + 72 * HOUR, 24 * HOUR):
+        for user, partition, jobs, at_once in bursts:
+            resources = "cpu=2,gres/gpu=1" if partition == "gpu" else "cpu=8"
+            for job in range(jobs):
+                start = submit + job // at_once * HOUR
+                rows.append(f"{len(rows)}|{user}|{user}-lab|{partition}|{submit}|{start}|{HOUR}|65|{resources}\n")
+    Path("dump").write_text("".join(rows))
+
+
+@pytest.fixture
+def report(fofoca, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("slurm.conf").write_text(CONF)
+    write_bursts(("ana", "cpu", 8, 4), ("bo", "gpu", 4, 2))
+    return lambda *words: " ".join(fofoca("sim", "plan", "dump", "--slurm-conf", "slurm.conf", *words).out.split())
+
+
+def test_cheaper_option_that_misses_a_target_is_explained(report):
+    assert "The cheaper option is not recommended, because it misses a target." in report(*CPU, *GPU, *TARGET)
+
+
+@pytest.mark.usefixtures("report")
+@pytest.mark.parametrize(
+    ("risk", "higher_risk", "reason"),
+    [
+        (0.2, 0.3, "because its risk of 20% exceeds the 10% that --confidence 90% allows"),
+        (0.1, 0.22, "6% more demand for busier periods. With that margin, its risk of 22% exceeds the 10%"),
+        (0.0, 0.1, "on the history as a whole with a margin of 6%"),
+        (0.0, None, "long history"),
+    ],
+)
+def test_cheaper_option_with_an_acceptable_wait_is_explained(risk, higher_risk, reason):
+    request = sim.PurchaseRequest([sim.parse_offer(CPU[1])], [sim.parse_wait_target("cpu:p95_wait<10m")])
+    plan = sim.plan_purchase(read_scenario("dump", slurm_conf="slurm.conf"), request)
+    cheaper = plan.options["recommended"]._replace(risk=risk, risk_with_more_demand=higher_risk)
+    assert reason in overview(plan._replace(margin=0.06, options={"cheaper": cheaper}))[-1].text
+
+
+def test_safer_option_is_the_sufficient_purchase_if_the_budget_is_too_small(report):
+    text = report(*CPU, *GPU, *TARGET, "--budget", "9")
+    assert "safer (over budget) 4 cpu nodes and 2 gpu nodes 14 0 s" in text
+    assert "in proportion to the demand. That misses the targets." in text
+    assert "shortage" not in text
+
+
+@pytest.mark.parametrize(
+    ("words", "row"),
+    [
+        (("gpu:p95_wait<10m", "--budget", "4"), "safer (over budget) 2 gpu nodes"),
+        (("gpu:p95_wait<70m",), "safer 1 gpu node"),
+    ],
+)
+def test_safer_option_serves_the_tightest_target(report, words, row):
+    assert row in report(*CPU, *GPU, "--target", "cpu:p95_wait<5h", "--target", *words)
+
+
+@pytest.mark.parametrize("budget", [(), ("--budget", "3")])
+@pytest.mark.parametrize(("offer", "shortage"), [(CPU, "gpu wait for GPUs"), (GPU, "cpu wait for cores")])
+def test_shortage_that_no_offer_removes_is_named(report, offer, shortage, budget):
+    text = report(*offer, *TARGET, *budget).partition("Appendix")[0]
+    assert f"Jobs in partition {shortage}" in text
+    assert "safer" not in text
+
+
+def test_decisive_hidden_limit_is_the_headline_and_no_shortage(report):
+    write_bursts(("ana", "cpu", 8, 2))
+    text = report(*CPU, *TARGET)
+    assert text.startswith("Recommendation The user ana appears to have a 2-job limit")
+    assert "Other users" not in text
+    assert "100%: not explained" in text
+    assert "too few free cores" not in text
+
+
+def test_each_hidden_limit_is_counted_once(report):
+    write_bursts(("ana", "cpu", 4, 1), ("bo", "cpu", 4, 1))
+    text = report(*CPU, *TARGET)
+    assert text.startswith("Recommendation Limits on 2 users or accounts")
+    assert "with such a limit: 1." in text
