@@ -52,7 +52,8 @@ class FleetSearch:
     """One search over node counts. `costs` has the positive cost of one node of each type.
 
     `surcharges` has a fixed cost for each type, which applies if the fleet contains that type.
-    A bisection ends early if it can save at most the share `tolerance` of the cost.
+    A bisection ends early if it can save at most the share `tolerance` of the cost. With a tolerance, the doubling
+    also ends as soon as more nodes have stopped helping.
     `scores` holds every fleet that was tried. `exhaustive` is true if no untried fleet can be better than the result.
     """
 
@@ -120,7 +121,8 @@ class FleetSearch:
                 return fleet
             helped = score.unrunnable or score.improves_on(best) or score.mean_wait_s < best.mean_wait_s * PROGRESS
             best, stalled = (score, 0) if helped else (best, stalled + 1)
-            if stalled == 3:
+            has_levelled_off = stalled and best != self.scores[self._nothing]
+            if stalled == 3 or (self._tolerance and has_levelled_off):
                 break
             fleet = tuple(count * 2 for count in fleet)
         return None

@@ -21,7 +21,7 @@ from sim.records import Record
 from sim.replay.agents_queue import AgentsQueue
 from sim.replay.failing import replay_failing
 from sim.replay.fast_queue import FastQueue, JobCache, supports
-from sim.replay.job_resolver import Rules
+from sim.replay.job_resolver import JobResolver, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
 from sim.replay.outages import Outage, to_processor_outages
@@ -59,6 +59,8 @@ class Scenario(Record):
     _: KW_ONLY
     services: Sequence[Replica] = ()
     """The running services. `cluster` has only the capacity that they leave."""
+    approximates_backlogs: bool = False
+    """Whether `FastQueue` uses its further approximations for long backlogs."""
 
     @property
     def processors(self) -> int:
@@ -92,6 +94,16 @@ class Scenario(Record):
             return AgentsQueue([Host("machine", self.processors)], rules, pool=True)
         return AgentsQueue(self.hosts, rules)
 
+    def resolver(self) -> JobResolver:
+        """Return a resolver that shares the cache of the replays, if they have one."""
+        return self._replay_queue()
+
+    def _replay_queue(self, on_start: OnStart | None = None) -> AgentsQueue | FastQueue:
+        if self.fast is None or not self.uses_fast_queue:
+            return self.queue(on_start)
+        rules = self._rules(on_start)
+        return FastQueue(self.hosts, rules, self.fast, approximates_backlogs=self.approximates_backlogs)
+
     def _rules(self, on_start: OnStart | None = None) -> Rules:
         details: Callable[[int], Details] = self.source.workload.details_of
         if self.cluster is None:
@@ -118,9 +130,7 @@ class Scenario(Record):
         if any(each.speed != 1 for each in types):
             speeds = {spec.name: each.speed for each in types for spec in each.specs()}
             work, on_start = _with_speeds(work, speeds, on_start)
-        fast = self.fast if self.uses_fast_queue else None
-        queue = self.queue(on_start) if fast is None else FastQueue(self.hosts, self._rules(on_start), fast)
-        return replay_jobs(work, self.processors, AGENTS, self.clairvoyant, watch, queue)
+        return replay_jobs(work, self.processors, AGENTS, self.clairvoyant, watch, self._replay_queue(on_start))
 
 
 def _with_speeds(work: Workload, speeds: dict[str, float], then: OnStart | None) -> tuple[Workload, OnStart]:

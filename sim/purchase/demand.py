@@ -62,7 +62,7 @@ class Demand:
         span_s = covered_s(work)
         self._rates: dict[tuple[str, str], list[list[float]]] = {}
         """The mean amounts of each resource in the whole history and in its last period."""
-        queue = scenario.queue() if scenario.policy == AGENTS else None
+        queue = scenario.resolver() if scenario.policy == AGENTS else None
         for job, run_s in enumerate(work.run_s if span_s >= DAY_S else ()):
             details, partition = work.details_of(job), ""
             if queue is not None:

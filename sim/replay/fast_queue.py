@@ -30,8 +30,12 @@ from sim.replay.packed_nodes import PackedNodes
 from sim.replay.workload import Details
 
 FAIR_SHARE_INTERVAL_S = 600.0
+RERANK_PAUSE_S = 3.0
+"""The time between two updates of fair share for each job class in a long queue."""
 TIER_S = 1e10
 """The advantage in rank of one tier, which exceeds any priority or waiting time."""
+FIRST_BATCH = 2.0
+"""The demand of the first batch of blocked jobs that returns to the queue, as a multiple of the remaining quota."""
 HOME = "home"
 NO_NODES: frozenset[int] = frozenset()
 
@@ -81,10 +85,11 @@ class _Shape:
 
 @dataclass(slots=True, eq=False)
 class _Quota:
-    """The remaining amount of one dimension of a quota, and the job classes that wait for it, with their demands."""
+    """The remaining amount of one dimension of a quota, and the job classes that wait for it."""
 
     left: int
-    blocked: list[tuple[int, _JobClass]] = field(default_factory=list)
+    blocked: dict[tuple[int, Owner], list[_Entry]] = field(default_factory=dict)
+    """A heap for each demand and owner. The ranks omit fair share, which does not reorder the jobs of one owner."""
 
 
 @dataclass(slots=True, eq=False)
@@ -110,12 +115,22 @@ class FastQueue(JobResolver):
 
     After each event, no waiting job can start. The next event therefore tries only the new jobs, and the jobs that fit
     on a node that gained capacity or lost its hold.
+
+    `approximates_backlogs` limits two costs that otherwise grow with the number of waiting jobs:
+
+    - Jobs that wait for a quota return to the queue in batches, best rank first, until the quota is used up. A job of
+      a lower rank can therefore take a node before a job of a later batch.
+    - A longer queue is re-ranked less often.
     """
 
     wake_s = inf
 
-    def __init__(self, hosts: Sequence[Host], rules: Rules, cache: JobCache) -> None:
+    def __init__(
+        self, hosts: Sequence[Host], rules: Rules, cache: JobCache, *, approximates_backlogs: bool = False
+    ) -> None:
         super().__init__(hosts, rules)
+        self._first_batch = FIRST_BATCH if approximates_backlogs else inf
+        self._rerank_pause_s = RERANK_PAUSE_S if approximates_backlogs else 0.0
         settings = self.policy.settings
         partitions = ["", *(name for name, _ in settings.of_kind(Partition))]
         self._names = [host.name for host in hosts]
@@ -160,11 +175,18 @@ class FastQueue(JobResolver):
         self._update_times(nodes)
         self._charges.add(now_s, kind.owner, kind.billing * (now_s - since_s))
         unblocked: list[_Shape] = []
+        batch = self._first_batch
         for quota, amount in kind.usage:
             quota.left += amount
             if quota.blocked:
-                unblocked += self._unblock(quota)
-        return self._schedule(now_s, [*nodes], unblocked)
+                unblocked += self._unblock(quota, batch)
+        started = self._schedule(now_s, [*nodes], unblocked)
+        while unblocked:
+            batch *= 2
+            unblocked = [shape for quota, _ in kind.usage if quota.blocked for shape in self._unblock(quota, batch)]
+            if unblocked:
+                started += self._schedule(now_s, [], unblocked)
+        return started
 
     def woken(self, now_s: float) -> Sequence[int]:
         """Start no jobs. This planner never requests a wake-up."""
@@ -172,12 +194,15 @@ class FastQueue(JobResolver):
 
     # --- Job classes and limits
 
+    def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
+        cache_key = (need, estimate_s, details), self.shapes.share(need, details)
+        if (job := self._known.get(cache_key)) is None:
+            job = self._known[cache_key] = super()._resolve(now_s, need, estimate_s, details)
+        return job
+
     def _classify(self, job_key: _JobKey) -> _JobClass | None:
         """Return a new class for a job, or None if the job is rejected."""
-        need, _, details = job_key
-        cache_key = job_key, self.shapes.share(need, details)
-        if (job := self._known.get(cache_key)) is None:
-            job = self._known[cache_key] = self._resolve(0.0, *job_key)
+        job = self._resolve(0.0, *job_key)
         if isinstance(job, str):
             return None
         spec = job.spec
@@ -203,18 +228,30 @@ class FastQueue(JobResolver):
         """If a quota is too small for a class, make the class wait for the quota and return True."""
         for quota, amount in kind.demands:
             if amount > quota.left:
-                quota.blocked.append((amount, kind))
+                assert kind.jobs
+                since_s, job = kind.jobs[0]
+                heappush(quota.blocked.setdefault((amount, kind.owner), []), (since_s - kind.advantage_s, job, kind))
                 return True
         return False
 
-    def _unblock(self, quota: _Quota) -> list[_Shape]:
-        """Queue the classes for which a quota has become large enough, and return their shapes."""
-        ready = [kind for amount, kind in quota.blocked if amount <= quota.left]
-        if ready:
-            quota.blocked = [each for each in quota.blocked if each[0] > quota.left]
-        for kind in ready:
+    def _unblock(self, quota: _Quota, batch: float) -> list[_Shape]:
+        """Queue the best classes that fit in a quota, until they demand `batch` times as much. Return their shapes."""
+        fronts = [(self._entry(heap[0][2]), key) for key, heap in quota.blocked.items() if key[0] <= quota.left]
+        heapify(fronts)
+        shapes = []
+        demand = 0
+        while fronts and demand < batch * quota.left:
+            _, key = heappop(fronts)
+            heap = quota.blocked[key]
+            _, _, kind = heappop(heap)
+            if heap:
+                heappush(fronts, (self._entry(heap[0][2]), key))
+            else:
+                del quota.blocked[key]
+            demand += key[0]
             self._enqueue(kind)
-        return [kind.shape for kind in ready]
+            shapes.append(kind.shape)
+        return shapes
 
     # --- The queue
 
@@ -237,7 +274,7 @@ class FastQueue(JobResolver):
             del self._queued_shapes[shape]
 
     def _rerank(self, now_s: float) -> None:
-        self._next_share_s = now_s + FAIR_SHARE_INTERVAL_S
+        self._next_share_s = now_s + max(FAIR_SHARE_INTERVAL_S, self._rerank_pause_s * len(self._queue))
         self._shares.on_changed_charges(HOME, self._charges.changed(now_s))
         self._queue = sorted(self._entry(kind) for _, _, kind in self._queue)
         for shape in self._queued_shapes:
@@ -283,7 +320,8 @@ class FastQueue(JobResolver):
             if len(nodes) < shape.nodes:
                 grown += self._reserve(shape)
                 break
-            self._is_stale = True
+            if shape is self._reserved:
+                self._is_stale = True
             started.append(self._start(now_s, entry, nodes))
         if len(self._queue) > 1:
             self._backfill(now_s, grown, joined, started)
@@ -301,8 +339,7 @@ class FastQueue(JobResolver):
         """Hold the nodes on which the first job is expected to start. Return the nodes whose holds were relaxed."""
         was_held, was_s, is_new = self._held, self._shadow_s, shape is not self._reserved
         if is_new:
-            earliest_s, amount, mask = self._nodes.earliest_s, shape.amount, shape.mask
-            self._times = {index: earliest_s(index, amount, mask) for index in self._nodes.members[shape.partition]}
+            self._times = self._nodes.earliest_times(shape.amount, shape.mask, shape.partition)
         self._reserved, self._is_stale = shape, False
         self._shadow_s, self._held = _shadow_window(self._times, shape.nodes)
         return was_held if is_new or self._shadow_s > was_s else was_held - self._held

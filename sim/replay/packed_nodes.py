@@ -49,9 +49,15 @@ class PackedNodes:
             for index in members:
                 self.free[index] += self._flags[name]
         self._millicore, self._cpu_guard = self._units.get("cpu", 0), self._guards.get("cpu", 0)
-        self._fullest_first = sorted(self.free)
-        """The nodes that have any free CPU."""
+        all_flags = sum(self._flags.values())
+        self._groups: dict[int, list[int]] = {}
+        """The nodes that have any free CPU, fullest first, for each combination of partitions."""
+        for free in sorted(self.free):
+            self._groups.setdefault(free & all_flags, []).append(free)
+        self._group_of_node = [self._groups[free & all_flags] for free in self.free]
         self._releases: list[list[tuple[float, int]]] = [[] for _ in hosts]
+        self._known_times: list[dict[int, float]] = [{} for _ in hosts]
+        """The results of `earliest_s` since each node last changed, by amount."""
 
     def _pack(self, resources: Resources) -> int:
         return sum(self._units[name] * amount for name, amount in resources.items())
@@ -70,7 +76,9 @@ class PackedNodes:
         self._change(index, amount)
 
     def _change(self, index: int, amount: int) -> None:
-        old, order = self.free[index], self._fullest_first
+        self._known_times[index].clear()
+        old = self.free[index]
+        order = self._group_of_node[index]
         new = self.free[index] = old + amount
         if (old - self._millicore) & self._cpu_guard:
             del order[bisect_left(order, old)]
@@ -79,17 +87,35 @@ class PackedNodes:
 
     def best_fit(self, amount: int, mask: int, count: int, avoid: frozenset[int]) -> list[int]:
         """Return up to `count` of the fullest nodes on which a request fits, except the nodes in `avoid`."""
-        nodes, order = [], self._fullest_first
-        for free in order[bisect_left(order, amount) :]:
-            if (free - amount) & mask == mask and (index := free & self.index_mask) not in avoid:
-                nodes.append(index)
-                if len(nodes) == count:
-                    break
-        return nodes
+        found: list[int] = []
+        index_mask = self.index_mask
+        for flags, order in self._groups.items():
+            if not flags & mask:
+                continue
+            enough = len(found) + count
+            for free in order[bisect_left(order, amount) :]:
+                if (free - amount) & mask == mask and free & index_mask not in avoid:
+                    found.append(free)
+                    if len(found) == enough:
+                        break
+        if not found:
+            return found
+        found.sort()
+        return [free & index_mask for free in found[:count]]
 
     def free_at(self, index: int, now_s: float, time_s: float) -> int:
         """Return the expected free resources of a node at `time_s`, assuming that overdue jobs keep running."""
         return self.free[index] + sum(amount for end_s, amount in self._releases[index] if now_s < end_s <= time_s)
+
+    def earliest_times(self, amount: int, mask: int, partition: str) -> dict[int, float]:
+        """Return `earliest_s` for each node of the request's partition."""
+        times = {}
+        for index in self.members[partition]:
+            known = self._known_times[index]
+            if (time_s := known.get(amount)) is None:
+                time_s = known[amount] = self.earliest_s(index, amount, mask)
+            times[index] = time_s
+        return times
 
     def earliest_s(self, index: int, amount: int, mask: int) -> float:
         """Return when a request is expected to fit on a node: -infinity for now, and infinity for never."""

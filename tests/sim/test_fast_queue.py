@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -11,7 +12,7 @@ from scheduler.model.job import Constraint, Operator
 from scheduler.model.settings import Partition, Preemption, PreemptMode, Qos, Ranking, User
 from sim.planning.cluster import Cluster, NodeType
 from sim.planning.scenario import Scenario, Settings
-from sim.replay.fast_queue import JobCache
+from sim.replay.fast_queue import FastQueue, JobCache
 from sim.replay.workload import Details, Job, Workload
 from sim.results.measures import summarise
 from sim.text_files import Findings
@@ -51,6 +52,25 @@ def test_waits_match_with_partitions_limits_and_fair_share() -> None:
     fast, real = summarise(exact._replace(fast=JobCache()).replay()), summarise(exact.replay())
     assert real.mean_wait_s > 300
     assert (fast.mean_wait_s, fast.p95_wait_s) == pytest.approx((real.mean_wait_s, real.p95_wait_s), rel=0.15)
+
+
+@pytest.mark.parametrize("limit", [User(tasks_max=3), User(cpu_milli_max=48_000)])
+def test_unblocking_in_batches_hardly_changes_the_waits(limit: User) -> None:
+    busy = scenario(1500, Cluster((CPU, GPU)), [*PARTITIONS, ("user/*", limit)], 130)._replace(fast=JobCache())
+    schedule = busy._replace(approximates_backlogs=True).replay()
+    assert None not in schedule.starts_s
+    batched = summarise(schedule)
+    plain = summarise(busy.replay())
+    assert (batched.mean_wait_s, batched.p95_wait_s) == pytest.approx((plain.mean_wait_s, plain.p95_wait_s), rel=0.1)
+
+
+def test_backlog_behind_a_limit_is_not_queued_again_for_every_job() -> None:
+    jobs = 500
+    busy = scenario(jobs, Cluster((CPU,)), [("qos/normal", Qos(running_jobs_max=1))], 1)
+    with patch.object(FastQueue, "_enqueue", autospec=True, side_effect=FastQueue._enqueue) as enqueue:
+        schedule = busy._replace(fast=JobCache(), approximates_backlogs=True).replay()
+    assert None not in schedule.starts_s
+    assert jobs <= enqueue.call_count <= 4 * jobs
 
 
 def test_no_node_is_overbooked_and_jobs_stay_in_their_partition() -> None:

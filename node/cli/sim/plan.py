@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from sim.purchase.result import PurchasePlan
 
 RECORDED = "recorded"
+GC_THRESHOLDS = 200_000, 3, 3
 PROGRESS_S = 10.0
 TEXT_WIDTH = 110
 
@@ -121,7 +124,7 @@ def plan(
     findings.append(Findings("--node-type"))
     warn_about_node_sizes([each.node for each in offers], findings[-1])
     print_findings(*findings, rows="jobs")
-    with progress_line(PROGRESS_S) as show:
+    with progress_line(PROGRESS_S) as show, _rare_garbage_collection():
         result = plan_purchase(scenario, request, rate, show)
     print_validation(result.validation)
     if result.recorded and result.recorded.is_used and result.validation.verdict != GOOD:
@@ -142,6 +145,17 @@ def plan(
     for number, line in enumerate(summary(result)[0][1].splitlines() if as_json else ()):
         if line.startswith("Caution: ") or not (number or result.meets_targets):
             print(f"warning: {line.removeprefix('Caution: ')}", file=sys.stderr)
+
+
+@contextmanager
+def _rare_garbage_collection() -> Iterator[None]:
+    """Collect garbage less often. A long history has millions of live objects, which each full collection visits."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(*GC_THRESHOLDS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def _print_plan(result: PurchasePlan) -> None:

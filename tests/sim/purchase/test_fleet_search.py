@@ -35,6 +35,15 @@ def test_search_gives_up_when_nodes_do_not_help() -> None:
     assert len(search.scores) <= 4
 
 
+def test_search_with_a_tolerance_gives_up_once_the_waits_level_off() -> None:
+    def score(fleet: Fleet) -> Score:
+        return Score(0, 9.0 if fleet[0] < 2 else 2.0, 100.0, False)
+
+    search = FleetSearch([1.0], lambda fleets: list(map(score, fleets)), 400, tolerance=0.05)
+    assert search.cheapest((1,)) is None
+    assert list(search.scores) == [(0,), (1,), (2,), (4,)]
+
+
 def test_budget_is_not_spent_on_nodes_that_make_no_difference() -> None:
     def score(fleet: Fleet) -> Score:
         return Score(0, max(1, 5 - fleet[0]), 0.0, False)
