@@ -223,7 +223,7 @@ class _Sweep:
 
     def __init__(self, scenario: Scenario, schedule: Schedule, placed: dict[int, tuple[str, ...]]) -> None:
         self._work, self._placed = schedule.workload, placed
-        self._queue = scenario.queue() if scenario.policy == AGENTS else None
+        self._queue = scenario.resolver() if scenario.policy == AGENTS else None
         self._pool = Host("pool", scenario.processors)
         hosts = scenario.hosts if self._queue else [self._pool]
         self._capacities = {host.name: host.capacity for host in hosts}

@@ -88,11 +88,12 @@ def _share_beyond_capacity(scenario: Scenario) -> float:
         if wait_s is not None:
             start_s, cores = work.submit_s[job] + wait_s, work.details_of(job).cpu_milli / 1000 or work.needs[job]
             changes += [(start_s, cores), (start_s + work.run_s[job], -cores)]
+    capacity = scenario.processors
     used = total = beyond = 0.0
     for (time_s, change), (next_s, _) in pairwise(sorted(changes)):
         used += change
         total += used * (next_s - time_s)
-        beyond += max(0.0, used - scenario.processors) * (next_s - time_s)
+        beyond += max(0.0, used - capacity) * (next_s - time_s)
     return beyond / total if total > 0 else 0.0
 
 

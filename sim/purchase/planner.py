@@ -81,7 +81,8 @@ def plan_purchase(
     if any(each.node.speed != 1 for each in request.offers):
         scenario = scenario._replace(policy=AGENTS)
     if len(scenario.source.workload) >= FAST_JOBS_MIN and not request.exact:
-        scenario = scenario._replace(fast=JobCache())
+        is_long = len(scenario.source.workload) > THOROUGH_JOBS_MAX
+        scenario = scenario._replace(fast=JobCache(), approximates_backlogs=is_long)
     return _Planner(scenario, request, failures, progress).plan()
 
 
@@ -387,7 +388,7 @@ class _Planner:
     def _basis(self, fleet: Fleet) -> Basis:
         work, hosts, services = self._today.source.workload, self._today.hosts, self._today.services
         bought = self._forecaster.bought(self._future, fleet)[0].with_workload(work)
-        left_out = bought.queue().refusals(work).total() if bought.policy == AGENTS and can_replay(bought) else 0
+        left_out = bought.resolver().refusals(work).total() if bought.policy == AGENTS and can_replay(bought) else 0
         assert self._today.cluster is not None
         nodes = {each.name for each in self._today.cluster.specs} | {each.node for each in services if each.node}
         return Basis(
