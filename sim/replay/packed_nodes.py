@@ -87,21 +87,21 @@ class PackedNodes:
 
     def best_fit(self, amount: int, mask: int, count: int, avoid: frozenset[int]) -> list[int]:
         """Return up to `count` of the fullest nodes on which a request fits, except the nodes in `avoid`."""
-        found: list[int] = []
+        fitting: list[int] = []
         index_mask = self.index_mask
         for flags, order in self._groups.items():
             if not flags & mask:
                 continue
-            enough = len(found) + count
+            enough = len(fitting) + count
             for free in order[bisect_left(order, amount) :]:
                 if (free - amount) & mask == mask and free & index_mask not in avoid:
-                    found.append(free)
-                    if len(found) == enough:
+                    fitting.append(free)
+                    if len(fitting) == enough:
                         break
-        if not found:
-            return found
-        found.sort()
-        return [free & index_mask for free in found[:count]]
+        if not fitting:
+            return fitting
+        fitting.sort()
+        return [free & index_mask for free in fitting[:count]]
 
     def free_at(self, index: int, now_s: float, time_s: float) -> int:
         """Return the expected free resources of a node at `time_s`, assuming that overdue jobs keep running."""
