@@ -48,8 +48,9 @@ def measure(directory: Path, options: list[str]) -> str:
     """Run the command in a separate process, and return its recommendation and its resource usage."""
     output, usage = site_week.run_sim(directory, ["plan", *PLAN, *options])
     (directory / "plan.json").write_bytes(output)
-    best = json.loads(output)["recommendation"]
-    return f"add {best['add']}  cost {best['cost']:.0f}  {usage}"
+    plan = json.loads(output)
+    best = plan["recommendation"]
+    return f"{plan['verdict']}  add {best['add']}  cost {best['cost']:.0f}  {usage}"
 
 
 def main() -> None:

@@ -120,7 +120,10 @@ def run_sim(directory: Path, words: list[str]) -> tuple[bytes, str]:
     """Run `fofoca sim` in a separate process, and return its output and a summary of its resource usage."""
     began = time.perf_counter()
     command = [sys.executable, "-m", "node.cli", "sim", *words]
-    done = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, check=True)
+    done = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, check=False)
+    is_plan_without_purchase = done.returncode == 2 and done.stdout
+    if not is_plan_without_purchase:
+        done.check_returncode()
     wall_s, used = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
     return done.stdout, (
         f"wall_s {wall_s:.0f}  cpu_s {used.ru_utime + used.ru_stime:.0f}  "
