@@ -19,12 +19,17 @@ DISCOVERY_S = 10.0
 """The additional delay for a host that gossip has no record of. It may be starting at the same time as this one."""
 
 
-def failover_states(states: Mapping[str, str], removed: Mapping[str, Host], waiting: Collection[str]) -> dict[str, str]:
+def failover_states(
+    states: Mapping[str, str], removed: Mapping[str, Host], waiting: Collection[str], stopped: Collection[str] = ()
+) -> dict[str, str]:
     """Return the gossip `states` as the planner must see them.
 
     A removed host counts as failed while its ledger has work. Other removed hosts are omitted, and so are the agents
     that are `waiting` for their ledger. Their ledgers are then taken over only if a search finds unfinished jobs.
+
+    `stopped` are the homes whose failover agent is down. They count as failed, because nothing restarts that agent.
     """
+    states = {**states, **dict.fromkeys(stopped, "failed")}
     gone = {name: host for name, host in removed.items() if states.get(name) not in ("alive", "suspect")}
     present = {name: state for name, state in states.items() if name not in gone and name not in waiting}
     return present | {name: "failed" for name, host in gone.items() if host.has_work}

@@ -76,6 +76,7 @@ from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
 from node.peers.events.log import EventSink
+from node.peers.events.member_events import failover_node
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from node.store.maintenance import reencrypt
 from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, encode_allocation, read_table
@@ -83,6 +84,7 @@ from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
 from scheduler.model.events import GossipReceived, HomeHeldUntil, SetAccepting
+from scheduler.model.gossip import REPORT_KEY
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
@@ -575,9 +577,14 @@ class Agent:
             states = {each.name: STATE_NAMES[each.state] for each in base.gossip.members()}
             return states, set(filter(base.gossip.is_waiting, states))
 
+        def is_failover_agent(name: str) -> bool:
+            report = base.gossip.state_of(name).get(REPORT_KEY)
+            return report is not None and bool(failover_node(report))
+
         def states() -> dict[str, str]:
             states, waiting = members()
-            return failover_states(states, base.hosts.removed(), waiting)
+            stopped = [name for name, state in states.items() if state == "down" and is_failover_agent(name)]
+            return failover_states(states, base.hosts.removed(), waiting, stopped)
 
         base.gossip.subscribe(
             lambda _: members.cache_clear(), lambda change: members.cache_clear() if change.key == WAITING_KEY else None

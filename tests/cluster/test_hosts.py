@@ -74,3 +74,10 @@ def test_removed_host_is_taken_over_only_while_it_has_work(state, has_work):
     planner = FailoverPlanner("n1", after_s=5.0)
     assert planner.due_homes(0.0, states) == []
     assert planner.due_homes(60.0, states) == (["n2"] if has_work else [])
+
+
+def test_home_is_taken_over_again_when_its_failover_agent_is_down():
+    states = failover_states({"n1": "alive", "n2": "down", "n3": "down"}, {}, waiting=(), stopped=["n3"])
+    planner = FailoverPlanner("n1", after_s=5.0)
+    assert planner.due_homes(0.0, states) == []
+    assert planner.due_homes(60.0, states) == ["n3"]

@@ -69,7 +69,7 @@ class MemberEvents:
         if change.key != REPORT_KEY or change.value is None or change.name not in self._unconfirmed:
             return
         member = self._unconfirmed.pop(change.name)
-        if node := _failover_node(change.value):
+        if node := failover_node(change.value):
             self._emit_event(member, NoticeKind.NODE_LOST, f"still failed: {node} has taken over its jobs")
         else:
             self._mark_back(member)
@@ -84,7 +84,8 @@ class MemberEvents:
         self._emit([Notice(kind, format_notice_text(text), node=member.name, key=key)])
 
 
-def _failover_node(report: bytes) -> str:
+def failover_node(report: bytes) -> str:
+    """Return the node that runs the failover agent which gossiped a report, or "" for any other report."""
     try:
         return failover_host(decode_gossip(report, Report))
     except BadMessage:  # the scheduler also receives it and logs the error
