@@ -43,6 +43,8 @@ class HostProfile(msgspec.Struct, frozen=True):
     memory_bytes: int = 0
     extra: tuple[tuple[str, int], ...] = ()
     labels: tuple[tuple[str, str], ...] = ()
+    cordon: tuple[str, str] | None = None
+    """The reason and operator of a cordon. The host restores its cordon from this if it loses its ledger."""
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -13,6 +13,7 @@ from node.containers.allocations.monitoring.memory_watch import MemoryWatch
 from node.containers.allocations.runner import AllocationRunner
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.home_service import HomeService
+from node.driver.host_list import HostList
 from node.driver.outbox import Outbox
 from node.driver.run_claims import RunClaims
 from node.gateway.sites.local_sites import LocalSites
@@ -68,14 +69,16 @@ class ActionHandlers:
     set_timelines: Callable[[tuple[Timeline, ...]], None]
     events: EventLog
     notifier: Notifier
+    hosts: HostList
     run_claims: RunClaims
     prefetch: Callable[[str], None]
     """Fetches the images that the service with this key needs next."""
 
     def publish_events(self, notices: Sequence[Notice]) -> None:
-        """Record the events in the event log, and pass them to the notifier."""
+        """Record the events in the event log, and pass them to the notifier and the record of hosts."""
         self.events.emit(notices)
         self.notifier.handle_notices(notices)
+        self.hosts.on_notices(notices)
 
     def perform(self, action: Action) -> None:
         """Execute one action. Slow work continues in the background.

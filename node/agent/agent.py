@@ -311,10 +311,14 @@ class Agent:
                 HaStatusTable(base.gossip).publish(failover_status(self._location.now, self._failover_host))
             await nursery.start(base.version_monitor.check_cluster)
             number = await identity.number(base.members, base.gossip.boot_epoch, self._excluded_number)
+            if not number.before:  # Without a ledger, only the peers have this node's cordon.
+                await base.store.refresh(base.members.started())
             await base.version_monitor.settle(is_founder=base.members.homes.complete)
             parts = await self._start_scheduler(record, rows, base, identity, number, nursery)
             if is_replacement and DRAIN_KEY in rows.get(META, {}):  # The ledger has the removed host's drain.
                 parts.driver.post(SetAccepting(accepting=True, reason="a new host has replaced the removed one"))
+            elif DRAIN_KEY not in rows.get(META, {}) and (cordon := base.hosts.recorded_cordon(self._name)):
+                parts.driver.post(cordon)
             self._connect(base, parts, identity, nursery)
             await self._serve(base, parts)
             await self._leave_cluster(parts, base.gossip)

@@ -335,9 +335,7 @@ class Assembly:
 
         Gossip must already be running.
         """
-        boot_epoch, seed = build_base.gossip.boot_epoch, random.getrandbits(64)
-        machine = Scheduler(self._scheduler_config(), self._name, number, boot_epoch, seed, self.version.number)
-        machine.parts.on_unexplained = lambda job, _bug: log.exception("cannot explain a job", job=job)
+        machine = self._empty_scheduler(number, build_base.gossip.boot_epoch)
         driver = SchedulerDriver(machine, ledger, ledger_error)
         files = await self._files(build_base, machine, nursery)
         services = await trio.to_thread.run_sync(self.containers.runner_services, build_base, files)
@@ -368,6 +366,7 @@ class Assembly:
             set_timelines=build_base.members.set_timelines,
             events=build_base.events.local,
             notifier=notifier,
+            hosts=build_base.hosts,
             run_claims=RunClaims(build_base.store, driver, nursery),
         )
         load = LoadHistory(self._directory.load, machine, build_base.gossip)
@@ -396,6 +395,12 @@ class Assembly:
             usage_copies,
             HostRemoval(build_base.hosts, usage_copies, driver, read_ledger, home.archive),
         )
+
+    def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
+        seed = random.getrandbits(64)
+        machine = Scheduler(self._scheduler_config(), self._name, number, boot_epoch, seed, self.version.number)
+        machine.parts.on_unexplained = lambda job, _bug: log.exception("cannot explain a job", job=job)
+        return machine
 
     def _notifier(self, machine: Scheduler) -> Notifier:
         config = self._config

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 
 import trio
@@ -22,7 +22,7 @@ from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler import Scheduler
 from scheduler.core.clock import format_time
-from scheduler.model.events import Event, HostsChanged
+from scheduler.model.events import Event, HostsChanged, SetAccepting
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.placement.requirements import operator_labels
 
@@ -35,6 +35,7 @@ RETRY_S = 2.0
 ANNOUNCE_HOSTS_MAX = 16
 """In a larger cluster, corrections spread by repair. Announcing each would cost a call between every pair of nodes."""
 STAGGER_S_MAX = 10.0
+_CORDON_CHANGES = (NoticeKind.NODE_CORDONED, NoticeKind.NODE_DRAINED, NoticeKind.NODE_UNCORDONED)
 
 log = logs.get("members")
 
@@ -63,6 +64,19 @@ class HostList:
         """Return the recorded ID of a host's data directory, or "" if it is unknown."""
         host = self.get(name)
         return host.host_id if host is not None else ""
+
+    def recorded_cordon(self, name: str) -> SetAccepting | None:
+        """Return the event that restores a host's cordon. A new host does not inherit that of a removed one."""
+        profile = self.profile(name)
+        if profile is None or profile.cordon is None or name in self._removed:
+            return None
+        reason, operator = profile.cordon
+        return SetAccepting(accepting=False, by=operator, reason=reason, unix_s=time.time())
+
+    def on_notices(self, notices: Iterable[Notice]) -> None:
+        """Check this host's record now if its cordon has changed."""
+        if any(notice.kind in _CORDON_CHANGES for notice in notices):
+            self._wake()
 
     def runs_elsewhere(self, gossip: GossipService, name: str) -> bool:
         """Return whether a member is away from its host. This identifies a failover agent before its first report."""
@@ -200,4 +214,8 @@ def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) ->
         return None
     capacity = status.report.capacity
     labels = tuple(operator_labels(dict(status.report.labels)).items())
-    return HostProfile(api_address, member.address, capacity.cpu_milli, capacity.memory_bytes, capacity.extra, labels)
+    reporter = machine.parts.executor.reporter
+    cordon = None if reporter.accepting else reporter.cordon_reason[:2]
+    return HostProfile(
+        api_address, member.address, capacity.cpu_milli, capacity.memory_bytes, capacity.extra, labels, cordon
+    )

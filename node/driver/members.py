@@ -88,6 +88,11 @@ class Members:
         """Return the names of the other nodes whose agents are reachable."""
         return list(self._up)
 
+    def started(self) -> Sequence[str]:
+        """Return the other live nodes that have announced their start. Unlike `alive`, this works before `connect`."""
+        settled = {name for name, announcement in self._announcements.items() if announcement.settled}
+        return [member.name for member in self._others() if member.name in settled]
+
     def names(self) -> Sequence[str]:
         return [each.name for each in self._gossip.members() if each.name != self._me]
 

@@ -145,11 +145,14 @@ class Store:
             return await authority.fetch() is not None
         return False
 
-    async def refresh(self) -> bool:
-        """Fetch the changes that this node may have missed. Return False if sources exist and none responded."""
+    async def refresh(self, peers: Sequence[str] = ()) -> bool:
+        """Fetch the changes that this node may have missed. Return False if sources exist and none responded.
+
+        `peers` are the sources for an agent that is still starting, and therefore lists no node as reachable.
+        """
         if self.has_quorum_writes and await self.confirm_current(SEND_TIMEOUT_S):
             return True
-        digests, nodes = self.exchange.digests, list(self._alive())
+        digests, nodes = self.exchange.digests, list(peers or self._alive())
         sources = dict.fromkeys((*digests.differing(self.cache.replica.digest, nodes), *nodes))
         responses = await call_all(list(sources)[:REFRESH_PEERS], self._refresh_from)
         return any(responses.values()) or not responses

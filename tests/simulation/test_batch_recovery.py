@@ -143,3 +143,26 @@ async def test_repeated_rerun_returns_the_unfinished_one(cluster):
         await trio.sleep(pause_s)
         reruns.append((await call(cluster, "n1", "POST", f"jobs/{job}/rerun", {"failed": True}))["jobs"])
     assert reruns[0] == reruns[1] != reruns[2]
+
+
+@pytest.mark.parametrize("ha", [False, True])
+@pytest.mark.parametrize("order", ["cordon", "drain"])
+def test_reinstalled_host_stays_cordoned(order, ha):
+    async def scenario(cluster):
+        await cluster.start([HostSpec()] * 3, ha=ha)
+        await trio.sleep(30)
+        await call(cluster, "n1", "POST", f"nodes/n2/{order}?reason=new-disk", user=None)
+        job = await submit(cluster, "n1", "sleep 1", constraints=["node=n2"])
+        await trio.sleep(1)
+        host = cluster.hosts["n2"]
+        host.destroy()
+        await trio.sleep(60)
+        cluster.add_host(host.spec, host.name)
+        await trio.sleep(60)
+        assert await states(cluster, job) == ["pending"]
+        assert "new-disk" in str(await call(cluster, "n1", "GET", "nodes/n2", user=None))
+        await call(cluster, "n1", "POST", "nodes/n2/uncordon", user=None)
+        await trio.sleep(10)
+        assert await states(cluster, job) == ["succeeded"]
+
+    simulate(1, scenario)
