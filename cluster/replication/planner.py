@@ -47,7 +47,7 @@ class EtcdMember(msgspec.Struct, frozen=True):
     caught_up: bool = False
     """Whether the member has caught up with the leader's log."""
     silent_s: float = 0.0
-    """How long the member has been unresponsive."""
+    """How long the member has been unresponsive or without a leader."""
     lost: bool = False
     """Whether the member's host is alive but does not have the member's data."""
     retiring: bool = False

@@ -95,7 +95,9 @@ class Reconciler:
         return step
 
     def _members(self, now_s: float, view: ClusterView) -> list[EtcdMember]:
-        silent_s = self._silent.update(now_s, [each.id for each in view.members if each.id not in view.probes])
+        # A member that is cut off from its peers still responds to probes, but has no leader.
+        following = {member_id for member_id, probe in view.probes.items() if probe.leader}
+        silent_s = self._silent.update(now_s, [each.id for each in view.members if each.id not in following])
         members = []
         for listed in view.members:
             name, probe = host_of(listed, view.hosts), view.probes.get(listed.id)

@@ -67,6 +67,13 @@ def test_host_with_an_incompatible_etcd_is_not_chosen() -> None:
     assert Reconciler(60.0).step(0.0, view(*spares, retiring=["id-n3"])) == Add("n6")
 
 
+def test_member_that_responds_without_a_leader_is_replaced() -> None:
+    reconciler = Reconciler(60.0)
+    cut_off = view(host("n4"), probes=PROBES | {"id-n3": replace(PROBES["id-n3"], leader="")})
+    assert reconciler.step(0.0, cut_off) is None
+    assert reconciler.step(61.0, cut_off) == Add("n4")
+
+
 def test_another_host_is_tried_after_a_learner_has_failed() -> None:
     reconciler, learner = Reconciler(3_600.0), ListedMember("id-n4", "peer-n4", is_learner=True)
     short = view(host("n4"), host("n5"), retiring=["id-n3"])
