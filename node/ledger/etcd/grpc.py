@@ -85,8 +85,7 @@ class GrpcConnection(BufferedStream):
                 elif isinstance(event, h2.events.StreamReset | h2.events.ConnectionTerminated):
                     raise OSError(f"the member aborted the call: {event.error_code}")
                 elif isinstance(event, h2.events.StreamEnded):
-                    if (code := int(status.get("grpc-status", "2"))) != 0:
-                        raise GrpcError(status.get("grpc-message", "no reason given"), code)
+                    _require_success(status)
                     return bytes(response[5:])
 
     def is_reusable(self) -> bool:
@@ -94,6 +93,14 @@ class GrpcConnection(BufferedStream):
         poll = select.poll()
         poll.register(self.fileno(), select.POLLRDHUP)
         return not poll.poll(0)
+
+
+def _require_success(status: dict[str, str]) -> None:
+    if "grpc-status" not in status:
+        # The member has not refused the call, so the client must try another one.
+        raise OSError("the member ended the call without a result")
+    if code := int(status["grpc-status"]):
+        raise GrpcError(status.get("grpc-message", f"gRPC status {code}"), code)
 
 
 class GrpcConnections:

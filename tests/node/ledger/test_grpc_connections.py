@@ -1,5 +1,8 @@
 """The pool of gRPC connections notices that an etcd member has restarted."""
 
+import h2.config
+import h2.connection
+import pytest
 import trio
 
 from node.base.http.streams import StreamPool
@@ -16,3 +19,22 @@ async def test_idle_connection_is_reused_until_the_member_closes_it():
         pool.put("n1", connection)
         member.close()
         assert pool.take("n1") is None
+
+
+async def test_response_without_status_is_a_connection_failure():
+    """The client tries the next member only after a failure of this kind."""
+    http = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False))
+    http.initiate_connection()
+    ours, member = trio.socket.socketpair()
+
+    async def respond():
+        http.receive_data(await member.recv(1 << 16))
+        http.send_headers(1, [(":status", "200")], end_stream=True)
+        await member.send(http.data_to_send())
+
+    with ours, member:
+        stream = trio.SocketStream(ours)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(respond)
+            with pytest.raises(OSError, match="without a result"):
+                await GrpcConnection(stream, stream).call("/etcdserverpb.KV/Range", b"")
