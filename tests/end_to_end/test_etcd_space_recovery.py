@@ -109,6 +109,16 @@ async def test_etcd_that_is_full_of_live_data_works_again_with_a_higher_quota(me
     await etcd.close()
 
 
+def test_later_agent_notices_that_a_member_has_old_authorities(member: EtcdProcess, tmp_path: Path) -> None:
+    port = int(member.client_url.rpartition(":")[2])
+    successor = EtcdProcess(tmp_path, "n1", HOST, HOST, port, member.quota_bytes)
+    assert not successor.is_outdated()
+    assert write_certificates(tmp_path, [b"k" * 32, b"n" * 32], HOST)
+    assert successor.is_outdated()
+    member.restart()
+    assert not successor.is_outdated()
+
+
 async def test_homes_are_listed_and_a_damaged_log_is_diagnosed(member: EtcdProcess, tmp_path: Path) -> None:
     location = ManagedLocator(tmp_path)
     await location.adopt(LedgerLocation().successor("e1", {"n1": member.client_url}))

@@ -98,8 +98,12 @@ class EtcdClient:
         self._access = access
         urls = [url.rstrip("/") for url in access.urls]
         self._urls = sorted(urls, key=lambda url: url != self._urls[0])
+        self.reload_certificates()
+
+    def reload_certificates(self) -> None:
+        """Read the certificate files again. Raises OSError."""
         for context in filter(None, self._tls):
-            _load_certificates(context, access)
+            _load_certificates(context, self._access)
 
     async def call(self, path: str, body: Body, member_timeout_s: float | None = None) -> dict[str, Any]:
         """Execute a gateway call. Raises EtcdError if no member is known to have executed it."""

@@ -6,6 +6,7 @@ its command line. The member has its own ports, so any other etcd on the host is
 
 from __future__ import annotations
 
+import hashlib
 import os
 import signal
 import subprocess
@@ -34,6 +35,8 @@ LOG_BYTES_MAX = 4 << 20
 OUTPUT_BYTES_MAX = 64 << 10
 FREE_BYTES_MIN = 128 << 20
 """The space for two of the log segments that etcd preallocates."""
+AUTHORITIES_VARIABLE = "FOFOCA_AUTHORITIES"
+"""The variable in etcd's environment that identifies the authorities which it has read, also for a later agent."""
 
 log = logs.get("protection")
 
@@ -137,13 +140,22 @@ class EtcdProcess:
                 raise
 
     def is_outdated(self) -> bool:
-        """Return whether the address, port or quota has changed since the running process was started."""
+        """Return whether the address, port, quota or authorities have changed since the process was started."""
         if (membership := self.membership()) is None:
             return False
         wanted = {*self._arguments(membership)[:4], self._quota_argument}
-        with suppress(psutil.NoSuchProcess):
-            return any(not wanted.issubset(psutil.Process(pid).cmdline()) for pid in self._pids())
+        with suppress(psutil.NoSuchProcess, psutil.AccessDenied):  # The process is exiting.
+            for process in map(psutil.Process, self._pids()):
+                trusted = process.environ().get(AUTHORITIES_VARIABLE)  # Release 0.5 does not set it.
+                if not wanted.issubset(process.cmdline()) or trusted not in (None, self._authorities_digest()):
+                    return True
         return False
+
+    def _authorities_digest(self) -> str:
+        try:
+            return hashlib.sha256((self._directory / AUTHORITIES).read_bytes()).hexdigest()
+        except FileNotFoundError:
+            return ""
 
     def restart(self) -> None:
         """Restart etcd, which reads its trusted authorities only at startup. Raises OSError or NodeError."""
@@ -174,7 +186,7 @@ class EtcdProcess:
                 stderr=output,
                 cwd="/",
                 start_new_session=True,
-                env=etcd_program.ENVIRONMENT,
+                env={**etcd_program.ENVIRONMENT, AUTHORITIES_VARIABLE: self._authorities_digest()},
             )
 
     def remove(self) -> None:

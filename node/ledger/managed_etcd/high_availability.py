@@ -188,12 +188,15 @@ class HighAvailability:
         waits for the last restart. Otherwise, removing the old key would yield a certificate that members still refuse.
         """
         async with self._rotating:
-            if not await self._update_certificates():
+            has_changed = await self._update_certificates()
+            # A change of the members also writes the certificates, and may have done so first.
+            if not (has_changed or await trio.to_thread.run_sync(self._process.is_outdated)):
                 return
             self.place.refresh()
             members, began = [name for name, _ in self.place.now.members], trio.current_time()
-            if self._me in members:
-                await trio.sleep(members.index(self._me) * RESTARTS_APART_S)
+            if self._process.membership() is not None:
+                turn = members.index(self._me) if self._me in members else 0  # A learner is no part of the quorum.
+                await trio.sleep(turn * RESTARTS_APART_S)
                 try:
                     await trio.to_thread.run_sync(self._process.restart)
                 except (OSError, NodeError) as error:  # The supervisor starts a stopped member.

@@ -153,6 +153,8 @@ class ManagedLocator:
         for client in self._clients:
             if self.etcd is not None and client.cluster == self.now.etcd:
                 client.update_access(self.etcd)
+            else:
+                client.reload_certificates()  # The ledger may still have to leave the former etcd.
 
     def _wake(self) -> None:
         self._changed.set()

@@ -88,6 +88,15 @@ async def nodes_agree(session: Session) -> str:
     return ""
 
 
+async def etcd_trusts_the_current_keys(session: Session) -> str:
+    """A member with old authorities admits a removed key, and may reject its peers when they reconnect."""
+    for name in session.nodes:
+        server = session.cluster.hosts[name].etcd_server
+        if server is not None and server.has_old_authorities:
+            return f"the etcd member of {name} was not restarted after a key change"
+    return ""
+
+
 async def accepted_jobs_are_visible(session: Session) -> str:
     jobs = await session.items("jobs")
     listed = {job["id"]: job["state"] for job in jobs}
@@ -149,13 +158,18 @@ def _certainly_fits(session: Session, job: dict) -> bool:
     return gang.keys() <= {"nodes", "prefer_within"} and len(large_enough) >= gang.get("nodes", 1)
 
 
+async def _has_lost_image(session: Session) -> bool:
+    """Without high availability, an image that no job has used has a single copy."""
+    return _may_have_lost_jobs(session) and all(image["name"] != "busybox" for image in await session.items("images"))
+
+
 async def work_that_fits_starts(session: Session) -> str:
     """Cancel each job once it has started, so that every job that fits must get its turn."""
     problem = await workloads_can_be_removed(session)
     for job in await session.items("jobs", state="pending,running"):
         if job["state"] == "running" or job["started_unix_s"]:
             problem = f"job {job['id']} was active before {await session.call('DELETE /v1/jobs/{id}', job['id'])}"
-        elif _certainly_fits(session, job):
+        elif _certainly_fits(session, job) and not await _has_lost_image(session):
             problem = str(await session.call("GET /v1/jobs/{id}/explain", job["id"]))
     return problem
 
@@ -189,6 +203,7 @@ async def nothing_leaks(session: Session) -> str:
 
 CONDITIONS = (
     nodes_agree,
+    etcd_trusts_the_current_keys,
     accepted_jobs_are_visible,
     restrictions_can_be_lifted,
     workloads_can_be_removed,

@@ -50,6 +50,10 @@ class EtcdServer(Process):
                 listener.bind((self.host.address, number))
                 listener.listen()
 
+    @property
+    def has_old_authorities(self) -> bool:
+        return self.is_alive and self.trusted != issuers_in(self.certificate.with_name(AUTHORITIES))
+
 
 class SimulatedEtcdProcess(EtcdProcess):
     """Manages the member's files as the agent does, but starts an `EtcdServer` instead of a program."""
@@ -59,7 +63,8 @@ class SimulatedEtcdProcess(EtcdProcess):
         return [1] if server is not None and server.is_alive else []
 
     def is_outdated(self) -> bool:
-        return False
+        server = current_host().etcd_server
+        return server is not None and server.has_old_authorities
 
     def stop(self) -> None:
         host = current_host()
