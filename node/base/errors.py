@@ -17,7 +17,7 @@ Messages can be reworded, so code branches on the class or on `error_code`. That
     │   ├── BadToken             MalformedToken, ForgedToken, RevokedToken, ExpiredToken
     │   └── TooLarge             a documented limit is exceeded
     ├── PeerError                another node or the network failed
-    │   ├── PeerUnreachable      no response, so the outcome is unknown: HomeUnreachable
+    │   ├── PeerUnreachable      no response: HomeUnreachable, PeerNotContacted
     │   └── PeerRefused          the node rejected the call
     ├── OutcomeUnknown           a write may or may not have taken effect
     ├── Busy                     this node is temporarily at a limit; retry later
@@ -205,6 +205,10 @@ class PeerUnreachable(PeerError):
     """A node did not respond. The call may or may not have been executed."""
 
     error_code = "node-unreachable"
+
+
+class PeerNotContacted(PeerUnreachable):
+    """A node accepted no connection, so the call was not executed."""
 
 
 class HomeUnreachable(PeerUnreachable):

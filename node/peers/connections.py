@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import trio
 
-from node.base.errors import AgentUnreachable
+from node.base.errors import AgentUnreachable, NoAgent
 from node.base.http.heads import Malformed
 from node.base.http.streams import BufferedStream, StreamPool
 from node.peers.minimal_http import take_body, take_head
@@ -51,7 +51,7 @@ class ConnectionPool:
         """Send a body to the node at `host:port`, and return the response's status and body.
 
         `ticket` is sent in a header and permits a large body (see `rpc.py`). Raises AgentUnreachable if there is no
-        valid response.
+        valid response, and its subclass NoAgent if nothing was sent.
         """
         fields = f"{TICKET_HEADER}: {ticket}\r\n" if ticket else ""
         head = f"POST {RPC_PATH} HTTP/1.1\r\nhost: {address}\r\n{fields}content-length: {len(body)}\r\n\r\n"
@@ -90,6 +90,9 @@ class ConnectionPool:
 
 async def _connect(address: str) -> _Connection:
     host, _, port = address.rpartition(":")
-    with trio.move_on_after(CONNECT_TIMEOUT_S):
-        return _Connection(await trio.open_tcp_stream(host.removeprefix("[").removesuffix("]"), int(port)))
-    raise OSError(f"connection timed out after {CONNECT_TIMEOUT_S:g} s")
+    try:
+        with trio.move_on_after(CONNECT_TIMEOUT_S):
+            return _Connection(await trio.open_tcp_stream(host.removeprefix("[").removesuffix("]"), int(port)))
+    except OSError as error:
+        raise NoAgent(address, str(error) or type(error).__name__) from error
+    raise NoAgent(address, f"connection timed out after {CONNECT_TIMEOUT_S:g} s")

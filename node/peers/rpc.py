@@ -35,6 +35,7 @@ from node.base.errors import (
     LedgerUnreachable,
     OutcomeUnknown,
     PeerError,
+    PeerNotContacted,
     PeerOutcomeUnknown,
     PeerRefused,
     PeerUnreachable,
@@ -202,13 +203,20 @@ class Peers:
     async def _send(self, call: _Call) -> _Response:
         address = self.address_of(call.to)
         if address is None:
-            raise PeerUnreachable(call.to, "its address is unknown")
+            raise PeerNotContacted(call.to, "its address is unknown")
         encrypted = self._cipher.encrypt(_encode(call))
         ticket = self._new_ticket() if len(encrypted) > UNTRUSTED_BODY_BYTES_MAX else None
         try:
             status, body = await self._connections.post(address, encrypted, call.timeout_s, BODY_BYTES_MAX, ticket)
         except AgentUnreachable as error:
-            raise PeerUnreachable(call.to, str(error)) from None
+            error_type = PeerUnreachable if error.is_unresponsive else PeerNotContacted
+            raise error_type(call.to, str(error)) from None
+        if status == 401:
+            raise PeerRefused(
+                call.to,
+                "it did not accept this node's identity (HTTP status 401); if this lasts, check the keys, clocks and "
+                "addresses of both nodes, and its log",
+            )
         if status != 200:
             raise PeerRefused(call.to, f"it responded with HTTP status {status}")
         try:

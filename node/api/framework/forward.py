@@ -32,7 +32,9 @@ from node.base.errors import (
     HomeUnreachable,
     InvalidValue,
     NotFound,
+    OutcomeUnknown,
     PeerError,
+    PeerNotContacted,
     PeerUnreachable,
     shorten,
 )
@@ -255,12 +257,16 @@ async def at_controller(
     wait_s: float = 0.0,
     *,
     local_fallback: bool = False,
+    is_idempotent: bool = True,
 ) -> Any:
     """Handle a request locally if this node is the service's controller, and otherwise forward it.
 
     If the controller does not respond, the request is retried until another node takes over. With `local_fallback`,
     this node instead handles the request itself after a short timeout. The forwarded path has the full name from `key`,
     because the original path may have used a short name.
+
+    An attempt without a response may have taken effect. Raises OutcomeUnknown after such an attempt unless the request
+    `is_idempotent`, and also if a repeated removal finds no service.
     """
     services = context.services.services
     before = f"{PREFIX}services/"
@@ -268,22 +274,49 @@ async def at_controller(
     path = before + key.rpartition("/")[2] + rest
     deadline_s = trio.current_time() + CONTROLLER_TIMEOUT_S
     timeout_s = FAN_OUT_TIMEOUT_S if local_fallback and not wait_s else FORWARD_TIMEOUT_S + wait_s
+    may_be_removed = False
     while True:
         controller = services.machine.service_keeper(key)
         if context.forwarded or controller == context.services.node:
+            if may_be_removed and services.spec_of(key) is None:
+                raise _unconfirmed_removal(key)
             return await handle_locally()
         method = WAITING_METHOD if wait_s else METHOD
         last_error = PeerUnreachable(controller, "it is this service's controller, and is unreachable")
         if services.machine.can_control_services(controller):
             try:
-                return _to_http_response(await _forward(context, controller, method, timeout_s, path=path))
-            except PeerUnreachable as error:
+                response = await _forward(context, controller, method, timeout_s, path=path)
+            except PeerNotContacted as error:
                 last_error = error
+            except PeerUnreachable as error:
+                if not is_idempotent:
+                    raise _unconfirmed_change(key, controller) from error
+                last_error = error
+                may_be_removed = context.request.method == "DELETE"
+            else:
+                if may_be_removed and response.status == 404:
+                    raise _unconfirmed_removal(key)
+                return _to_http_response(response)
         if local_fallback:
             return await handle_locally()
         if trio.current_time() > deadline_s:
             raise last_error
         await trio.sleep(CONTROLLER_RETRY_S)
+
+
+def _unconfirmed_change(key: str, controller: str) -> OutcomeUnknown:
+    name = key.rpartition("/")[2]
+    return OutcomeUnknown(
+        f"The change of {name} may have taken effect, but its controller {controller} did not confirm it. Check "
+        f"`fofoca service show {name}` before you repeat it."
+    )
+
+
+def _unconfirmed_removal(key: str) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"The service {key.rpartition('/')[2]} does not exist now. This request may have removed it, but its "
+        "controller did not confirm that. There is no need to repeat the request."
+    )
 
 
 def _is_archived(services: Services, home: str) -> bool:

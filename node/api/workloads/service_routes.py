@@ -344,7 +344,8 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
         )
         return view
 
-    return await _change(context, effect, commit)
+    # Without a version, each repetition would go back one more.
+    return await _change(context, effect, commit, is_idempotent=bool(body.version))
 
 
 def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
@@ -422,6 +423,8 @@ async def _change(
     context: RequestContext,
     effect: Callable[[Service], Change],
     commit: Callable[[Service, JobSpec], Awaitable[ServiceView]],
+    *,
+    is_idempotent: bool = True,
 ) -> Any:
     """Admit a change of an existing service on its controller. `commit` receives the service and the admitted spec."""
     key = _key(context)
@@ -435,7 +438,7 @@ async def _change(
             )
         return document(context, msgspec.structs.replace(view, warnings=(*view.warnings, *map(str, warnings))))
 
-    return await at_controller(context, key, handle_locally)
+    return await at_controller(context, key, handle_locally, is_idempotent=is_idempotent)
 
 
 async def _with_consent(
