@@ -24,6 +24,8 @@ LINGER_S = 30.0
 """How long polling continues without followers, because most of them reconnect."""
 NODE_SCAN_S = 0.5
 RETRY_S = 1.0
+EMPTY_POLL_S_MIN = 0.1
+"""The shortest interval between polls without events. A node that is shutting down responds without waiting."""
 
 FetchPage = Callable[[str, EventQuery], Awaitable[EventPage | None]]
 
@@ -68,6 +70,7 @@ class EventFeed:
         while node in self._nodes():
             after = self._until.get(node)
             query = EventQuery(limit=0) if after is None else EventQuery(after=after, limit=PAGE, wait_s=WAIT_S)
+            sent_s = trio.current_time()
             page = await self._fetch_page(node, query)
             if page is None:
                 self._unreachable.add(node)
@@ -84,6 +87,8 @@ class EventFeed:
             if page.events or after is None:
                 self._updated.set()
                 self._updated = trio.Event()
+            else:
+                await trio.sleep_until(sent_s + EMPTY_POLL_S_MIN)
         self._unreachable.add(node)
         polled.discard(node)
 

@@ -14,6 +14,7 @@ from node.base.errors import InvalidValue, PeerUnreachable
 from node.peers.events.cluster import ClusterEvents
 from node.peers.events.cursor import Cursor
 from node.peers.events.event import EventFilter
+from node.peers.events.feed import EventFeed
 from node.peers.events.log import EventLog
 from scheduler.model.notice import Notice, NoticeKind
 
@@ -176,3 +177,20 @@ def test_event_cursor_is_single_number_while_all_nodes_are_current() -> None:
     for wrong in ("", "x", "1.n1", "1.n1.2.", "1.N1.2", "-1"):
         with pytest.raises(InvalidValue):
             Cursor.parse(wrong)
+
+
+async def test_feed_pauses_between_polls_of_a_node_that_is_shutting_down(autojump_clock):
+    log = InlineLog(None)
+    log.finish()
+    queries = []
+
+    async def fetch_page(_node, query):
+        queries.append(query)
+        assert len(queries) < 20
+        return await log.read(query)
+
+    feed = EventFeed(lambda: ["n1"], fetch_page)
+    with feed.subscribe(), trio.move_on_after(1):
+        await feed.run()
+    log.close()
+    assert len(queries) > 2
