@@ -294,6 +294,8 @@ class Scheduler(Queries):
         view.removed -= {*event.active, *event.expired}
         view.removed |= event.removed.keys()
         view.handing_over = (view.handing_over & view.removed) - event.removed.keys() | event.with_work
+        if self.parts.executor.orphans.on_hosts_changed():
+            self.parts.executor.reporter.refresh()
         for node, number in event.active.items():
             home.known_homes.on_recorded(fx, node, number, is_expected=True)
         for node, number in (*event.expired.items(), *event.removed.items()):

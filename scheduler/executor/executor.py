@@ -30,7 +30,7 @@ from scheduler.executor.instances import InstanceAnnouncer
 from scheduler.executor.learning import UsageLearning, permission_of
 from scheduler.executor.leases import LeaseHolder
 from scheduler.executor.memory_guard import MemoryGuard
-from scheduler.executor.orphans import ORPHANED_REASON, Orphans
+from scheduler.executor.orphans import Orphans
 from scheduler.executor.part import NodeShared
 from scheduler.executor.pool_workers import NodePoolWorkers
 from scheduler.executor.preemption import NodePreemption
@@ -407,7 +407,7 @@ class Executor(Component):
         """Stop a task that its home node has had no record of for the grace period. The next timer removes it."""
         local = self._allocations.get(id_)
         if local is not None and local.result is None:
-            self._stop(fx, local, f"{local.allocation.home} {ORPHANED_REASON}")
+            self._stop(fx, local, f"{local.allocation.home} no longer manages this task")
             self._timers.set(("orphan", id_), fx.now + ORPHAN_CLEANUP_S)
         elif local is not None:
             self._forget(fx, local)

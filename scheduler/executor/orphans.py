@@ -3,6 +3,9 @@
 Orphans continue to run and their results are retained, because the original ledger may return. In that case reporting
 to the home node resumes as usual. Orphans that are not claimed within the grace period are stopped. The cause of the
 ledger change does not matter here.
+
+The tasks of a removed home node are also reported as orphans, so that their owners can stop them. They have no grace
+period, and otherwise run until they exit.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ class Orphans(Component):
         super().__init__(shared)
         self._allocations = allocations
         self._ids: dict[AllocationId, str] = {}
+        self._of_removed_homes: dict[AllocationId, str] = {}
 
     def __contains__(self, id_: AllocationId) -> bool:
         return id_ in self._ids
@@ -63,6 +67,20 @@ class Orphans(Component):
                 self._emit_events(fx, home, running, grace_s)
         return lost, regained
 
+    def on_hosts_changed(self) -> bool:
+        """Find the tasks that no agent manages after a removal, and return whether they have changed.
+
+        Service instances do not count, because their controller manages them.
+        """
+        gone = self._view.removed - self._view.handing_over - {self._me}
+        before = self._of_removed_homes
+        self._of_removed_homes = {
+            id_: local.allocation.home
+            for id_, local in self._allocations.items()
+            if local.allocation.home in gone and local.allocation.spec.service is None
+        }
+        return self._of_removed_homes != before
+
     def _emit_events(self, fx: Effects, home: str, ids: tuple[AllocationId, ...], grace_s: float | None) -> None:
         """Emit an event for each job whose allocations `ids` have lost their record at the home node.
 
@@ -84,13 +102,18 @@ class Orphans(Component):
             fx.notify(Notice(kind, text, node=self._me, job=job, tasks=tasks, owner=owner))
 
     def forget(self, id_: AllocationId) -> None:
+        self._of_removed_homes.pop(id_, None)
         if self._ids.pop(id_, None) is not None:
             self._timers.cancel(("orphan", id_))
 
     def running(self, job: int) -> list[AllocationId]:
-        return [id_ for id_ in self._ids if id_.job == job and self._allocations[id_].result is None]
+        return [id_ for id_ in self._running_homes() if id_.job == job]
 
     def counts(self) -> tuple[tuple[str, int], ...]:
         """Return the number of running orphans per home node, for the node's report."""
-        running = Counter(home for id_, home in self._ids.items() if self._allocations[id_].result is None)
+        running = Counter(self._running_homes().values())
         return tuple(running.most_common(HOMES_REPORTED_MAX))
+
+    def _running_homes(self) -> dict[AllocationId, str]:
+        homes = self._ids | self._of_removed_homes
+        return {id_: home for id_, home in homes.items() if self._allocations[id_].result is None}

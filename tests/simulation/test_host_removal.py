@@ -104,3 +104,27 @@ async def test_failover_agent_of_a_removed_host_waits_for_a_cancelled_task_to_ex
     assert any("failover finished" in line.message for line in cluster.logs)
     (task,) = (await send(cluster, "GET", f"jobs/{job['id']}"))["tasks"]
     assert task["result"]["exit_code"] == 137
+
+
+@pytest.mark.parametrize("ha", [False, True])
+def test_owner_can_stop_a_task_that_outlives_its_removed_home(ha):
+    """The home fails before it has sent the stop request, and is removed before a failover agent starts."""
+
+    async def scenario(cluster):
+        await cluster.start([HostSpec()] * 3, ha=ha)
+        job = await send(cluster, "POST", "jobs", SERVER | {"constraints": ["node=n1"]}, node="n3")
+        await trio.sleep(10)
+        await send(cluster, "DELETE", f"jobs/{job['id']}", node="n3")
+        cluster.hosts["n3"].power_cut()
+        with trio.fail_after(60):
+            while not (await cluster.request("n1", "DELETE", "/v1/nodes/n3")).is_success:
+                await trio.sleep(0.5)
+        await trio.sleep(30)
+        assert (await send(cluster, "GET", "nodes/n1", node="n2"))["orphans"] == {"n3": 1}
+        assert (await cluster.request("n2", "DELETE", f"/v1/jobs/{job['id']}")).status_code == 409
+        await send(cluster, "DELETE", f"nodes/n1/tasks/{job['id']}", node="n2")
+        await trio.sleep(70)
+        assert not cluster.hosts["n1"].containers
+        assert not (await send(cluster, "GET", "nodes/n1", node="n2"))["orphans"]
+
+    simulate(1, scenario)

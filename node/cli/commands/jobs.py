@@ -28,7 +28,8 @@ from scheduler.model.ranges import index_ranges, ranges_contain
 if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
-NOT_FOUND = 404
+WITHOUT_HOME = (404, 409)
+"""The statuses for a job whose record was lost, and for one whose home node was removed."""
 TASKS_SHOWN_MAX = 1000
 TASKS_EXPLAINED_MAX = 20
 FAILED_STATES = ("failed", "lost")
@@ -170,7 +171,8 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
         try:
             state = agents.cancel_job(job.selector).json().get("state")
         except ApiProblem as problem:
-            if problem.status != NOT_FOUND or not _stop_orphans(agents, job.id):
+            # A node stops all orphans of a job, which is too much if the user has selected tasks.
+            if problem.status not in WITHOUT_HOME or job.tasks or not _stop_orphans(agents, job.id):
                 raise
             return True
         ended = not job.tasks and state not in ("cancelled", "pending", "running")
@@ -183,8 +185,12 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
 
 def _stop_orphans(agents: Agents, job: int) -> bool:
     """Stop the orphaned tasks of a job whose record was lost. Return whether there were any."""
+    try:
+        nodes = agents.list_nodes().json()
+    except ApiProblem:
+        return False  # The caller reports why the cancellation failed, which matters more.
     ended = False
-    for node in agents.list_nodes().json():
+    for node in nodes:
         if node.get("orphans"):
             with suppress(ApiProblem):  # its orphans belong to other jobs
                 agents.remove_node_task(node["name"], job)

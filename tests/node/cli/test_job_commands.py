@@ -262,6 +262,15 @@ def test_cancelling_job_with_lost_record_stops_its_orphans(fofoca: Callable[...,
     assert "no job 1002" in unknown.err
 
 
+def test_cancelling_job_of_removed_home_stops_its_orphans_only_as_a_whole(fofoca, agent):
+    for selector in ("1002", "1002.3"):
+        agent.prepare("DELETE", f"/v1/jobs/{selector}", ApiProblem(409, {"detail": "n2 was removed"}))
+    agent.prepare("GET", "/v1/nodes", [{"name": "n3", "orphans": {"n2": 5}}])
+    agent.prepare("DELETE", "/v1/nodes/n3/tasks/1002", [{}])
+    assert "n2 was removed" in fofoca("cancel", "1002.3").err
+    assert "Stopping its tasks on n3" in fofoca("cancel", "1002").err
+
+
 def test_unreachable_home_and_unknown_job_have_different_exit_codes(fofoca: Callable[..., Any], agent: Any) -> None:
     unreachable = {"type": "urn:fofoca:problem:node-unreachable", "detail": "node n2: it alone knows job 1002"}
     agent.prepare("GET", "/v1/jobs/1002", ApiProblem(503, unreachable))
