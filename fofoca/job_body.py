@@ -43,7 +43,7 @@ def job_body(command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
         del body["notify"]
     if body.get("reuse"):
         body.setdefault("network", "none")
-    return merged(body, options.get("fields") or {})
+    return job_syntax.resolve_shorthands(merged(body, options.get("fields") or {}))
 
 
 def _words(command: Sequence[str | os.PathLike[str]]) -> list[str]:
@@ -94,8 +94,10 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
         value = list(value) if isinstance(value, Iterable) and not isinstance(value, str | Mapping) else [value]
     if form in _MAPPING_FORMS and not is_mapping and not all(isinstance(each, str) for each in value):
         raise InvalidArgument(keyword, "...", "Use a dictionary, or a list of strings as on the command line.")
+    # An array is text on the command line, but Python also has ranges and lists for it.
+    convert = _array if keyword == "array" else _CONVERTERS.get(form, _plain)
     try:
-        fields: Any = _CONVERTERS.get(keyword, _CONVERTERS.get(form, _plain))(value, keyword)
+        fields: Any = convert(value, keyword)
         json.dumps(fields, allow_nan=False)
     except content_syntax.InvalidContent as error:
         raise InvalidArgument(keyword, "...", str(error).removeprefix(f"{keyword}: ").removeprefix("--")) from None
@@ -147,10 +149,17 @@ def _files(key: str, parse: Callable[[str], Any]) -> Callable[[Any, str], list[A
 
 def _environment(values: Mapping[str, Any] | list[str], keyword: str) -> dict[str, Any]:
     if isinstance(values, list):
-        for text in (each for each in values if "=" not in each):
-            raise InvalidArgument(keyword, text, "Use NAME=VALUE, or a dictionary.")
-        values = dict(each.split("=", 1) for each in values)
+        values = dict(_assignment(text, keyword) for text in values)
     return {name: _variable(value) for name, value in values.items()}
+
+
+def _assignment(text: str, keyword: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if equals:
+        return name, value
+    if name not in os.environ:
+        raise InvalidArgument(keyword, text, "This variable is not set, so it cannot be copied. Use NAME=VALUE.")
+    return name, os.environ[name]
 
 
 def _variable(value: Any) -> Any:
@@ -178,7 +187,7 @@ def _dependencies(values: list[Any], keyword: str) -> dict[str, Any]:
     """Convert jobs, IDs, API objects and text such as `afterany:1001`. A bare ID must succeed, even as a string."""
     fields: dict[str, Any] = {"after": []}
     for each in values:
-        if isinstance(each, str) and not each.isdecimal():
+        if isinstance(each, str) and (each == "0" or not each.isdecimal()):
             parsed = job_syntax.parse_dependencies(each)
             if parsed.get("after_any") and len(values) > 1:
                 raise InvalidArgument(keyword, each, "Do not combine alternatives ('?') with other dependencies.")
@@ -194,7 +203,6 @@ def _each(parse: Callable[[str], Any]) -> Callable[[list[Any], str], list[Any]]:
 
 
 _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
-    "array": _array,
     "cores": lambda value, keyword: parse_cpu(_text(value), keyword),
     "size": lambda value, keyword: 0 if value in (0, "0") else parse_size(_text(value), keyword),
     "time": lambda value, keyword: parse_duration(_text(value), keyword),
@@ -212,8 +220,8 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "disk": _each(limit_syntax.parse_disk_limit),
     "huge-pages": _each(limit_syntax.parse_huge_pages),
     "rlimit": _each(limit_syntax.parse_rlimit),
-    "signal": lambda value, _: job_syntax.parse_warning(value),
-    "stop_signal": lambda value, keyword: job_syntax.normalize_signal(getattr(value, "name", value), keyword),
+    "warning": lambda value, _: job_syntax.parse_warning(value),
+    "signal": lambda value, keyword: job_syntax.normalize_signal(getattr(value, "name", value), keyword),
     "occasions": lambda value, _: job_syntax.parse_mail_types(
         value if isinstance(value, str) else ",".join(value) or "NONE"
     ),

@@ -252,7 +252,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "kill_on_invalid_dep": ("queueing.unmet", "cancel", False),
     "job_label": ("placement.labels", "text", True),
     "near": ("placement.near", "text", True),
-    "apart": ("placement.apart", "apart", True),
+    "apart": ("placement.apart", "text", True),
     "prefer_near": ("placement.prefer_near", "text", True),
     "prefer_apart": ("placement.prefer_apart", "text", True),
     "per_node": ("placement.per_node", "number", False),

@@ -17,6 +17,7 @@ DEPENDENCY_EXPECTED = (
     "Separate several dependencies with ',' (all must be met) or '?' (any must be met)."
 )
 _TARGET = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
+SELF = "self"
 WARN_DEFAULT = "60s"
 MAIL_TYPE_EVENTS = {
     "NONE": (), "BEGIN": ("begin",), "END": ("end",), "FAIL": ("fail",), "REQUEUE": ("requeue",),
@@ -131,3 +132,22 @@ def with_gpus(gpus: str, extra: Sequence[str]) -> tuple[str, ...]:
     if any(each.partition(":")[0] == "gpu" for each in extra):
         raise InvalidArgument("gpus", gpus, "Use either --gpus or --extra gpu:N, not both.")
     return (*extra, f"gpu:{gpus}")
+
+
+def resolve_shorthands(body: dict[str, Any]) -> dict[str, Any]:
+    """Return a job's body with the API's fields for `--apart self` and for the timing of an image's health check.
+
+    Raises InvalidArgument if options contradict each other.
+    """
+    placement = dict(body.get("placement") or {})
+    if SELF in (placement.get("apart") or ()):
+        if placement.setdefault("per_node", 1) != 1:
+            raise InvalidArgument("apart", SELF, "Use either --per-node or --apart self, not both.")
+        if others := [job for job in placement.pop("apart") if job != SELF]:
+            placement["apart"] = others
+        body = body | {"placement": placement}
+    life = dict(body.get("life") or {})
+    if life.get("health") and "image_health" not in life and not life["health"].keys() & {"command", "tcp", "http"}:
+        life["image_health"] = life.pop("health")
+        body = body | {"life": life}
+    return body

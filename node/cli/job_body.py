@@ -12,10 +12,10 @@ import click
 
 from fofoca.documents import ForecastDocument, SubmittedDocument
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.job_syntax import with_gpus
+from node.base.notation.job_syntax import resolve_shorthands, with_gpus
 from node.cli.arguments import with_option_names
 from node.cli.options import environment, script
-from node.cli.options.forms import SELF, read
+from node.cli.options.forms import read
 from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -142,10 +142,10 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
         body.pop("name", None)
         if command and not options["args"]:
             body["name"] = job_name(os.path.basename(command[0]))
-    _resolve_image_health_check(body.get("life", {}))
+    _apply_no_healthcheck(body.get("life", {}))
     if body.get("reuse"):
         body.setdefault("network", "none")
-    return body
+    return resolve_shorthands(body)
 
 
 def _with_gpus(options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -154,14 +154,11 @@ def _with_gpus(options: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**options, "extra": with_gpus(gpus, extra)} if gpus else options
 
 
-def _resolve_image_health_check(life: dict[str, Any]) -> None:
-    """Apply --no-healthcheck, and apply timing options to the image's health check if no other check is specified."""
+def _apply_no_healthcheck(life: dict[str, Any]) -> None:
     if "image_health" in life:
         if "health" in life:
             raise InvalidValue("no-healthcheck", True, "Do not combine it with other health check options.")
         life["health"] = None  # also removes a service's existing check
-    elif "health" in life and not life["health"].keys() & {"command", "tcp", "http"}:
-        life["image_health"] = life.pop("health")
 
 
 def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, Any]:
@@ -192,11 +189,6 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
     if http and "port" not in http:
         name = "health-host" if "host" in http else "health-status"
         raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
-    if SELF in (options.get("apart") or ()):
-        if body["placement"].setdefault("per_node", 1) != 1:
-            raise InvalidValue("apart", SELF, "Use either --per-node or --apart self, not both.")
-        if not body["placement"]["apart"]:
-            del body["placement"]["apart"]
     if body.get("notify", {}).get("on") == []:
         del body["notify"]
     if "script" in body:

@@ -33,7 +33,7 @@ TYPES_BY_FORM = {
     **dict.fromkeys(("cores", "time"), "float | str"),
     **dict.fromkeys(("counts", "typed-counts"), "Mapping[str, int] | Sequence[str]"),
     **dict.fromkeys(("secret", "config"), "Mapping[str, str | bytes] | Sequence[str]"),
-    **dict.fromkeys(("words", "occasions", "capability", "apart", "host"), "Sequence[str]"),
+    **dict.fromkeys(("words", "occasions", "capability", "host"), "Sequence[str]"),
     "number": "int",
     "size": "int | str",
     "moment": "float | datetime | str",

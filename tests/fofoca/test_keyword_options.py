@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import pickle
+from functools import reduce
+from operator import getitem
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 import fofoca
 from fofoca import content_syntax
 from fofoca.job_body import job_body
+from fofoca.job_options import FIELDS
 from fofoca.keyword_errors import naming_keywords
 from fofoca.steps import Operation, Sleep
 from node.api.schema.job_schema import read_submission
@@ -32,6 +35,15 @@ def test_generated_options_are_up_to_date() -> None:
         ({"array": range(1, 10, 2), "image": None}, {"array": "1-9:2"}),
         ({"array": [9, 1, 2, 3, 5]}, {"array": "1-3,5,9"}),
         ({"array": 3, "reuse": True}, {"array": "0-2", "reuse": True}),
+        ({"cores": "0-3,8"}, {"cores": "0-3,8"}),
+        ({"apart": ["self", "name:db"]}, {"apart": ("self", "name:db")}),
+        ({"health_interval": 5, "unhealthy": "restart"}, {"health_interval": "5s", "unhealthy": "restart"}),
+        (
+            {"health_interval": 5, "fields": {"life": {"health": {"tcp": 80}}}},
+            {"health_interval": "5s", "health_tcp": 80},
+        ),
+        ({"dependency": "0"}, {"dependency": "0"}),
+        ({"env": ["PATH"]}, {"env": ("PATH",)}),
         ({"nodes": 2, "tasks_per_node": 3}, {"nodes": 2, "tasks_per_node": 3}),
         ({"env": {"A": "b"}, "extra": {"gpu": 2}}, {"env": ("A=b",), "extra": ("gpu:2",)}),
         ({"constraint": "disk=ssd", "artifacts": ["a"]}, {"constraint": ("disk=ssd",), "artifact": ("a",)}),
@@ -67,6 +79,13 @@ def test_keywords_match_command_line(keywords: dict[str, Any], typed: dict[str, 
     assert ours == theirs
 
 
+def test_every_text_option_is_sent_unchanged() -> None:
+    for keyword, (path, form, is_collection) in FIELDS.items():
+        if form == "text":
+            value = reduce(getitem, path.split("."), job_body("true", {keyword: "1"}))
+            assert value == (["1"] if is_collection else "1"), keyword
+
+
 @pytest.mark.parametrize(
     ("keywords", "message"),
     [
@@ -79,6 +98,8 @@ def test_keywords_match_command_line(keywords: dict[str, Any], typed: dict[str, 
         ({"secret": "a=@/no/such/file"}, "Cannot read /no/such/file"),
         ({"priority": object()}, "type of this option"),
         ({"env": 3}, "dictionary"),
+        ({"env": ["NO_SUCH_VARIABLE"]}, "not set"),
+        ({"apart": "self", "per_node": 2}, "not both"),
         ({"secret": {"a": 1}}, "type of this option"),
     ],
 )

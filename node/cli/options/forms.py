@@ -28,7 +28,6 @@ from node.base.notation.timestamps import parse_timestamp
 from node.command_support.exit_codes import CommandError
 
 Reader = Callable[[Any, str], Any]
-SELF = "self"
 
 
 def repeated(read: Callable[[str], Any]) -> Reader:
@@ -79,7 +78,6 @@ READERS: Mapping[str, Reader] = {
     "scratch": lambda text, _: value_syntax.parse_scratch(text),
     "counts": parse_counts,
     "typed-counts": lambda texts, name: parse_counts(texts, name, typed=True),
-    "apart": lambda texts, _: [text for text in texts if text != SELF],
     "disk": repeated(limit_syntax.parse_disk_limit),
     "huge-pages": repeated(limit_syntax.parse_huge_pages),
     "rlimit": repeated(limit_syntax.parse_rlimit),
