@@ -67,6 +67,7 @@ class Components:
         self.leader = QueueLeader(shared, self.releases)
         self.executor = Executor(shared, self.leader.on_gang_member_ended, lambda: self.services.definitions.peers())
         self.home.queue_client.homes_of_local_tasks = self.executor.homes
+        self.home.meters.clock_agrees = self.executor.reporter.clock_check.agrees
         home = self.home
         jobs = HomeJobs(
             home.intake.on_submit_job, home.on_cancel_job, home.jobs.get, self.explain, home.describe_unavailable

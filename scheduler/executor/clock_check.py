@@ -4,7 +4,7 @@ Nodes whose clocks differ too much reject each other's calls, so a skewed node s
 carries its sender's wall-clock time. The largest group of clocks that agree is taken to be correct, and ties go to the
 group with the lowest node number. All nodes therefore reach the same verdict.
 
-Schedules are the only other decisions that depend on wall clocks. They use `agrees`, which has no grace period.
+Schedules and usage meters also depend on wall clocks. They use `agrees`, which has no grace period.
 """
 
 from __future__ import annotations

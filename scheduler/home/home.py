@@ -107,8 +107,8 @@ class Home(Component):
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
         self.usage = UsageCounters(shared.wall, shared.settings)
-        self._meters = Meters(shared, jobs, self.usage, exclusive)
-        self.quotas = QuotaReporter(shared, self.usage, self._meters, exclusive)
+        self.meters = Meters(shared, jobs, self.usage, exclusive)
+        self.quotas = QuotaReporter(shared, self.usage, self.meters, exclusive)
         self.known_homes = KnownHomes(shared)
         self.eligibility = Eligibility(shared, jobs, self.known_homes, self._may_run)
         self.attempts = Attempts(shared, jobs, self.job_ids)
@@ -120,7 +120,7 @@ class Home(Component):
             self.attempts,
             self.job_ids,
             self.leases,
-            self._meters,
+            self.meters,
             on_final=lambda job, index: self.handovers.task_changed(job, index),
             may_keep_running=lambda node, id_: self.handovers.may_keep_running(node, id_),
         )
@@ -135,7 +135,7 @@ class Home(Component):
         self.handovers: Handovers = Handovers(actions, self._fast_path)
         self.requeues = Requeues(actions, self.handovers, replace_job)
         self.reserved_nodes = ReservedNodes(actions, self.requeues, self._review_unfinished)
-        self.updates = JobUpdates(shared, jobs, self._meters, self._replace_spec)
+        self.updates = JobUpdates(shared, jobs, self.meters, self._replace_spec)
         self._topology_waits = TopologyWaits(shared, jobs, self._replace_spec)
         self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)
         self.intake = Intake(
@@ -175,7 +175,7 @@ class Home(Component):
                 self._jobs[job_id].load_tasks(records)
             for index in () if job_id in self._jobs else records:
                 delete_task(fx, job_id, index)
-        self._meters.restore(fx, rows)
+        self.meters.restore(fx, rows)
         self.ranges.restore(fx, rows)
         for job_id in sorted(self._jobs):
             self._resume(fx, self._jobs[job_id])
@@ -254,7 +254,7 @@ class Home(Component):
     # --- User requests
 
     def on_settings(self, fx: Effects) -> None:
-        self._changed.update(dict.fromkeys(job.id for job in self._meters.on_settings(fx)))
+        self._changed.update(dict.fromkeys(job.id for job in self.meters.on_settings(fx)))
         self.quotas.on_settings()
         self._review_unfinished(fx)
         self.reserved_nodes.reconcile(fx)
@@ -562,7 +562,7 @@ class Home(Component):
 
     def send_charges(self, fx: Effects) -> None:
         """Send this home's fair-share usage to the queue leader, if it is reachable, and schedule the next report."""
-        self._changed.update(dict.fromkeys(job.id for job in self._meters.close_long_intervals(fx)))
+        self._changed.update(dict.fromkeys(job.id for job in self.meters.close_long_intervals(fx)))
         self.quotas.recount_budgets()
         if self._view.alive(self._view.leader):
             self.usage.send_charges(fx, self._view.leader)
@@ -639,7 +639,7 @@ class Home(Component):
 
     def jobs_to_archive(self, unix_s: float, keep_s: float) -> list[FinishedJob]:
         def may_change(job: Job) -> bool:
-            return bool(job.stopping or job.ranges) or self._meters.awaits_result(job.id)
+            return bool(job.stopping or job.ranges) or self.meters.awaits_result(job.id)
 
         return [self.with_usage(job) for job in self._retention.next_batch(unix_s, keep_s, may_change)]
 
@@ -675,7 +675,7 @@ class Home(Component):
         self.quotas.update_job(job)
         self.queue_client.remove(job_id)
         self.usage.drop(fx, job_id)
-        self._meters.drop(fx, job_id)
+        self.meters.drop(fx, job_id)
         self._retention.drop(fx, job)
         self.intake.forget(fx, job)
 

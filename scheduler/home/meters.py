@@ -4,13 +4,13 @@ An attempt's time is divided into intervals, in each of which it holds a constan
 weights close an interval. So does the passing of `INTERVAL_S`, which bounds the usage that is lost with a home's disk.
 The time for which the node has frozen the attempt belongs to no interval.
 
-Until an attempt exits, its time is the home's estimate. The node's result then corrects the last interval, so the total
-does not depend on message delays, clock differences or restarts of the home.
+Until an attempt exits, its time is the home's estimate from the monotonic clock. The node's result then corrects the
+last interval, so the total does not depend on message delays, clock differences or restarts of the home.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
 import msgspec
@@ -71,6 +71,12 @@ class Meters(Component):
         super().__init__(shared)
         self._jobs, self._counters, self._exclusive = jobs, counters, exclusive
         self._live: dict[AllocationId, Meter] = {}
+        self._started_s: dict[AllocationId, float] = {}
+        """The monotonic start time of each attempt that is known to run."""
+        self._undated: dict[AllocationId, float] = {}
+        """The attempts whose time before this home's restart is still omitted, and when it may be added."""
+        self.clock_agrees: Callable[[float, float], bool] = lambda _now, _unix_s: True
+        """Returns whether this node's wall clock agrees with most others."""
         self._stored: set[AllocationId] = set()
         self._awaited: dict[int, dict[AllocationId, Meter]] = {}
         """By job, the attempts that were counted before their results arrived."""
@@ -97,6 +103,19 @@ class Meters(Component):
         reported_unix_s = job.started_unix_s.get(id_.index) if id_.index in job.resumed else None
         self._live.setdefault(id_, Meter(reported_unix_s or self._wall.unix_s(now)))
         self._weights_of(_payer(job, self._live[id_]))
+        self._started_s[id_] = now - self._live[id_].counted_s
+        if id_.index not in job.resumed:
+            return
+        if job.tasks[id_.index].node == self._me:
+            # The wall clock can be wrong, and the other nodes' reports that would show this have yet to arrive.
+            self._undated[id_] = now + self._config.usage_interval_s
+        else:
+            self._add_time_before_restart(job, id_)  # A node's messages arrive only if the two clocks agree.
+
+    def _add_time_before_restart(self, job: Job, id_: AllocationId) -> None:
+        started_unix_s = job.started_unix_s.get(id_.index) or self._live[id_].started_unix_s
+        self._started_s[id_] = min(self._started_s[id_], self._wall.to_monotonic(started_unix_s))
+        self._undated.pop(id_, None)
 
     def _weights_of(self, payer: Payer) -> Mapping[str, float]:
         partition = payer.partition
@@ -117,15 +136,18 @@ class Meters(Component):
     def held_s(self, now: float, job: Job, id_: AllocationId) -> float:
         """Estimate for how long a live attempt has held its resources."""
         meter = self._live.get(id_, _UNSTARTED)
-        if meter is _UNSTARTED or job.tasks[id_.index].state is not State.RUNNING:
+        if id_ not in self._started_s or job.tasks[id_.index].state is not State.RUNNING:
             return meter.counted_s  # After a restart of the home, the node may have failed long ago.
         condition = job.conditions.get(id_.index, NO_CONDITION)
-        until_unix_s = condition.frozen_for.since_unix_s if condition.frozen_for else self._wall.unix_s(now)
+        until_s = min(now, self._wall.to_monotonic(condition.frozen_for.since_unix_s)) if condition.frozen_for else now
         frozen_s = condition.freeze_totals.sum_s if condition.freeze_totals else 0.0
-        return max(meter.counted_s, until_unix_s - meter.started_unix_s - frozen_s)
+        return max(meter.counted_s, until_s - self._started_s[id_] - frozen_s)
 
     def close_long_intervals(self, fx: Effects) -> list[Job]:
         """Close the intervals that have reached `INTERVAL_S`, and return their jobs."""
+        if self._undated and self.clock_agrees(fx.now, self._wall.unix_s(fx.now)):
+            for id_ in [id_ for id_, due_s in self._undated.items() if due_s <= fx.now]:
+                self._add_time_before_restart(self._jobs[id_.job], id_)
         due = (
             id_
             for id_, meter in self._live.items()
@@ -221,6 +243,8 @@ class Meters(Component):
 
     def _forget(self, fx: Effects, id_: AllocationId) -> None:
         self._live.pop(id_, None)
+        self._started_s.pop(id_, None)
+        self._undated.pop(id_, None)
         if id_ in self._stored:
             self._stored.remove(id_)
             fx.delete(META, f"{METER}{id_}")

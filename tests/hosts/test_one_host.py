@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -279,6 +280,20 @@ def test_service_keeps_running_through_agent_restart(host: Host) -> None:
     assert host.run(lookup) == response
     wait_for_web(host)
     assert host.run("pgrep -f '^httpd'") == server
+
+
+def test_setting_the_clock_does_not_change_usage(host: Host) -> None:
+    started_s = time.monotonic()
+    job = Container(host, SMALL, "sleep 3600").job
+    host.run("date --set '+1 hour'")
+    try:
+        host.run(f"fofoca cancel {job}")
+        host.wait_until(f"fofoca job show {job} --json | grep -q 'exit_code.: *[0-9]'")
+    finally:
+        host.run("date --set '-1 hour'")
+    rows = json.loads(host.run("fofoca user ls --by job --json"))
+    run_ms = sum(row["run_ms"] for row in rows if row["job"] == int(job))
+    assert 0 < run_ms / 1000 < time.monotonic() - started_s
 
 
 def test_system_container_boots_systemd(host: Host) -> None:

@@ -77,7 +77,9 @@ class Host:
         self._is_enabled = False
         self._key_file = self.disk.root / "cluster.key"
         self._first_start = self.disk.root / "first-start"
-        self._install(keys, is_new=former is None)
+        # The marker tells an agent that no former host has issued job IDs. A real replacement never has it.
+        is_replacement = any(host.is_destroyed for host in cluster.hosts.values())
+        self._install(keys, is_new=not is_replacement)
         self.config = self._configuration()
 
     def _install(self, keys: ClusterKeys, *, is_new: bool) -> None:

@@ -109,7 +109,7 @@ def test_charges_equal_the_resources_held_over_time(seed: int, monkeypatch: pyte
     assert by_job == pytest.approx(dict(truth.core_s), abs=0.3)
     daily = sum(row.used.core_ms for home in homes for row in home.usage.rows()) / 1000
     assert daily == pytest.approx(sum(by_job.values()))
-    assert not [key for host in cluster.world.hosts.values() for key in host.agent.parts.home._meters._stored]
+    assert not [key for host in cluster.world.hosts.values() for key in host.agent.parts.home.meters._stored]
 
 
 def test_running_job_is_reported_and_its_result_has_its_mean_size(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,7 +300,7 @@ def test_attempt_that_was_lost_with_its_home_is_charged_when_its_node_reports_it
     cluster.run(1)
     (charged,) = cluster.agent("n1").usage()
     assert (charged.used.core_ms, charged.used.attempts) == (pytest.approx(result.held_s * 1000, abs=1), 1)
-    assert not cluster.agent("n1").parts.home._meters._stored
+    assert not cluster.agent("n1").parts.home.meters._stored
 
 
 def test_running_element_is_charged_where_it_started_although_its_array_moves(monkeypatch: pytest.MonkeyPatch) -> None:

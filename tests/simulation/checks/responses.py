@@ -125,14 +125,15 @@ def usage_is_true(evidence: Evidence):
     if not reports or reports[-1].request.query != {"by": "job"} or not evidence.is_calm():
         return
     suspended = evidence.history.jobs_affected_by("POST /v1/jobs/{id}/suspend")
-    may_freeze = any("'freeze'" in str(exchange.request.body) for exchange in evidence.history.exchanges)
+    freezes = "\n".join(line for line in map(str, evidence.cluster.logs) if "container frozen" in line)
     rows = reports[-1].document
     for job in {row["job"] for row in rows} & evidence.submissions.keys() - suspended:
         runs = evidence.runs_of[job]
         real_s = sum(end_of(run) - run.started_unix_s for run in runs)
         reported_s = sum(row["run_ms"] for row in rows if row["job"] == job) / 1000
         margin_s = 1 + 0.2 * len(runs)
-        if reported_s > real_s + margin_s or (reported_s < real_s - margin_s and not may_freeze):
+        was_frozen = f"container={job}." in freezes
+        if reported_s > real_s + margin_s or (reported_s < real_s - margin_s and not was_frozen):
             yield reports[-1].sent_unix_s, f"job {job} ran for {real_s:.1f} s, but its usage is {reported_s:.1f} s"
 
 

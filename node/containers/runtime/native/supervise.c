@@ -252,8 +252,16 @@ static void kill_and_wait(void) {
     }
 }
 
+/* Returns the start time by the present wall clock, so that setting the clock does not change the run time. */
+static long long start_by_present_clock(void) {
+    long long unix_ms = now_ms(CLOCK_REALTIME) - (now_ms(CLOCK_BOOTTIME) - self.started_at);
+    int was_set = self.started_unix_ms && llabs(unix_ms - self.started_unix_ms) > CLOCK_STEP_MS;
+    return was_set ? unix_ms : self.started_unix_ms;
+}
+
 int finish(void) {
     long long peak = read_peak(), cpu_ns = read_cpu_ns();
+    long long started_unix_ms = start_by_present_clock();
     long long ended_unix_ms = now_ms(CLOCK_REALTIME);
     if (peak < 0) {
         peak = read_number(config.memory, "memory.max_usage_in_bytes", "");
@@ -306,7 +314,7 @@ int finish(void) {
              "exit_code %d\noom_killed %d\nkilled_for_others %d\ntimed_out %d\nlease_expired %d\nmemory_peak_bytes "
              "%lld\ncpu_ns %lld\n"
              "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nexited %d\nerror %s\n",
-             exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, self.started_unix_ms,
+             exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, started_unix_ms,
              ended_unix_ms, self.out.size, self.err.size, exited, self.error);
     if (range.active && config.placeholder[0]) {
         remove_container();

@@ -10,6 +10,7 @@
 
 enum {
     CHECK_MS = 1000,
+    CLOCK_STEP_MS = 1000,
     BUSY_WAIT_US = 5000,
     GUEST_BYTES = 1 << 18,
     STATUS_FD = 3,
