@@ -159,7 +159,7 @@ class NodeReporter(Component):
         """
         releases = self._capacity.releases()
         if owed := self._hooks.cpu_owed():
-            releases = _after_cpu_owed(releases, owed)
+            releases = _after_cpu_owed(releases, owed, self._capacity.free_without((), ()).cpu_milli)
         size = -(-len(releases) // RELEASES_MAX) or 1
         expected = []
         for start in range(0, len(releases), size):
@@ -297,10 +297,13 @@ def _without_zeros(amount: Resources) -> Resources:
     return Resources(amount.cpu_milli, amount.memory_bytes, tuple(each for each in amount.extra if each[1]))
 
 
-def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed]) -> list[Release]:
+def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed], held_cpu_milli: int) -> list[Release]:
     """Adjust the forecast of when capacity becomes free (`releases`) for the CPU that frozen tasks need to resume.
 
     Freed CPU goes to the frozen tasks in `owed` first. Each of them then frees its full request when it finishes.
+
+    Free CPU that is held for a waiting job reaches them last. If it never did, a hold would remove the release for
+    which the leader has planned it, and the leader would withdraw and repeat that hold without end.
     """
     remaining, numbers = [], itertools.count()
     upcoming = [(at_s, next(numbers), amount) for at_s, amount in releases]
@@ -316,4 +319,8 @@ def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed]) -> list[Releas
                 heapq.heappush(upcoming, (at_s + first.remaining_s, next(numbers), first.amount))
                 first = next(waiting, None)
         remaining.append(Release(at_s, amount))
+        if not upcoming and first is not None and first.cpu_milli <= held_cpu_milli:
+            committed = first.amount - Resources(first.cpu_milli)
+            heapq.heappush(upcoming, (at_s + first.remaining_s, next(numbers), committed))
+            first = next(waiting, None)
     return remaining

@@ -22,6 +22,7 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import AllocationId
 from scheduler.placement.requirements import FREEZE, LIMITS
+from scheduler.queue.holds import HoldSender
 from sim.faults.host import Host
 from sim.faults.plan import FaultKinds, draw_plan
 from sim.faults.world import World, format_world, run_world
@@ -471,3 +472,27 @@ def test_array_tasks_resume_gradually_as_cpu_becomes_free() -> None:
     cluster.finish(high[0])
     cluster.run(2)
     assert len(cluster.agent("n1").frozen()) == 2
+
+
+def test_hold_on_the_spare_cpu_of_a_frozen_task_is_stable(monkeypatch) -> None:
+    cluster = FreezingCluster()
+    low = cluster.submit_low_tier()
+    first = cluster.submit("n1", spec("high", request=Resources(700, 64 * MIB)))
+    cluster.run(5)
+    send = HoldSender._send
+    amounts = []
+
+    def record(sender, node, sent, amount):
+        assert amount.cpu_milli, "the leader withdrew the hold of a waiting job"
+        amounts.append(amount)
+        send(sender, node, sent, amount)
+
+    monkeypatch.setattr(HoldSender, "_send", record)
+    second = cluster.submit("n1", spec("high"))
+    cluster.run(5)
+    assert set(amounts) == {WHOLE}
+    monkeypatch.undo()
+    cluster.finish(first)
+    cluster.run(5)
+    assert cluster.frozen(low) == [low]
+    assert states(cluster, second) == ["running"]
