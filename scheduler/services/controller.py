@@ -515,7 +515,9 @@ class ServiceController(Component):
                 constraints += self._volume_affinity(progress.vacated_nodes, service, constraints)
             elif spec.deploy.private_paths:
                 constraints += self._volume_affinity([], service, constraints)
-            job_spec = instance_spec(service, service.version, constraints, conflicting_versions(service, existing))
+            apart = conflicting_versions(service, existing)
+            is_concurrent = is_replacement and max(count, service.at_once) > 1
+            job_spec = instance_spec(service, service.version, constraints, apart, is_concurrent=is_concurrent)
             unix_s = self._wall.unix_s(fx.now)
             if fits_in_place and is_replacement:  # No other job may take the capacity that was freed for it.
                 job_spec = replace(job_spec, priority=PRIORITY_MAX)

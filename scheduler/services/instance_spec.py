@@ -36,11 +36,18 @@ Compose files rarely set one, because Docker does not stop unhealthy containers.
 
 
 def instance_spec(
-    service: Service, version: int, constraints: Iterable[Constraint] = (), apart: Collection[int] = ()
+    service: Service,
+    version: int,
+    constraints: Iterable[Constraint] = (),
+    apart: Collection[int] = (),
+    *,
+    is_concurrent: bool = False,
 ) -> JobSpec:
     """Return the job specification for an instance of `version`, with `constraints` added to its own.
 
-    `apart` lists the versions that must not run on the same node.
+    `apart` lists the versions that must not run on the same node. `is_concurrent` means that other instances of the
+    version can be queued at the same time, so that `constraints` cannot name their nodes. They then avoid each other by
+    a label. Other instances do without it, because a node's report has space for few labels.
     """
     spec = service.spec_of(version)
     assert spec is not None
@@ -49,7 +56,8 @@ def instance_spec(
     # Each instance is a separate job, so a limit of one per node needs a rule between jobs.
     is_alone = placement.per_node == 1 or spec.deploy.is_global
     apart = {*apart, *([version] if is_alone else ())}
-    is_counted = spec.files.has_writable_volume or is_alone or placement.per_node > 1
+    is_counted = spec.files.has_writable_volume or is_alone or placement.per_node > 1 or is_concurrent
+    siblings = (f"label:{service_label}/{version}",) if is_concurrent else ()
     placement = replace(
         placement,
         labels=(
@@ -58,7 +66,7 @@ def instance_spec(
             *([f"{service_label}/{version}"] if is_counted else []),
         ),
         apart=(*placement.apart, *(f"label:{service_label}/{each}" for each in sorted(apart)[-IMPLICIT_RULES:])),
-        prefer_apart=(*placement.prefer_apart, f"label:{service_label}"),
+        prefer_apart=(*placement.prefer_apart, *siblings, f"label:{service_label}"),
         spread="",
         prefer_spread="",
     )
