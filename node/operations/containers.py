@@ -212,10 +212,9 @@ class AwaitContainer(Step, frozen=True):
             activity = next((each["reason"] for each in status["instances"]), "") if self.running else ""
             now_s = yield Pause(0)
             placed_s = now_s if any(each["node"] for each in status["instances"]) else placed_s
-            if self.needs_room and now_s - placed_s > PLACEMENT_S:
-                raise problem(
-                    f"The container {name} cannot start on its new node: {activity or status['doing']}.", FAILED
-                )
+            if self.running and now_s - placed_s > PLACEMENT_S:
+                yield from self._check_unplaced(status, activity or status["doing"])
+                placed_s = now_s  # The check queries all nodes, so it must be rare.
             if activity not in ("", reported):
                 yield progress(f"{name}: {(reported := activity)}")
             status = yield from call(
@@ -223,6 +222,19 @@ class AwaitContainer(Step, frozen=True):
             )
         if not self.quiet:
             yield result(f"{name}: {goal}")
+
+    def _check_unplaced(self, status: ServiceDocument, reason: str) -> Program[None]:
+        """Raise ApiProblem if the step must not wait any longer for a node to accept the container."""
+        if self.needs_room:
+            raise problem(f"The container {self.name} cannot start on its new node: {reason}.", FAILED)
+        for name, volume in (yield from volumes_of(self.owner)).items():
+            if name in status["volumes"] and volume.get("lost"):
+                raise problem(
+                    f"The container {self.name} cannot start: its volume {name} is on {volume['node']}, which no "
+                    f"longer belongs to the cluster. Run `fofoca volume restore {name}`, or give up the files with "
+                    f"`fofoca volume rm --lost {name}`.",
+                    FAILED,
+                )
 
 
 def _exit_reason(status: ServiceDocument, earlier_jobs: Sequence[int]) -> Program[str]:

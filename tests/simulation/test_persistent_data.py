@@ -154,3 +154,20 @@ async def test_container_files_are_not_shared_dropped_or_inherited_silently(clus
     await operate(cluster, "PUT", "containers/box", SERVER, params={"clean": "yes"}, headers=ASK)
     names = [volume["name"] for volume in await send(cluster, "GET", "volumes")]
     assert (names, note.exists()) == (["container.box", "container.twin", "data"], False)
+
+
+@simulated
+async def test_container_start_waits_for_a_failed_host_only_until_its_removal(cluster):
+    await cluster.start([WITH_QUOTA] * 3)
+    await operate(cluster, "PUT", "containers/box", SERVER | {"constraints": ["node=n3"]})
+    await trio.sleep(5)
+    cluster.hosts["n3"].destroy()
+    await trio.sleep(30)
+    start = await send(cluster, "POST", "containers/box/start")
+    await trio.sleep(60)
+    assert (await send(cluster, "GET", f"operations/{start['id']}"))["state"] == "running"
+    await send(cluster, "DELETE", "nodes/n3", user=None)
+    await trio.sleep(60)
+    start = await send(cluster, "GET", f"operations/{start['id']}")
+    assert start["state"] == "failed"
+    assert "`fofoca volume restore container.box`" in start["error"]["detail"]
