@@ -102,14 +102,16 @@ class Attribution:
         submit_s = self._unlimited.workload.submit_s
         return {job: at_s - submit_s[job] for job in range(len(submit_s)) if (at_s := starts_s[job]) is not None}
 
-    def shortage(self, targets: Sequence[WaitTarget]) -> Shortage | None:
-        """Return the main shortage behind the targets that are missed even without limits, if there is one."""
+    def shortage(self, targets: Sequence[WaitTarget], parts: Sequence[range]) -> Shortage | None:
+        """Return the main shortage behind the targets that some part of the jobs misses even without limits."""
         work = self._unlimited.workload
         waits_s = self._waits_s(self._unlimited.starts_s)
         missed_s = {}
         for target in targets:
-            if not target.is_met(target.measure(work, waits_s)):
-                missed_s.update({job: wait_s for job, wait_s in waits_s.items() if target.applies(work, job)})
+            for jobs in parts:
+                part_s = {job: waits_s[job] for job in jobs if job in waits_s and target.applies(work, job)}
+                if not target.is_met(target.measure(work, part_s)):
+                    missed_s.update(part_s)
         samples = _samples(work.submit_s, missed_s)
         causes = _Sweep(self._scenario, self._unlimited, self._placed).classify(samples)
         counts: Counter[Shortage] = Counter()

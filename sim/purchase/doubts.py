@@ -180,6 +180,18 @@ def unrunnable_doubts(ample: Scenario, metrics: Sequence[WaitTarget]) -> Iterato
             yield Doubt(f"No job of partition {metric.partition} can run on an existing or offered node.", ["offers"])
 
 
+def retirement_doubt(ample: Scenario, remaining: Scenario) -> Doubt | None:
+    """Return a doubt if jobs fit only the retired nodes. `remaining` is the cluster `ample` without those nodes."""
+    if ample.policy != AGENTS:
+        return None
+    work = ample.source.workload
+    stranded = remaining.queue().refusals(work).total() - ample.queue().refusals(work).total()
+    if stranded <= 0:
+        return None
+    reason = f"{stranded:,} of the {len(work):,} jobs fit no remaining or offered node."
+    return Doubt(reason, ["offers"], "No purchase meets the targets, because some jobs need the retired nodes.")
+
+
 def size_doubts(today: Scenario, bought: Iterable[Offer]) -> Iterator[Doubt]:
     """Yield a doubt for each bought type whose size is new to a partition in which jobs receive whole nodes.
 

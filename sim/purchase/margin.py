@@ -12,7 +12,7 @@ from statistics import NormalDist, fmean
 from sim.purchase.periods import PERIODS_WANTED, ROUNDING, WEEK_DAYS, Periods, split
 from sim.replay.workload import DAY_S, Workload
 
-SPREAD_MAX = 0.1
+SPREAD_MAX = 0.2
 """If the demand varies more, the history's busiest period is already far above its average."""
 DEFAULT_CONFIDENCE = 0.9
 PAIRS_MIN = 3

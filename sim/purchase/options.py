@@ -33,7 +33,7 @@ def relieving_offers(offers: Sequence[Offer], partition: str, loads: Sequence[Lo
 def neighbours(
     fleet: Fleet, offers: Sequence[Offer], cores: int, preferred: Sequence[Offer] = ()
 ) -> tuple[Fleet, Fleet]:
-    """Return a smaller and a larger fleet with the same mix of types.
+    """Return a smaller and a larger fleet with about the same mix of types.
 
     `cores` is the size without a purchase. An empty fleet grows by one of the `preferred` offers, if there are any.
     """
@@ -44,7 +44,10 @@ def neighbours(
     share = STEP * (cores + cores_of(fleet, offers)) / cores_of(mix, offers)
     if any(fleet):
         share = min(1.0, share)  # The purchase may be for a small partition of a large cluster.
-    steps = [max(1, round(count * share)) if count else 0 for count in mix]
+    steps = [round(count * share) for count in mix]
+    if not any(steps):
+        bought = (kind for kind, count in enumerate(mix) if count)
+        steps[min(bought, key=lambda kind: offers[kind].node.cpu_milli)] = 1
     smaller = tuple(max(0, count - step) for count, step in zip(fleet, steps, strict=True))
     larger = tuple(count + step for count, step in zip(fleet, steps, strict=True))
     if len(fleet) == 1:

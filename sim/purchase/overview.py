@@ -44,7 +44,7 @@ def _recorded_waits(plan: PurchasePlan) -> Table | None:
     columns = {"overall": recorded.waits_s}
     if count > 1:
         periods = list(zip(recorded.begins_s, recorded.periods_s, strict=True))[-PERIODS_SHOWN:]
-        columns |= {_day(plan, begin_s): waits_s for begin_s, waits_s in periods}
+        columns |= {_day(plan, begin_s, recorded.begins_s[0]): waits_s for begin_s, waits_s in periods}
     rows = []
     for index, metric in enumerate(plan.metrics):
         row = [metric.label, format_wait(metric.target.bound) if plan.has_goal else "none"]
@@ -65,9 +65,9 @@ def _recorded_waits(plan: PurchasePlan) -> Table | None:
     return Table("Recorded waits", " ".join(sentences), ["target", *columns], rows)
 
 
-def _day(plan: PurchasePlan, time_s: float) -> str:
+def _day(plan: PurchasePlan, time_s: float, first_s: float) -> str:
     if not plan.end_unix_s:
-        return f"day {round(time_s / DAY_S) + 1}"
+        return f"day {round((time_s - first_s) / DAY_S) + 1}"
     date = datetime.fromtimestamp(plan.end_unix_s - plan.basis.span_s + time_s, UTC)
     return f"{date.day} {date:%b}"
 
@@ -123,10 +123,11 @@ def _options(plan: PurchasePlan) -> Table | None:
     if plan.basis.jobs:
         for index, metric in enumerate(plan.metrics):
             columns[metric.label] = [_wait(purchase.forecast, index) for purchase in purchases]
+    longer = plan.margin or EXTRA_DEMAND
     for heading, shares in (
         ("load", [option.load for option in options]),
         ("risk", [option.risk for option in options]),
-        (f"risk at +{plan.margin or EXTRA_DEMAND:.0%} demand", [option.risk_with_more_demand for option in options]),
+        (f"risk with {longer:.0%} longer jobs", [option.risk_with_more_demand for option in options]),
     ):
         if any(share is not None for share in shares):
             columns[heading] = ["none" if share is None else f"{share:.0%}" for share in shares]

@@ -16,6 +16,7 @@ from sim.purchase.doubts import (
     Doubt,
     limit_finding,
     persistent_wait_doubt,
+    retirement_doubt,
     size_doubts,
     unrunnable_doubts,
     unserved_doubts,
@@ -36,8 +37,8 @@ from sim.purchase.options import (
     proportional_fleet,
     relieving_offers,
 )
-from sim.purchase.outlook import Forecast
-from sim.purchase.periods import periods_of
+from sim.purchase.outlook import NEAR_FLOOR, Forecast
+from sim.purchase.periods import periods_of, split
 from sim.purchase.request import AUTO, PurchaseRequest, parse_wait_target
 from sim.purchase.result import Basis, Confidence, ModelRange, Option, Purchase, PurchasePlan, Recorded
 from sim.purchase.search import Choice, PurchaseSearch
@@ -128,7 +129,13 @@ class _Planner:
         )
         replays = request.replays or max(REPLAYS_MIN, min(REPLAYS_MAX, JOB_REPLAYS // effort // draws))
         tolerance = 0.0 if self._is_thorough else LONG_TOLERANCE
-        self._search = PurchaseSearch(self._forecaster, self._request, scenario.processors, replays, tolerance)
+        self._stranded = None
+        if request.retire and len(work):
+            self._stranded = retirement_doubt(self._ample, ample_cluster(self._future.scenario, self._expansion))
+        self._search = PurchaseSearch(
+            self._forecaster, self._request, scenario.processors, replays, tolerance,
+            strands_jobs=self._stranded is not None,
+        )  # fmt: skip
 
     def plan(self) -> PurchasePlan:
         evidence = self._evidence
@@ -182,6 +189,8 @@ class _Planner:
         doubts = list(self._evidence.doubts)
         doubts += unserved_doubts(self._recorded, self._today, self._metrics)
         doubts += unrunnable_doubts(self._ample, self._metrics)
+        if self._stranded is not None and self._has_goal:
+            doubts.append(self._stranded)
         goal = self._trials.goal(trial, self._method, compares_growths=self._is_thorough)
         choice = self._search.choose(trial, goal, has_goal=self._has_goal)
         if choice.fleet is None and self._request.model == AUTO and trial.model.name != PLAIN:
@@ -205,7 +214,10 @@ class _Planner:
         purchase = self._purchase(trial, closest)
         pairs = zip(self._metrics, purchase.forecast.waits_s, strict=True)
         waits = " and ".join(f"the {metric.label} is {format_wait(wait_s)}" for metric, wait_s in pairs)
-        return f"If the causes remain and you buy {describe_nodes(purchase)}, {waits}. More nodes gain little."
+        return (
+            f"If the causes remain and you buy {describe_nodes(purchase)}, {waits}. More nodes shorten a wait that "
+            f"misses its target by at most {1 - 1 / NEAR_FLOOR:.0%}."
+        )
 
     def _purchase(self, history: Trial, fleet: Fleet) -> Purchase:
         request = self._request
@@ -245,7 +257,7 @@ class _Planner:
                 busier = history.with_more_demand(self._margin or EXTRA_DEMAND)
                 if self._margin and fleet in (cheaper, chosen, needed):
                     busier = goal.deciding_trial(self._forecaster, fleet)
-                higher_risk = self._forecaster.get(busier, fleet).risk
+                higher_risk = max(risk or 0.0, self._forecaster.get(busier, fleet).risk)
             options[name] = Option(self._purchase(history, fleet), load, risk, higher_risk)
         return {name: option.bounded_by(options[RECOMMENDED]) for name, option in options.items()}
 
@@ -345,7 +357,7 @@ class _Planner:
 
     def _remaining_shortage(self, history: Trial, chosen: Fleet) -> Shortage | None:
         """Return the shortage that prevents the targets even with many nodes of every offered type."""
-        if not self._request.targets or self._forecaster.get(history, chosen).forecast.score.met:
+        if not self._request.targets or self._forecaster.get(history, chosen).is_confident:
             return None
         fleets = [self._search.first_guess, *self._forecaster.tried(history)]
         largest = tuple(max(counts) for counts in zip(*fleets, strict=True))
@@ -353,7 +365,11 @@ class _Planner:
         if not can_replay(scenario):
             return None
         self._progress("attributing the remaining waiting time")
-        return Attribution(without_limits(scenario)).shortage(self._metrics)
+        work = scenario.source.workload
+        parts = [range(len(work))]
+        if self._forecaster.get(history, chosen).forecast.score.met:
+            parts = split(work, self._periods.edges_s)
+        return Attribution(without_limits(scenario)).shortage(self._metrics, parts)
 
     def _changed(self, trial: Trial, name: str, scenario: Scenario) -> Trial:
         return trial._replace(name=f"{trial.name}, {name}", future=Future(scenario, (), self._future.growth))
@@ -397,6 +413,7 @@ class _Planner:
             len(work) - len(self._recorded.source.workload), unknown_jobs(self._recorded.source), len(services),
             len(retired_nodes(self._today, self._request.retire)), self._today.source.knows_memory,
             describe_oversized(bought.source, bought.cluster.types) if left_out and bought.cluster else "",
+            self._recorded.source.bad.count,
         )  # fmt: skip
 
     def _all_warnings(self) -> list[str]:

@@ -33,7 +33,9 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     """Return a self-contained HTML report. `notes` are added to the plan's assumptions."""
     texts = dict(summary(plan))
     headline, _, rest = texts["Recommendation"].partition("\n")
-    parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": not plan.meets_targets}]
+    omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
+    is_warning = omits_jobs or not plan.meets_targets
+    parts: list[Part] = [{"kind": "headline", "title": headline, "text": rest, "warning": is_warning}]
     parts += [_table(*table) for table in overview(plan)]
     if plan.verdict != CANNOT_TELL:
         parts += _order(plan)

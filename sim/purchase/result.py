@@ -131,6 +131,8 @@ class Basis(NamedTuple):
     nodes_retired: int = 0
     knows_memory: bool = True
     left_out_example: str = ""
+    bad_lines: int = 0
+    """The number of the history's lines that could not be read."""
 
 
 @dataclass(frozen=True, slots=True)

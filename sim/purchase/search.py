@@ -42,11 +42,16 @@ def with_confidence(outlook: Outlook) -> Score:
 
 
 class PurchaseSearch:
-    """Searches the offers of one request. `cores` is the size of today's cluster."""
+    """Searches the offers of one request.
+
+    `cores` is the size of today's cluster. `strands_jobs` means that some jobs fit only the nodes that are retired.
+    """
 
     def __init__(
-        self, forecaster: Forecaster, request: PurchaseRequest, cores: int, replays_max: int, tolerance: float
-    ) -> None:
+        self, forecaster: Forecaster, request: PurchaseRequest, cores: int, replays_max: int, tolerance: float,
+        *, strands_jobs: bool,
+    ) -> None:  # fmt: skip
+        self._strands_jobs = strands_jobs
         self._forecaster = forecaster
         self._request = request
         self._replays_max = replays_max
@@ -90,7 +95,7 @@ class PurchaseSearch:
 
     def cheapest(self, trial: Trial) -> Fleet | None:
         """Return the cheapest purchase that meets the targets on the history as a whole."""
-        return self._search_for(Goal([trial], on_whole_history)).cheapest(self.first_guess)
+        return self._cheapest(self._search_for(Goal([trial], on_whole_history)))
 
     def for_period(self, trial: Trial, period: int, candidates: Sequence[Fleet]) -> Fleet | None:
         """Return a small purchase that meets the targets in one period. The search begins with the candidates."""
@@ -98,11 +103,16 @@ class PurchaseSearch:
         for fleet in candidates:
             if search.score(fleet).met:
                 return search.trim(fleet)
+        return self._cheapest(search)
+
+    def _cheapest(self, search: FleetSearch) -> Fleet | None:
+        if self._strands_jobs:
+            return None  # The search would add nodes for as long as any job cannot run.
         return search.cheapest(self.first_guess)
 
     def _lowest(self, search: FleetSearch) -> Fleet | None:
         """Bisect, and then look below the result, because one unlucky replay can hide cheaper sufficient fleets."""
-        fleet = search.cheapest(self.first_guess)
+        fleet = self._cheapest(search)
         while fleet is not None and not self._tolerance:
             smaller = slightly_smaller(fleet, self._request.offers, self._cores)
             sufficient = next((candidate for candidate in smaller if search.score(candidate).met), None)

@@ -19,6 +19,8 @@ MONTH_S = 365.25 * 86_400 / 12
 SHORT_HISTORY_S = 13 * 86_400.0
 """Two weeks of submissions span a little less than 14 days."""
 NOTABLE_SHARE = 0.05
+UNLIKELY_TARGET_S = 300
+"""A smaller target without a unit is probably meant in minutes, hours or days."""
 CAUSE_LABELS = {
     CPU: "too few free cores",
     MEMORY: "too little free memory",
@@ -132,13 +134,18 @@ def _headline(plan: PurchasePlan) -> list[str]:
     if plan.verdict == LOW_CONFIDENCE:
         cost = f" for {money(best.price)}" * bool(best.add)
         margin = f" and a margin of {plan.margin:.0%} more demand" if plan.margin else ""
-        return [
+        lines = [
             f"No purchase{within} meets the targets with {request.confidence:.0%} confidence{margin}.",
             f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in enough periods.",
-            "Raise the budget, relax a target, or lower --confidence."
-            if plan.needed
-            else "In those periods, jobs wait for reasons that more nodes do not remove, such as limits or downtime.",
         ]
+        if plan.needed:
+            lines.append("Raise the budget, relax a target, or lower --confidence.")
+        elif plan.shortage is None:
+            lines.append(
+                "In some periods, jobs wait for reasons that the offered nodes do not remove, such as limits or "
+                "downtime."
+            )
+        return lines
     if best.add:
         return [f"Buy {describe_nodes(best)} for {money(best.price)}."]
     if plan.is_feasible:
@@ -190,9 +197,23 @@ def _other_budget(plan: PurchasePlan) -> list[str]:
     ]
 
 
+def _unit_cautions(plan: PurchasePlan) -> list[str]:
+    return [
+        f"Caution: the target {each.text} has no unit, so it is in seconds. Add m, h or d for another unit."
+        for each in plan.request.targets
+        if each.text[-1].isdigit() and 0 < each.target.bound < UNLIKELY_TARGET_S
+    ]
+
+
 def _cautions(plan: PurchasePlan) -> list[str]:
     """Return the reasons not to act on the recommendation, for readers who stop after the first section."""
-    lines, basis = [], plan.basis
+    lines = _unit_cautions(plan)
+    basis = plan.basis
+    if basis.bad_lines:
+        lines.append(
+            f"Caution: this result omits {plural(basis.bad_lines, 'unreadable line')} of the history, so the demand "
+            "may be higher. Correct the file, and plan again."
+        )
     if basis.jobs_left_out:
         lines.append(
             f"Caution: this result omits {basis.jobs_left_out:,} of {plural(basis.jobs + basis.jobs_unserved, 'job')}, "
@@ -205,7 +226,7 @@ def _cautions(plan: PurchasePlan) -> list[str]:
     if basis.jobs and not basis.knows_memory and (any(plan.request.growth.values()) or plan.request.retire):
         lines.append(
             "Caution: this result ignores memory, because the jobs have no memory requests. If the cluster allocates "
-            "memory, it can be too optimistic. Export AllocTRES."
+            "memory, it can be too optimistic. Export the jobs' memory, which is in AllocTRES in Slurm."
         )
     if risen := [each.share for each in plan.loads[0] if each.has_risen and each.share >= HIGH_LOAD]:
         lines.append(

@@ -64,6 +64,11 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
                 "such jobs, omit the key model."
             )
     where = f" of its partitions ({', '.join(offer.partitions)})" if offer.partitions else ""
+    if not jobs:
+        example = (
+            f"For example, job {work.ids[0]} used the partition {work.details_of(0).partition}. Check that the "
+            "cluster has that partition, and name it in the key partitions."
+        )
     example = example or describe_oversized(source, [offer.node])
     return f"Node type {offer.node.name} can run no job{where} and was not tried. {example}".strip()
 

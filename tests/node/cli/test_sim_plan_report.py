@@ -8,6 +8,7 @@ import pytest
 
 import sim
 from node.cli.sim.scenario_files import read_scenario
+from sim.purchase.options import neighbours
 from sim.purchase.overview import overview
 
 BEGIN = 1_793_000_000
@@ -90,6 +91,33 @@ def test_shortage_that_no_offer_removes_is_named(report, offer, shortage, budget
     assert "safer" not in text
 
 
+def test_shortage_in_a_single_period_is_named(report):
+    rows = ["JobID|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocTRES\n"]
+    for submit in range(BEGIN, BEGIN + 21 * 24 * HOUR, 3 * HOUR):
+        rows.append(f"{len(rows)}|ana|lab|cpu|{submit}|{submit}|{HOUR}|65|cpu=8\n")
+    for job in range(8):
+        rows.append(f"{len(rows)}|bo|lab|gpu|{BEGIN}|{BEGIN + job // 2 * HOUR}|{HOUR}|65|cpu=2,gres/gpu=1\n")
+    Path("dump").write_text("".join(rows))
+    text = report(*CPU, *TARGET).partition("Appendix")[0]
+    assert "but not in enough periods" in text
+    assert "Jobs in partition gpu wait for GPUs" in text
+    assert "limits or downtime" not in text
+
+
+@pytest.mark.parametrize("options", [(), ("--budget", "3"), ("--model", "plain")])
+def test_jobs_that_need_the_retired_nodes_end_the_search(report, options):
+    text = report(*CPU, *TARGET, "--retire", "g[1-2]", *options)
+    assert "12 of the 36 jobs fit no remaining or offered node" in text
+    assert "needs 1 GPU" in text
+
+
+@pytest.mark.parametrize(
+    ("target", "cautions"), [("p95_wait<10", True), ("p95_wait<10s", False), ("p95_wait<900", False)]
+)
+def test_small_target_without_a_unit_has_a_caution(report, target, cautions):
+    assert ("has no unit" in report(*CPU, *GPU, "--target", target)) == cautions
+
+
 def test_decisive_hidden_limit_is_the_headline_and_no_shortage(report):
     write_bursts(("ana", "cpu", 8, 2))
     text = report(*CPU, *TARGET)
@@ -104,3 +132,16 @@ def test_each_hidden_limit_is_counted_once(report):
     text = report(*CPU, *TARGET)
     assert text.startswith("Recommendation Limits on 2 users or accounts")
     assert "with such a limit: 1." in text
+
+
+def test_unreadable_lines_cause_a_caution_on_the_first_screen(report):
+    assert "unreadable" not in report(*CPU, *GPU, *TARGET)
+    with Path("dump").open("a") as dump:
+        dump.write("99|ana|ana-lab|cpu\n")
+    first_screen = report(*CPU, *GPU, *TARGET).partition("Appendix")[0]
+    assert "Caution: this result omits 1 unreadable line of the history" in first_screen
+
+
+def test_options_of_a_small_mixed_purchase_differ_by_its_smallest_node():
+    offers = [sim.parse_offer("big:cpu=64,memory=256G,price=3"), sim.parse_offer(CPU[1])]
+    assert neighbours((1, 1), offers, cores=100) == ((1, 0), (1, 2))

@@ -112,7 +112,7 @@ def test_no_purchase_is_recommended_against_waits_that_holds_cause():
     result = plan(site("holds", 1, 0.4), HOUR_S)
     assert result.verdict == "cannot_tell"
     assert "holds" in result.doubts[0].missing
-    assert "More nodes gain little" in result.doubts[0].reason
+    assert "misses its target by at most 20%" in result.doubts[0].reason
     assert (result.options, result.first_miss_month) == ({}, 0)
 
 
