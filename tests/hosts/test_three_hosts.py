@@ -130,7 +130,7 @@ def test_rolling_package_upgrade_keeps_tasks_running(boot) -> None:
     assert on_each(hosts, lambda host: host.attempt("pgrep -f '^httpd'").stdout) == servers
     first.run(f"fofoca exec {job} -- touch /go; fofoca wait {job}")
     (task,) = json.loads(first.run(f"fofoca job {job} --json"))["tasks"]
-    assert len(task["attempts"]) == 1
+    assert task["attempt"] == 1
     first.run("fofoca slurm install /usr/local/bin")
     assert output_of(first, "upgraded", sbatch(first, "upgraded", "", "id -un")) == f"{USER}\n"
     assert_unchanged(hosts)

@@ -6,10 +6,12 @@ The tests share the hosts and run in the order of this file.
 from __future__ import annotations
 
 import re
+import subprocess
 
 import pytest
 
 from tests.downloads import BUILDER
+from tests.hosts.conftest import SITE
 from tests.hosts.machines import Host, on_each
 from tests.hosts.own_state import changes
 from tests.hosts.usage import type_from_guide
@@ -56,10 +58,20 @@ def shop(hosts: list[Host]) -> None:
     first.wait_until("fofoca ingress certificate show >/root/ca.pem")
 
 
-def test_internal_task_cannot_reach_outside_hosts(hosts: list[Host]) -> None:
-    ping = f"sh -c 'ping -c 1 -W 5 {OUTSIDE_ADDRESS} >/dev/null && echo reached || echo refused'"
-    assert hosts[0].run(f"{RUN} -- {ping}") == "reached\n"
-    assert hosts[0].run(f"{RUN} --internal -- {ping}") == "refused\n"
+@pytest.fixture
+def outside_url(hosts: list[Host], tmp_path):
+    (tmp_path / "index.html").write_text("reached\n")
+    address = f"{OUTSIDE_ADDRESS}:8000"
+    httpd = ["busybox", "httpd", "-f", "-p", address, "-h", tmp_path]
+    with subprocess.Popen(["ip", "netns", "exec", SITE.namespace, *httpd]) as server:
+        yield f"http://{address}/"
+        server.kill()
+
+
+def test_internal_task_cannot_reach_outside_hosts(hosts: list[Host], outside_url: str) -> None:
+    fetch = f"sh -c 'timeout 5 wget -qO- {outside_url} || echo refused'"
+    assert hosts[0].run(f"{RUN} -- {fetch}") == "reached\n"
+    assert hosts[0].run(f"{RUN} --internal -- {fetch}") == "refused\n"
 
 
 def test_built_project_is_served_over_https(hosts: list[Host], shop: None) -> None:
