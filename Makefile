@@ -9,7 +9,7 @@
 # make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
 # make test-compose-project   compare a project with PostgreSQL, Redis and nginx on Podman and in a running lab of two nodes
 # make test-executor   run CPython's executor tests from Debian's package in a running lab, cold and warm
-# make bench   run the headline comparisons and redraw the chart of docs/reference/benchmarks.md (about 15 minutes; needs root, Slurm and Serf)
+# make bench   run the headline comparisons and redraw the chart of docs/reference/benchmarks.md (about 20 minutes; needs root, Slurm and Serf)
 # make simulate [SEED=0] [SEEDS=20] [PROCESSES=1] [OPTIONS=--help]   run random workloads and faults on simulated clusters of real agents
 # make test-overload   simulate an overloaded cluster of 1,000 nodes
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.

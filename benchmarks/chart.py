@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 WIDTH, TOP, ROW_HEIGHT, BAR_HEIGHT = 760, 44, 44, 18
 EQUAL_X, PIXELS_PER_DOUBLING = 470, 55
-RATIO_MIN, RATIO_MAX = 0.5, 16
+RATIO_MIN, RATIO_MAX = 0.25, 16
 """Bars end at these ratios. Their labels show the true ratio."""
 FASTER, SLOWER = "#2b7a4b", "#b5562c"
 

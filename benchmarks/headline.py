@@ -2,7 +2,7 @@
 
     python benchmarks/headline.py [--hyperqueue PYTHON] [--chart FILE]
 
-`make bench` runs this script. It takes about 15 minutes on two cores, and needs root and an otherwise idle machine.
+`make bench` runs this script. It takes about 20 minutes on two cores, and needs root and an otherwise idle machine.
 A comparison is left out if the other system is not installed. The script then fails at the end, and does not replace
 the manual's chart with an incomplete one.
 """
@@ -35,6 +35,7 @@ RATES = (
     ("Short array tasks in one container each", "fofoca, lxc", "raw lxc-execute", "lxc-execute"),
     ("Separate jobs in one container each", "fofoca, lxc, separate jobs", "raw lxc-execute", "lxc-execute"),
     ("Elements of sbatch --array", "fofoca, sbatch", "slurm", "Slurm"),
+    ("Separate sbatch commands", "fofoca, separate sbatch", "slurm, separate sbatch", "Slurm"),
 )
 LATENCIES = (
     ("Submission to a running process", "fofoca, process", "srun", "srun"),

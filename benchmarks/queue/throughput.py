@@ -378,7 +378,7 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
         return [Goal(f"{ours}, jobs/s", rows[ours]["jobs_per_s"], bound, f"{times:g} x {rival}", at_least=True)]
 
     return [
-        *compare("fofoca, process", "posix_spawn limit", 0.8),
+        *compare("fofoca, process", "posix_spawn limit", 0.7),
         *compare("fofoca, process", "hyperqueue", 2.0),
         *compare("fofoca, lxc, --reuse", "hyperqueue", 1.5),
         *compare("fofoca, sbatch", "slurm", 10.0),

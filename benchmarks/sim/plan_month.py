@@ -2,8 +2,8 @@
 
     python -m benchmarks.sim.plan_month [--jobs 100000] [--days 30] [--keep DIRECTORY] [OPTIONS OF SIM PLAN]
 
-The site is a larger version of the one in `site_week.py`. Its recorded waits are random holds, which a plain replay
-does not reproduce.
+The site is a larger version of the one in `site_week.py`. Its record comes from a replay with random holds, which the
+planner is not told. Only the plan is timed.
 """
 
 from __future__ import annotations
@@ -15,6 +15,9 @@ from pathlib import Path
 from random import Random
 
 from benchmarks.sim import site_week
+from node.cli.sim.scenario_files import read_scenario
+from sim.purchase.calibration import WaitModel
+from sim.replay.fast_queue import JobCache
 from sim.replay.workload import DAY_S
 
 NODES = {"c[001-200]": "c[001-424]", "c[101-200]": "c[213-424]", "m[01-12]": "m[01-26]", "g[01-24]": "g[01-50]"}
@@ -34,13 +37,23 @@ def write_site(directory: Path, jobs: int, days: int) -> None:
     for fewer, more in NODES.items():
         conf = conf.replace(fewer, more)
     site_week.write_site(directory, jobs, LOAD, days * DAY_S, conf)
-    assoc, dump, rng = directory / "assoc", directory / "dump", Random(1)
-    assoc.write_text(assoc.read_text().replace("cpu=6000", "cpu=12000"))
+    assoc = directory / "assoc"
+    assoc.write_text(assoc.read_text().replace("cpu=6000", "cpu=12000").replace("||200", "||400"))
+    record_starts(directory)
+
+
+def record_starts(directory: Path) -> None:
+    """Replace the dump's start times with a schedule that fits the site's nodes and limits."""
+    dump = directory / "dump"
+    scenario = read_scenario(str(dump), slurm_conf=str(directory / "slurm.conf"), assoc=str(directory / "assoc"))
+    rng = Random(1)
+    holds_s = [round(rng.expovariate(1 / MEAN_HOLD_S)) if rng.random() < HELD_SHARE else 0 for _ in range(10_000)]
+    starts_s = WaitModel(delays_s=holds_s).starts(scenario._replace(fast=JobCache()))
+    starts_by_id = dict(zip(scenario.source.workload.ids, starts_s, strict=True))
     header, *rows = (line.split("|") for line in dump.read_text().splitlines())
-    start = header.index("Start")
+    column = header.index("Start")
     for row in rows:
-        if rng.random() < HELD_SHARE:
-            row[start] = str(int(row[start]) + round(rng.expovariate(1 / MEAN_HOLD_S)))
+        row[column] = str(round(scenario.source.begin_unix_s + starts_by_id[int(row[0])]))
     dump.write_text("".join("|".join(row) + "\n" for row in (header, *rows)))
 
 
