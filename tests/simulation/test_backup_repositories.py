@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from node.backup.volumes import copies
+from node.backup.volumes.catalogue import BackupCatalogue
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 
 
@@ -253,3 +254,25 @@ async def test_restarted_agent_completes_the_second_copy_of_an_interrupted_backu
     cluster.hosts[first].destroy()
     await trio.sleep(30)
     assert await volume.history() == ["one", "two"]
+
+
+@pytest.mark.parametrize("is_scheduled_again", [False, True])
+@simulated
+async def test_backup_stops_if_the_backups_are_deleted_meanwhile(cluster, monkeypatch, is_scheduled_again):
+    volume = await Volume.create(cluster, 2)
+    set_layout = BackupCatalogue.set_layout
+
+    async def set_layout_and_delete(catalogue, key, layout):
+        await set_layout(catalogue, key, layout)
+        monkeypatch.undo()
+        await catalogue.remove(key)
+        if is_scheduled_again:
+            await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
+
+    monkeypatch.setattr(BackupCatalogue, "set_layout", set_layout_and_delete)
+
+    assert "were deleted" in await volume.transfer(kind="backup")
+
+    await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
+    await volume.back_up("new")
+    assert await volume.history() == ["new"]

@@ -37,6 +37,10 @@ class Maintenance:
 
     @property
     def _layout(self) -> Layout:
+        """The current layout. Raises Conflict if the backups were deleted, which any node can do without the lock."""
+        policy = self._catalogue.policies.get(self._key)
+        if policy is None or policy.repository != self._policy.repository:
+            raise Conflict("the volume's backups were deleted meanwhile")
         return self._catalogue.layout(self._key)
 
     async def open_for_writing(self) -> Restic:
