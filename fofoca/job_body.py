@@ -39,10 +39,7 @@ def job_body(command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
     for keyword, value in _with_gpus(options).items():
         if keyword != "fields":
             body = merged(body, _fields_of(keyword, value))
-    if body.get("notify", {}).get("on") == []:
-        del body["notify"]
-    if body.get("reuse"):
-        body.setdefault("network", "none")
+    job_syntax.apply_implied_options(body)
     return job_syntax.resolve_shorthands(merged(body, options.get("fields") or {}))
 
 

@@ -134,20 +134,35 @@ def with_gpus(gpus: str, extra: Sequence[str]) -> tuple[str, ...]:
     return (*extra, f"gpu:{gpus}")
 
 
+def apply_implied_options(body: dict[str, Any]) -> None:
+    """Remove a notification without events from a job's body, and give a reused container no network by default."""
+    if body.get("notify", {}).get("on") == []:
+        del body["notify"]
+    if body.get("reuse"):
+        body.setdefault("network", "none")
+
+
 def resolve_shorthands(body: dict[str, Any]) -> dict[str, Any]:
     """Return a job's body with the API's fields for `--apart self` and for the timing of an image's health check.
 
     Raises InvalidArgument if options contradict each other.
     """
-    placement = dict(body.get("placement") or {})
-    if SELF in (placement.get("apart") or ()):
+    placement = _copy_object(body, "placement")
+    if isinstance(placement.get("apart"), list | tuple) and SELF in placement["apart"]:
         if placement.setdefault("per_node", 1) != 1:
             raise InvalidArgument("apart", SELF, "Use either --per-node or --apart self, not both.")
         if others := [job for job in placement.pop("apart") if job != SELF]:
             placement["apart"] = others
         body = body | {"placement": placement}
-    life = dict(body.get("life") or {})
-    if life.get("health") and "image_health" not in life and not life["health"].keys() & {"command", "tcp", "http"}:
+    life = _copy_object(body, "life")
+    health = _copy_object(life, "health")
+    if health and "image_health" not in life and not health.keys() & {"command", "tcp", "http"}:
         life["image_health"] = life.pop("health")
         body = body | {"life": life}
     return body
+
+
+def _copy_object(parent: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return a copy of a nested object. A value of another type counts as empty, and is left for the API to refuse."""
+    value = parent.get(name)
+    return dict(value) if isinstance(value, dict) else {}

@@ -11,6 +11,7 @@ from typing import Any, Literal, overload
 import click
 
 from fofoca.documents import ForecastDocument, SubmittedDocument
+from fofoca.job_syntax import apply_implied_options
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import resolve_shorthands, with_gpus
 from node.cli.arguments import with_option_names
@@ -143,8 +144,7 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
         if command and not options["args"]:
             body["name"] = job_name(os.path.basename(command[0]))
     _apply_no_healthcheck(body.get("life", {}))
-    if body.get("reuse"):
-        body.setdefault("network", "none")
+    apply_implied_options(body)
     return resolve_shorthands(body)
 
 
@@ -189,8 +189,6 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
     if http and "port" not in http:
         name = "health-host" if "host" in http else "health-status"
         raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
-    if body.get("notify", {}).get("on") == []:
-        del body["notify"]
     if "script" in body:
         body["script"] = {"directory": os.getcwd(), "umask": current_umask(), **body["script"]}
 

@@ -175,3 +175,10 @@ def test_rejection_names_keywords(field: str, detail: str, expected: str) -> Non
     with pytest.raises(fofoca.InvalidRequest) as caught:
         list(naming_keywords(rejected()))
     assert str(caught.value) == expected
+
+
+@pytest.mark.parametrize(
+    "fields", [{"life": "x"}, {"life": {"health": 1}}, {"placement": 3}, {"placement": {"apart": "myself"}}]
+)
+def test_malformed_fields_are_left_for_the_api_to_refuse(fields):
+    assert job_body([], {"fields": fields}) == fields
