@@ -9,12 +9,15 @@ Commands must start quickly. Import heavy modules (rich, trio, the agent) inside
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from typing import NoReturn
 
 
 def main() -> NoReturn:
+    atexit.register(gc.freeze)  # The collections at exit would take a tenth of a short command's time.
     from node.cli.quick import find_quick_command
 
     args = sys.argv[1:]
