@@ -145,7 +145,8 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
         mine.put(f"/v1/secrets/{title}", SECRET)
         key = f"b:u:{name}:{number}"
         mine.post("/v1/sites", site(key, name))
-        session = mine.post(f"/v1/jobs/{job}/exec", {"argv": ["sleep", "600"]}).json()["session"]
+        # The default idle time can pass before the test reaches the session.
+        session = mine.post(f"/v1/jobs/{job}/exec", {"argv": ["sleep", "600"], "idle_s": 600}).json()["session"]
         return {
             "id": job,
             "service": title,
