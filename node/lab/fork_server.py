@@ -41,7 +41,7 @@ def _set_command_line(command: list[str]) -> None:
     ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)
 
 
-def _exit_with(function: Callable[[], object]) -> NoReturn:
+def exit_with(function: Callable[[], object]) -> NoReturn:
     """Run a function as the main program of a forked process, which must never return to its parent's code."""
     code: object = 1
     try:
@@ -65,7 +65,7 @@ def _run_agent(barrier: int, command: list[str]) -> NoReturn:
     os.read(barrier, 1)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     sys.argv[1:] = command[INTERPRETER_WORDS:]
-    _exit_with(lambda: runpy.run_module(command[INTERPRETER_WORDS - 1], run_name="__main__") and 0)
+    exit_with(lambda: runpy.run_module(command[INTERPRETER_WORDS - 1], run_name="__main__") and 0)
 
 
 def _start_host(command: list[str], barrier: tuple[int, int]) -> int:
@@ -82,7 +82,7 @@ def main() -> int:
     barrier = os.pipe()
     for command in json.load(sys.stdin):
         if (pid := os.fork()) == 0:
-            _exit_with(partial(_start_host, command, barrier))
+            exit_with(partial(_start_host, command, barrier))
         if os.waitpid(pid, 0)[1]:
             return 1
     return 0

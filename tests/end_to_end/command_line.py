@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
 
+from tests.end_to_end.forked_commands import launcher
 from tests.end_to_end.host_check import HostCheck
 
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
@@ -50,9 +51,9 @@ class CommandLine:
     def __call__(self, *words: object, stdin: str = "", timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
         if self.host_check and words[:1] == ("lab",) and ("down" in words[:2] or "--host" in words):
             self.host_check.compare_nodes(self.lab)
-        done = subprocess.run(
+        done = launcher.run(
             [FOFOCA, *map(str, words)], input=stdin, capture_output=True, text=True, timeout=timeout_s * TIMEOUT_FACTOR,
-            env=self.full_environment(), check=False,
+            env=self.full_environment(),
         )  # fmt: skip
         assert "Traceback" not in done.stderr, done.stderr
         if self.host_check and words[:2] in (("lab", "up"), ("lab", "start")):
@@ -121,7 +122,7 @@ def eventually(description: str, condition: Callable[[], Any], timeout_s: float 
         if value:
             return value
         assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {description}"
-        time.sleep(max(POLL_S, min(POLL_MAX_S, (polled - began) / 4, 4 * (time.monotonic() - polled))))
+        time.sleep(max(POLL_S, min(POLL_MAX_S, (polled - began) / 4, 10 * (time.monotonic() - polled))))
 
 
 def stop(process: subprocess.Popen[str]) -> None:

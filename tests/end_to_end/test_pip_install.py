@@ -15,9 +15,9 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git repository")
 def test_job_runs_outside_checkout(tmp_path):
-    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
-    install = ["pip", "install", "--quiet", "--disable-pip-version-check", f"git+file://{ROOT}"]
-    subprocess.run([tmp_path / "venv/bin/python", "-m", *install], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", tmp_path / "venv"]
+    subprocess.run([*pip, "install", "--no-compile", f"git+file://{ROOT}"], check=True)
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("FOFOCA", "PYTHON"))}
 
     def fofoca(*words):
