@@ -44,6 +44,10 @@ settings.load_profile("same")
 gc.set_threshold(50_000, 20, 20)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--simulations", choices=("only", "none"), help="select or omit the files in suites.SIMULATIONS")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     if os.environ.get("CI") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(SkipCheck())
@@ -67,6 +71,8 @@ def _is_quick_run(config: pytest.Config) -> bool:
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Use more workers than cores, because end-to-end tests spend most of their time waiting."""
+    if config.getoption("simulations") == "only":
+        return CORES
     return CORES + 1 if _is_quick_run(config) else WORKERS
 
 
@@ -77,8 +83,13 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log) -> OverlappingSchedu
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import the long files in a quick run, because that would take each worker several seconds."""
-    if _is_quick_run(config) and collection_path.match("test_*.py") and suites.is_long_file(collection_path):
+    """Do not import the files of other suites, because that would take each worker several seconds."""
+    if not collection_path.match("test_*.py"):
+        return None
+    if _is_quick_run(config) and suites.is_long_file(collection_path):
+        return True
+    omitted_by = "none" if suites.is_simulation(collection_path) else "only"
+    if config.getoption("simulations") == omitted_by:
         return True
     return None
 

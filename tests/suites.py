@@ -62,6 +62,9 @@ LONG = (
     "sim/test_simulation_docs.py",
 )
 
+SIMULATIONS = ("cluster/", "scheduler/", "sim/", "simulation/test_", "node/cli/test_sim_")
+"""These files only compute, in virtual time. They can therefore use whatever CPU time other tests leave."""
+
 STARTED_FIRST = (
     "end_to_end/test_backup_scenarios.py",
     "end_to_end/test_fault_tolerance.py",
@@ -108,6 +111,10 @@ def is_long_file(path: Path) -> bool:
 def is_long(test: pytest.Item) -> bool:
     markers = {marker.name for marker in test.iter_markers()}
     return is_long_file(test.path) or bool(markers & {"long", "slow", "root", "lxc"})
+
+
+def is_simulation(path: Path) -> bool:
+    return name_of(path).startswith(SIMULATIONS)
 
 
 def start_rank(path: Path) -> int:

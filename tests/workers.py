@@ -17,7 +17,6 @@ from tests import suites
 CORES = os.cpu_count() or 1
 SIMULATION_WORKERS = max(1, CORES // 2)
 WORKERS = 2 * CORES + SIMULATION_WORKERS
-SIMULATIONS = ("tests/sim/", "tests/scheduler/", "tests/cluster/")
 SIMULATION_UNIT = "simulations-"
 
 
@@ -30,7 +29,7 @@ class OverlappingScheduling(LoadFileScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         path = super()._split_scope(nodeid)
-        if path.startswith(SIMULATIONS) and self._has_end_to_end_tests:
+        if path.removeprefix("tests/").startswith(suites.SIMULATIONS) and self._has_end_to_end_tests:
             return f"{SIMULATION_UNIT}{zlib.crc32(path.encode()) % SIMULATION_WORKERS}"
         return next((each for each in suites.SHARED_LABS if path.startswith(f"tests/{each}")), path)
 
