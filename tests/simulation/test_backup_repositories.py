@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from node.backup.volumes import copies
+from node.backup.volumes.capture import Capture
 from node.backup.volumes.catalogue import BackupCatalogue
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 
@@ -265,14 +266,38 @@ async def test_backup_stops_if_the_backups_are_deleted_meanwhile(cluster, monkey
     async def set_layout_and_delete(catalogue, key, layout):
         await set_layout(catalogue, key, layout)
         monkeypatch.undo()
-        await catalogue.remove(key)
-        if is_scheduled_again:
-            await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
+        with trio.CancelScope(shield=True):  # The backup continues until its next checkpoint.
+            await catalogue.remove(key)
+            if is_scheduled_again:
+                await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
 
     monkeypatch.setattr(BackupCatalogue, "set_layout", set_layout_and_delete)
 
     assert "were deleted" in await volume.transfer(kind="backup")
 
     await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
+    await trio.sleep(5)
+    assert (await volume.policy())["state"] != "failing"
     await volume.back_up("new")
+    assert await volume.history() == ["new"]
+
+
+@simulated
+async def test_new_schedule_does_not_wait_for_a_deleted_backup_or_inherit_its_failure(cluster, monkeypatch):
+    volume = await Volume.create(cluster, 3)
+    await volume.back_up("old")
+    monkeypatch.setattr(Capture, "run_before", lambda *_: trio.sleep(300))
+    await volume.request("PATCH", "/v1/volumes/data/backups", {"before": "sleep 300"})
+
+    async def start_over():
+        await trio.sleep(10)
+        await volume.request("DELETE", "/v1/volumes/data/backups")
+        volume.file().write_text("new")
+        await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 3600})
+        await trio.sleep(20)
+        assert (await volume.policy())["state"] == "ok"
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(start_over)
+        assert "were deleted" in await volume.transfer(kind="backup")
     assert await volume.history() == ["new"]

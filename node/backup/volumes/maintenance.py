@@ -37,10 +37,6 @@ class Maintenance:
 
     @property
     def _layout(self) -> Layout:
-        """The current layout. Raises Conflict if the backups were deleted, which any node can do without the lock."""
-        policy = self._catalogue.policies.get(self._key)
-        if policy is None or policy.repository != self._policy.repository:
-            raise Conflict("the volume's backups were deleted meanwhile")
         return self._catalogue.layout(self._key)
 
     async def open_for_writing(self) -> Restic:
@@ -60,6 +56,7 @@ class Maintenance:
             await self._create()
         elif current.nodes[:1] != (holders[0],) or holders[0] != ranked[0]:
             await self.distribute()
+        await trio.lowlevel.checkpoint_if_cancelled()  # Deleted backups have no layout.
         current = self._layout.current
         if current.nodes[0] == catalogue.node:
             raise Conflict(f"no other host can store the repository: {catalogue.status(self._key).copy_error}")

@@ -13,6 +13,7 @@ from cluster.volume_backups import LONG_PAUSE_CODE, MOVE_FAILED, RETRY_S, Backup
 from node.backup.volumes import restorer
 from node.backup.volumes.capture import Capture, PauseTooLong
 from node.backup.volumes.catalogue import BackupCatalogue
+from node.backup.volumes.locks import RepositoryLocks
 from node.backup.volumes.maintenance import Maintenance, report_local_copies
 from node.backup.volumes.pause import Pauses
 from node.backup.volumes.repositories import RemoteRepository
@@ -59,7 +60,7 @@ class VolumeBackups:
         self._pauses = Pauses(catalogue.work / "frozen", runtime, set_frozen)
         self._capture = Capture(volumes, runtime, self._pauses, self._require_local)
         self._slots = trio.CapacityLimiter(BACKUPS_AT_ONCE)
-        self._locks: dict[str, trio.Lock] = {}
+        self._locks = RepositoryLocks(catalogue)
         self._scheduled: set[str] = set()
         self._restores: dict[str, Transfer] = {}
         self._verifications: dict[str, trio.CancelScope] = {}
@@ -110,7 +111,7 @@ class VolumeBackups:
         if catalogue.writer(key) != self._node:
             self._synchronized.discard(key)
             return None
-        if key in self._restores or self._lock(key).locked():
+        if key in self._restores or self._locks.is_held(key):
             return None
         if self._needs_claim(key) and trio.current_time() >= self._claim_after_s.get(key, 0.0):
             return self._claim_in_background
@@ -148,7 +149,7 @@ class VolumeBackups:
 
     async def _claim_in_background(self, key: str) -> None:
         self._claim_after_s[key] = trio.current_time() + RETRY_S
-        async with self._lock(key):
+        async with self._locks.held(key):
             restic = await Maintenance(self.catalogue, key).open_for_writing()
             await self._claim(key, restic, await self._list_as_writer(key, restic))
         del self._claim_after_s[key]
@@ -168,7 +169,7 @@ class VolumeBackups:
     async def _distribute(self, key: str) -> None:
         catalogue = self.catalogue
         try:
-            async with self._lock(key), self._slots:
+            async with self._locks.held(key), self._slots:
                 await Maintenance(catalogue, key).distribute()
             self._synchronized.add(key)
             if catalogue.should_move(key):
@@ -196,7 +197,7 @@ class VolumeBackups:
             raise Conflict(f"There is no backup to verify. Run `fofoca volume backup create {entry.name}`.")
 
         async def work() -> None:
-            async with self._lock(entry.key), self._slots:
+            async with self._locks.held(entry.key), self._slots:
                 await self._verify(entry.key)
 
         return self._start_requested(entry, work)
@@ -218,7 +219,7 @@ class VolumeBackups:
             return  # Waiting for the slot would delay this volume's backups.
         try:
             with trio.CancelScope() as self._verifications[key]:
-                async with self._verification_slot, self._lock(key):
+                async with self._verification_slot, self._locks.held(key):
                     await self._verify(key)
         finally:
             del self._verifications[key]
@@ -238,9 +239,6 @@ class VolumeBackups:
             raise
         self.catalogue.record(key, check_unix_s=time.time())
 
-    def _lock(self, key: str) -> trio.Lock:
-        return self._locks.setdefault(key, trio.Lock())
-
     async def _run_scheduled(self, key: str, work: Callable[[str], Awaitable[None]]) -> None:
         try:
             await work(key)
@@ -259,7 +257,7 @@ class VolumeBackups:
 
     async def back_up(self, key: str) -> None:
         """Back up a local volume, apply its retention, and record the outcome. Raises NodeError or OSError."""
-        async with self._lock(key), self._slots:
+        async with self._locks.held(key), self._slots:
             started_unix_s = time.time()
             try:
                 await _within_a_day(partial(self._back_up, key))
@@ -375,7 +373,7 @@ class VolumeBackups:
 
         async def fetch(transfer: Transfer, directory: Path) -> Path:
             self._interrupt_verification(key)
-            async with self._lock(key):  # The repository must not move or be pruned meanwhile.
+            async with self._locks.held(key):  # The repository must not move or be pruned meanwhile.
                 warnings = await restorer.fetch(self.catalogue, key, backup, directory, is_partial=is_partial)
             transfer.status.warnings += warnings
             return directory / TOP
