@@ -120,7 +120,10 @@ class ContainerUpdates(NodePart):
             return "another update of the task is in progress", 0, 0
         if measured is None:
             return "the node is starting", 0, 0
-        if (constraint := first_unmet(requirements(spec), dict(measured.labels))) is not None:
+        # Placement rules apply only at the start, but a new limit can need another feature of the node.
+        admitted = requirements(local.allocation.spec)
+        added = [constraint for constraint in requirements(spec) if constraint not in admitted]
+        if (constraint := first_unmet(added, dict(measured.labels))) is not None:
             return describe_missing(constraint), 0, 0
         request = local.allocation.spec.request
         deficit = shortage(_larger(request, spec.request) - request, self._capacity.free)

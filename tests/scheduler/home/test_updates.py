@@ -72,6 +72,19 @@ def test_running_job_gets_new_limits_and_node_commits_them() -> None:
     assert committed(cluster) == 64 * MIB
 
 
+def test_placement_rules_do_not_apply_to_an_update() -> None:
+    cluster = Cluster(run_mean_s=LONG)
+    small = msgspec.structs.replace(SPEC, request=Resources(100, 64 * MIB))
+    neighbour = cluster.submit("n1", small)
+    cluster.run(5.0)
+    placement = msgspec.structs.replace(SPEC.placement, near=(f"id:{neighbour}",))
+    job = cluster.submit("n1", msgspec.structs.replace(small, placement=placement))
+    cluster.run(5.0)
+    outcome = amend(cluster, "n1", job, request=Resources(100, 128 * MIB))
+    assert outcome.refusals == ()
+    assert container_memory_mib(cluster, job) == {128}
+
+
 def test_throttle_and_priority_can_change_while_tasks_run() -> None:
     cluster = Cluster(run_mean_s=LONG)
     small = msgspec.structs.replace(SPEC, request=Resources(100, MIB))
