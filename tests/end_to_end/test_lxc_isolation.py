@@ -192,3 +192,9 @@ async def test_environment_values_are_passed_unchanged(inside: ContainerShell, v
 async def test_multiline_environment_value_is_passed(inside: ContainerShell) -> None:
     _, output = await inside.run('echo "[$GIVEN]"; echo $PATH', env=(("GIVEN", "one\ntwo"), ("PATH", "/bin")))
     assert output == "[one\ntwo]\n/bin\n"
+
+
+@pytest.mark.parametrize("value", ["line\n", " a\nb ", "\n", '"a\nb"', "a\r\n\t"])
+async def test_variable_with_a_newline_keeps_its_white_space(inside: Inside, value: str) -> None:
+    _, output = await inside.run('echo "[$GIVEN]"', env=(("GIVEN", value),))
+    assert output == f"[{value}]\n"

@@ -91,7 +91,7 @@ def arguments(spec: ContainerSpec) -> list[str]:
         return [*options, "--", launcher.PROGRAM, "run", launcher.SESSION_FILE]
     for key, value in spec.env:
         if "\n" in key + value:
-            options += ["-s", f"lxc.environment={key}={value}"]
+            options += ["-s", "{}={}".format(*_variable((key, value)))]
     return [*options, "--", *spec.argv]
 
 
