@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
@@ -73,7 +74,7 @@ def job(job: JobTasks, as_json: bool) -> None:
         indexes = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
         print(f"Failed tasks: {indexes} ({len(failed)} of {count})")
     if response.get("asked"):
-        print(_describe_request(response["asked"]))
+        print(_describe_request(response["asked"], response.get("full_command", ())))
         if response["state"] not in ("pending", "running") and (use := summarize_usage(tasks)):
             for line in advice(response["asked"], use):
                 print(f"The job {line}")
@@ -90,15 +91,15 @@ def _failed_tasks(agents: Agents, job: JobTasks, response: JobDocument) -> list[
     return list(islice(failed, sum(counts.get(state, 0) for state in FAILED_STATES)))
 
 
-def _describe_request(request: AskedDocument) -> str:
-    """Describe the job's command, image and resource request per task."""
+def _describe_request(request: AskedDocument, full_command: Sequence[str]) -> str:
+    """Describe the job's command, image and resource request per task. `request` can have a shortened command."""
     from scheduler.model.resources import format_amount  # slow import that job listings do not need
     from scheduler.model.spec.user import HOST_IMAGE
 
     default_command = (
         f"the script {request.get('file', '')}".strip() if request.get("directory") else "the image's default command"
     )
-    runs = printable(shlex.join(request.get("command", ())) or default_command)
+    runs = printable(shlex.join(full_command or request.get("command", ())) or default_command)
     image = request.get("image", "")
     where = " on the host file system" if image == HOST_IMAGE else f". Image: {printable(image)}" if image else ""
     amounts = [

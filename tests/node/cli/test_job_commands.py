@@ -229,6 +229,12 @@ def test_job_shows_its_command_and_image(
     assert fofoca("job", "1001").out.splitlines()[-1] == f"Command: {said}. Each task requests 1 core, 64M"
 
 
+def test_job_shows_a_long_command_in_full(fofoca, agent):
+    commands = {"asked": {"command": ["echo", "a"]}, "full_command": ["echo", "a", "END"]}
+    agent.prepare("GET", "/v1/jobs/1001", job("running", OK) | commands)
+    assert "Command: echo a END." in fofoca("job", "1001").out
+
+
 def test_explain_and_job_start_with_last_failure(fofoca: Callable[..., Any], agent: Any) -> None:
     failure = {"task": 3, "attempt": 4, "node": "n2", "reason": "exit code 1", "unix_s": 0.0, "last_lines": "a\nFATAL"}
     response = {"id": 1001, "state": "pending", "summary": "1 task waiting: a pause", "last_failure": failure}
