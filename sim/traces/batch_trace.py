@@ -212,6 +212,15 @@ def warn_about_missing_estimates(findings: Findings, count: int, jobs: int) -> N
         findings.assume(f"{which} jobs have no estimate or time limit, so planners use their true run times")
 
 
+def _warn_about_early_starts(findings: Findings, rows: Sequence[TraceRow]) -> None:
+    early = [row for row in rows if row.start_s is not None and row.start_s < row.job.submit_s]
+    if early:
+        findings.assume(
+            f"{len(early)} of {len(rows)} jobs started before their submission (such as job {early[0].job.id}), so "
+            "their recorded waits count as 0; check the columns and their time zones"
+        )
+
+
 def batch_trace(
     findings: Findings, rows: Sequence[TraceRow], processors: int, unserved: Iterable[Unserved] | None = None
 ) -> BatchTrace:
@@ -220,6 +229,7 @@ def batch_trace(
     If `processors` is 0, the size is the peak number of processors in use, or else the size of the largest job. Raises
     BadTrace if no job can run.
     """
+    _warn_about_early_starts(findings, rows)
     rows = _from_window_start(findings, _from_eligible_times(findings, rows))
     jobs = [row.job for row in rows]
     findings.hear_last(max((job.submit_s for job in jobs), default=0.0))

@@ -195,3 +195,12 @@ def test_machine_size_defaults_to_peak_concurrent_usage(tmp_path: Path) -> None:
     trace = read_sacct(write(tmp_path, "JobID|Submit|Start|Elapsed|AllocCPUS\n" + rows))
     assert trace.processors == 32
     assert "32 processors are used" in trace.bad.assumed[-1]
+
+
+def test_start_before_the_submission_is_reported(tmp_path: Path) -> None:
+    rows = (
+        "1|2026-03-02T10:00:00|2026-03-02T10:00:09|01:00:00|8\n2|2026-03-02T10:00:00|2026-03-02T07:00:00|01:00:00|8\n"
+    )
+    trace = read_sacct(write(tmp_path, "JobID|Submit|Start|Elapsed|AllocCPUS\n" + rows), 64)
+    assert trace.workload.recorded_waits_s == [9, 0]
+    assert "1 of 2 jobs started before their submission (such as job 2)" in " ".join(trace.bad.assumed)
