@@ -195,6 +195,6 @@ async def test_multiline_environment_value_is_passed(inside: ContainerShell) -> 
 
 
 @pytest.mark.parametrize("value", ["line\n", " a\nb ", "\n", '"a\nb"', "a\r\n\t"])
-async def test_variable_with_a_newline_keeps_its_white_space(inside: Inside, value: str) -> None:
+async def test_variable_with_a_newline_keeps_its_white_space(inside, value):
     _, output = await inside.run('echo "[$GIVEN]"', env=(("GIVEN", value),))
     assert output == f"[{value}]\n"
