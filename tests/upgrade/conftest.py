@@ -28,6 +28,7 @@ def released_code(request: pytest.FixtureRequest, pytestconfig: pytest.Config) -
         staging = Path(tempfile.mkdtemp(dir=directory))
         error = released.export(staging, request.param)
         if not error:
+            released.build_programs(staging)
             staging.chmod(0o755)
             with suppress(OSError):  # another worker was faster
                 staging.rename(code)

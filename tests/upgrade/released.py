@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +35,13 @@ def export(directory: Path, commit: str = PREVIOUS) -> str:
         return f"the released commit is not in this clone: {archive.stderr.decode().strip()}"
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return ""
+
+
+def build_programs(code: Path) -> None:
+    """Compile a release's C programs as its installation does. Otherwise, every new agent would compile them."""
+    for module in ("node.runtime.programs", "node.containers.runtime.programs"):
+        if (code / f"{module.replace('.', '/')}.py").exists():
+            subprocess.run([sys.executable, "-m", module], env={**os.environ, **environment(code)}, check=True)
 
 
 def reservation(code: Path) -> dict[str, dict[str, Any]]:
