@@ -54,10 +54,8 @@ test-fast: check
 test-long: setup
 	@$(MAKE) --no-print-directory --keep-going docs long-tests
 
-long-tests: host-for-tests
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long
+long-tests: long-tests-in-real-time long-simulations
 
-# CI runs the long tests in these two parts.
 long-tests-in-real-time: host-for-tests
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --simulations=none
 

@@ -23,7 +23,7 @@ from tests import suites
 from tests.early_failures import EarlyFailures
 from tests.flaky import FLAKY
 from tests.skips import SkipCheck
-from tests.workers import CORES, WORKERS, OverlappingScheduling
+from tests.workers import CORES, WORKERS, SharedLabScheduling
 
 # The "same" profile generates the same examples on every machine, so that a run fails only because of a change. The
 # "search" profile generates new examples each time. Select it with `--hypothesis-profile=search`, and repeat a run with
@@ -76,10 +76,10 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return CORES + 1 if _is_quick_run(config) else WORKERS
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log) -> OverlappingScheduling | None:
+def pytest_xdist_make_scheduler(config: pytest.Config, log) -> SharedLabScheduling | None:
     if _is_quick_run(config) or config.getvalue("dist") != "loadfile":
         return None
-    return OverlappingScheduling(config, log)
+    return SharedLabScheduling(config, log)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

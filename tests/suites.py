@@ -72,6 +72,8 @@ STARTED_FIRST = (
     "upgrade/",
     "benchmarks/",
     "end_to_end/",
+    "simulation/test_seeds.py",
+    "simulation/",
 )
 """The longest files start in this order, so that no worker is still busy with one when the others have finished."""
 
