@@ -122,7 +122,7 @@ class ContainerUpdates(NodePart):
             return "the node is starting", 0, 0
         # Placement rules apply only at the start, but a new limit can need another feature of the node.
         admitted = requirements(local.allocation.spec)
-        added = [constraint for constraint in requirements(spec) if constraint not in admitted]
+        added = tuple(constraint for constraint in requirements(spec) if constraint not in admitted)
         if (constraint := first_unmet(added, dict(measured.labels))) is not None:
             return describe_missing(constraint), 0, 0
         request = local.allocation.spec.request
