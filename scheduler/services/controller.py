@@ -168,6 +168,7 @@ class ServiceController(Component):
 
     def on_up(self, node: str, boot_epoch: int) -> None:
         if self._boots.get(node, boot_epoch) != boot_epoch:
+            self.table.on_new_agent(node, self._boots[node])
             self._digests.pop(node, None)
             self._executor.instances.on_forgotten(node)
         self._boots[node] = boot_epoch

@@ -1,7 +1,7 @@
 """The table of all service instances, as announced by their nodes. DNS and published ports route to them.
 
 Every node has the whole table, so requests find an instance even while other nodes are unreachable. Instances on a
-failed host are ignored until the host returns.
+failed host are ignored until the same agent returns, or until a new agent announces them.
 
 If no instance is ready, requests go to instances that are leaving. Failing that, they go to instances whose health
 checks only report, as in Docker. A check may access its own service by name, or depend on other services that do.
@@ -43,6 +43,10 @@ class InstanceTable(Component):
         super().__init__(shared)
         self._announcements: dict[str, dict[str, NodeInstances]] = {}
         self._synced_nodes: set[str] = set()
+        self._failed_nodes: set[str] = set()
+        """The nodes that have not been alive since their hosts failed. A removal changes their membership to LEFT."""
+        self._failed_boots: dict[str, int] = {}
+        """By node, the boot epoch of the last agent that failed with its host and has been succeeded by another."""
         self.started_s = 0.0
         self.settled = False
         self.changed: dict[str, None] = {}
@@ -120,11 +124,25 @@ class InstanceTable(Component):
     def _on_steady(self, _: Effects, id_: AllocationId) -> None:
         self.changed[self._warming_up.pop(id_)] = None
 
+    def on_new_agent(self, node: str, former_boot_epoch: int) -> None:
+        """Keep ignoring a failed host's instances after its reboot or failover. Call this before `on_member`.
+
+        They would otherwise count until the new agent's announcement, and their replacements would be stopped.
+        """
+        if node in self._failed_nodes:
+            self._failed_boots[node] = former_boot_epoch
+
     def on_member(self, node: str) -> None:
+        if self._view.membership(node) is Membership.FAILED:
+            self._failed_nodes.add(node)
+        elif self._view.alive(node):
+            self._failed_nodes.discard(node)
         self.changed.update({key: None for key, announced in self._announcements.items() if node in announced})
 
     def on_forgotten(self, node: str) -> None:
         self._synced_nodes.discard(node)
+        self._failed_nodes.discard(node)
+        self._failed_boots.pop(node, None)
         for key, announced in self._announcements.items():
             if announced.pop(node, None) is not None:
                 self.changed[key] = None
@@ -136,7 +154,8 @@ class InstanceTable(Component):
     def of_service(self, key: str) -> Iterator[tuple[str, Instance]]:
         """Yield the node and instance pairs of a service, omitting failed hosts."""
         for node, announced in self._announcements.get(key, {}).items():
-            if self._view.membership(node) not in GONE:
+            has_failed = node in self._failed_nodes or announced.boot_epoch == self._failed_boots.get(node)
+            if not has_failed and self._view.membership(node) not in GONE:
                 yield from ((node, each) for each in announced.instances)
 
     def is_stranded(self, node: str, instance: Instance, version: int) -> bool:
