@@ -136,8 +136,8 @@ def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
 
 
 def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[RolloutInstance]:
-    """Return the `count` instances to stop first: unready ones, then those on the most crowded nodes, then the
-    newest.
+    """Return the `count` instances to stop first: unplaced ones, then unready ones, then those on the most crowded
+    nodes, then the newest.
     """
     if count <= 0:
         return []
@@ -145,7 +145,7 @@ def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[Rollo
     chosen: list[RolloutInstance] = []
     remaining = list(instances)
     for _ in range(min(count, len(remaining))):
-        worst = max(remaining, key=lambda each: (not each.ready, per_node[each.node], each.job))
+        worst = max(remaining, key=lambda each: (not each.ready, not each.node, per_node[each.node], each.job))
         per_node[worst.node] -= 1
         remaining.remove(worst)
         chosen.append(worst)

@@ -104,6 +104,11 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """If an array recently avoided the node, its consecutive failures here and its successes in total."""
 
     @property
+    def is_unfit(self) -> bool:
+        """Whether the node refuses new tasks because of a fault."""
+        return not self.accepting and bool(self.trouble) and not self.draining
+
+    @property
     def permitted(self) -> Resources:
         """The maximum that can be committed: allocatable times the overcommit ratio.
 

@@ -114,9 +114,10 @@ class Diagnosis:
             self._disable(node, STARTING if node.alive else UNREACHABLE, "")
         elif FAILOVER_LABEL in node.labels:  # The host failed, and another node took over its jobs.
             self._disable(node, UNREACHABLE, "")
+        elif node.report.is_unfit:
+            self._disable(node, UNFIT, node.report.trouble)
         elif not node.report.accepting:
-            unfit = bool(node.report.trouble) and not node.report.draining
-            self._disable(node, UNFIT if unfit else CORDONED, node.report.trouble if unfit else "")
+            self._disable(node, CORDONED, "")
         elif (constraint := first_unmet(self._constraints, node.labels)) is not None:
             text = describe_missing(constraint)
             self.excluded[text] = self.excluded.get(text, 0) + 1

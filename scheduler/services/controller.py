@@ -40,10 +40,9 @@ from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
 from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import Allocation
 from scheduler.placement.image_locality import image_prefixes
-from scheduler.placement.node import Membership
 from scheduler.placement.requirements import IMAGES, PREFETCH, requirements
 from scheduler.services.definitions import SERVICE_KIND, Definitions
-from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global
+from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global, is_temporarily_unavailable
 from scheduler.services.instance_spec import (
     fits_in_place_of,
     instance_spec,
@@ -309,7 +308,7 @@ class ServiceController(Component):
         if spec is None or not service.replicas or not is_global(spec):
             return False
         self._timers.set(("service", service.key), fx.now + RECOUNT_INTERVAL_S)
-        if self._nodes_may_return(fx.now):
+        if self.table.may_be_incomplete(fx.now):
             return False
         spec = self._as_placed(service.owner, instance_spec(service, service.version))
         required = self._job_policy.constraints(spec, fx.now)
@@ -317,9 +316,8 @@ class ServiceController(Component):
             each.name for each in self._view.nodes() if self._view.is_feasible_on(each.name, spec.request, required)
         }
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
-        # An instance outlives a restart of its node's agent. The node counts until the instance is declared lost.
-        absent = (Membership.DOWN, Membership.LEFT)
-        eligible |= {each.node for each in instances if not each.leaving and self._view.membership(each.node) in absent}
+        occupied = {each.node for each in instances if not each.leaving}
+        eligible |= {name for name in occupied if is_temporarily_unavailable(self._view, name)}
         if (replicas := min(max(1, len(eligible)), REPLICAS_MAX)) == service.replicas:
             return False
         if eligible and replicas < service.replicas:
@@ -411,7 +409,7 @@ class ServiceController(Component):
             progress.reported_activity = step.activity
             emit_service_event(fx, service, NoticeKind.SERVICE_STEP, step.activity)
         self._stop(fx, service, [each for each in instances if each.job in step.stop])
-        if step.start and self._nodes_may_return(fx.now):
+        if step.start and self.table.may_be_incomplete(fx.now):
             progress.activity = "waiting for nodes that may return with their instances"
         elif step.start and fx.now >= progress.pause_until_s:
             self._start(fx, service, progress, step.start, instances)
@@ -485,14 +483,6 @@ class ServiceController(Component):
             else dataclasses.replace(each, frees_capacity=False)
             for each in instances
         ]
-
-    def _nodes_may_return(self, now: float) -> bool:
-        """Return whether to keep waiting for nodes that have not been seen since this agent restarted.
-
-        Such nodes may still run service instances. The wait ends `lost_grace_s` after the restart.
-        """
-        unheard = any(each.membership is Membership.UNHEARD for each in self._view.nodes())
-        return unheard and now - self.table.started_s < self._config.lost_grace_s
 
     def _start(
         self, fx: Effects, service: Service, progress: ServiceProgress, count: int, existing: list[RolloutInstance]

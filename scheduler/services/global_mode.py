@@ -7,12 +7,27 @@ stopped.
 from __future__ import annotations
 
 from scheduler.model.job import JobSpec
+from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.node import Membership
 
 RECOUNT_INTERVAL_S = 5.0
 
 
 def is_global(spec: JobSpec | None) -> bool:
     return spec is not None and spec.deploy.is_global
+
+
+def is_temporarily_unavailable(view: ClusterView, name: str) -> bool:
+    """Return whether a node's agent is stopped, has not reported yet, or reports a fault.
+
+    Running containers outlive all of these. The node therefore keeps its instance until that is declared lost.
+    """
+    node = view.get(name)
+    if node is None:
+        return False
+    if not view.has_host(name):
+        return node.membership in (Membership.DOWN, Membership.LEFT)
+    return node.report is None or node.report.is_unfit
 
 
 def replicas_for_request(spec: JobSpec | None, requested: int, current: int) -> int:

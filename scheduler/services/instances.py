@@ -75,6 +75,19 @@ class InstanceTable(Component):
             self.settled = True
             self.changed.update(dict.fromkeys(self._announcements))
 
+    def may_be_incomplete(self, now: float) -> bool:
+        """Return whether to keep waiting for nodes that have not announced their instances since this agent started.
+
+        A node has `lost_grace_s` to return, and then some more time to recover its containers and announce them.
+        """
+        overdue_s = now - self.started_s - self._config.lost_grace_s
+        if overdue_s >= SETTLE_MAX_S:
+            return False
+        if overdue_s < 0 and any(each.membership is Membership.UNHEARD for each in self._view.nodes()):
+            return True
+        peers = set(self._view.alive_nodes()) - {self._me}
+        return not peers <= self._synced_nodes
+
     def mark_synced(self, node: str) -> None:
         """Record that the table has all instances of a node."""
         self._synced_nodes.add(node)

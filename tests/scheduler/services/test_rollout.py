@@ -9,7 +9,14 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from scheduler.core.rollout import FAILURES_MAX, RolloutGoal, RolloutInstance, are_on_distinct_nodes, next_step
+from scheduler.core.rollout import (
+    FAILURES_MAX,
+    RolloutGoal,
+    RolloutInstance,
+    are_on_distinct_nodes,
+    next_step,
+    pick_surplus,
+)
 
 STEP_S = 0.5
 START_S, LINGER_S = 2.0, 5.0
@@ -151,3 +158,8 @@ def test_old_instance_is_not_stopped_if_that_frees_no_usable_capacity():
     goal = RolloutGoal(version=2, replicas=1, at_once=1, proven=False, served=1)
     assert next_step(goal, [old, new]).stop == (1,)
     assert next_step(goal, [replace(old, frees_capacity=False), new]).stop == ()
+
+
+def test_unplaced_surplus_instance_stops_before_one_that_is_warming_up():
+    instances = [RolloutInstance(1, 1, False, "n1"), RolloutInstance(2, 1, False, waits_s=0.0)]
+    assert [each.job for each in pick_surplus(instances, 1)] == [2]
