@@ -45,8 +45,8 @@ class Restarts:
         """Run an agent until it stops, and return whether another one must follow."""
         try:
             await agent.run()
-        except BaseExceptionGroup as errors:
-            if errors.subgroup(LedgerTaken) is None:
+        except (LedgerTaken, BaseExceptionGroup) as error:  # No nursery wraps an error while the ledger is opening.
+            if isinstance(error, BaseExceptionGroup) and error.subgroup(LedgerTaken) is None:
                 raise
             log.warning("another node took over this node's ledger in etcd; restarting the agent to reclaim its jobs")
             return True

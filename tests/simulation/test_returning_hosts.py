@@ -1,10 +1,11 @@
-"""Service instances that were lost with a host do not displace their replacements if it returns or is removed."""
+"""A failed host that returns or is removed does not disturb what has replaced it, and gets its ledger back."""
 
 from __future__ import annotations
 
 import pytest
 import trio
 
+from node.ledger.etcd.ledger import EtcdLedger
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 
 WEB = "/v1/services/web"
@@ -35,3 +36,24 @@ async def test_replacement_keeps_running(cluster, event, seed):
     await trio.sleep(60)
 
     assert [(run.host, run.ended_unix_s is None) for run in cluster.runs()] == [("n1", False), ("n3", True)]
+
+
+@simulated
+async def test_agent_reclaims_a_ledger_that_was_taken_over_during_its_slow_start(cluster, monkeypatch):
+    await cluster.start([HOST] * 3, ha=True)
+    host = cluster.hosts["n3"]
+    recover = EtcdLedger._recover
+
+    async def recover_after_a_stall(ledger):
+        monkeypatch.setattr(EtcdLedger, "_recover", recover)
+        await trio.sleep(60)
+        await recover(ledger)
+
+    monkeypatch.setattr(EtcdLedger, "_recover", recover_after_a_stall)
+    host.power_cut()
+    await trio.sleep(8)
+    host.start()
+    await trio.sleep(90)
+
+    assert any("restarting the agent to reclaim its jobs" in str(line) for line in cluster.logs)
+    assert (host.is_ready, cluster.exits) == (True, [])
