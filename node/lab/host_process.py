@@ -8,7 +8,7 @@ As under systemd, the node's mounts are shared, and the agent has the resource l
 Without root, it is a subreaper. Processes that the agent leaves behind remain its descendants, where `lab down` finds
 them.
 
-- SIGUSR1 starts the agent if it is not running.
+- SIGUSR1 starts the agent if it is not running, or as soon as a killed agent has exited.
 - SIGUSR2 kills the agent with SIGKILL.
 - SIGTERM stops the agent gracefully and then exits, which stops the node.
 
@@ -133,6 +133,8 @@ class HostProcess:
         for descriptor in (self._wake, wake_writer):
             os.set_blocking(descriptor, False)
         self._agent_pid = 0
+        self._is_killed = False
+        self._must_start = False
         self._stop_by: float | None = None
         signal.set_wakeup_fd(wake_writer)
         for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGCHLD):
@@ -148,13 +150,18 @@ class HostProcess:
                 for number in os.read(self._wake, 64):
                     self._on_signal(number)
             self._reap()
+            if self._must_start and not self._agent_pid and self._stop_by is None:
+                self._start_agent(_exec)
         if self._agent_pid:
             self._signal_agent(signal.SIGKILL)
 
     def _on_signal(self, number: int) -> None:
-        if number == signal.SIGUSR1 and not self._agent_pid and self._stop_by is None:
-            self._start_agent(_exec)
+        if number == signal.SIGUSR1:
+            # A killed agent loses its command line, by which `lab kill` finds it, well before it can be reaped.
+            self._must_start = self._is_killed or not self._agent_pid
         elif number == signal.SIGUSR2:
+            self._is_killed = True
+            self._must_start = False
             self._signal_agent(signal.SIGKILL)
         elif number == signal.SIGTERM and self._stop_by is None:
             self._stop_by = time.monotonic() + STOP_GRACE_S
@@ -170,6 +177,8 @@ class HostProcess:
         if pid == 0:
             _exec_agent(self._command, self._agent_output, execute)
         self._agent_pid = pid
+        self._is_killed = False
+        self._must_start = False
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):
