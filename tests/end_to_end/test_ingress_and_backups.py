@@ -69,6 +69,7 @@ def test_certificate_is_issued_once_through_another_node_and_routes_survive_upda
         request = (*CURL, "--cacert", root, "--connect-to", "::127.0.0.1:", "https://shop.example/")
         load = lab.start("lab", "exec", "n2", "--", "sh", "-c", loop, "-", *request, output=tmp_path / "responses")
         try:
+            eventually("the requests have begun", (tmp_path / "responses").read_text, 60)
             deploy(ana, "web", "shop.example:8000", "two")
             eventually("the update is served", lambda: "two" in (tmp_path / "responses").read_text())
             lab.ok("lab", "kill", "n2")

@@ -110,14 +110,14 @@ class MixedLab:
             self.stop_agent(name)
         for name in names:
             self._install(name, present=True)
-            self._use_default_grace(name)
+            self._extend_grace(name)
             self.start_agent(name)
         eventually("all nodes see each other", self.has_converged, 2 * START_TIMEOUT_S)
 
-    def _use_default_grace(self, name: str) -> None:
-        """Remove the lab's short grace period. Agents that start together can become ready further apart than that."""
+    def _extend_grace(self, name: str) -> None:
+        """Allow for agents that share this machine's cores, and therefore become ready far apart."""
         config = Path(self.node(name).config)
-        config.write_text(re.sub(r"(?m)^lost_grace_s = .*\n", "", config.read_text()))
+        config.write_text(re.sub(r"(?m)^lost_grace_s = .*", f"lost_grace_s = {START_TIMEOUT_S}", config.read_text()))
 
     def _install(self, name: str, *, present: bool) -> None:
         link = self._links / name
