@@ -8,11 +8,12 @@ import trio
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 
 WEB = "/v1/services/web"
+HOST = HostSpec(config={"scheduler": {"lost_grace_s": 20.0}})
 MODES = {"global": {"deploy": {"is_global": True}}, "replicated": {"replicas": 3}}
 
 
 async def deploy(cluster, mode):
-    await cluster.start([HostSpec()] * 3, ha=True)
+    await cluster.start([HOST] * 3, ha=True)
     body = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 50, **MODES[mode]}
     response = await cluster.request("n1", "PUT", WEB, user="ana", json=body)
     assert response.is_success, response.text
@@ -30,7 +31,7 @@ async def change_controller(cluster):
     """The next controller is not the instances' home, so it knows them only from their nodes' announcements."""
     first, _ = await controller_and_other(cluster)
     first.stop()
-    await trio.sleep(15)
+    await trio.sleep(25)
     first.start()
     await trio.sleep(10)
     second, _ = await controller_and_other(cluster)
@@ -44,10 +45,10 @@ async def assert_only_the_first_instances_run(cluster):
     assert [run.ended_unix_s for run in cluster.runs()] == [None] * 3
 
 
-@pytest.mark.parametrize("is_home", [True, False])
+@pytest.mark.parametrize(("is_home", "delay_s"), [(True, 3), (False, 12)])
 @pytest.mark.parametrize("mode", MODES)
 @simulated
-async def test_agent_returns_later_than_the_controller(cluster, mode, is_home):
+async def test_agent_returns_later_than_the_controller(cluster, mode, is_home, delay_s):
     await deploy(cluster, mode)
     if not is_home:
         await change_controller(cluster)
@@ -59,7 +60,7 @@ async def test_agent_returns_later_than_the_controller(cluster, mode, is_home):
     for host in cluster.hosts.values():
         if host is not late:
             host.start()
-    await trio.sleep(3)
+    await trio.sleep(delay_s)
     late.start()
     joined = len(cluster.logs)
     while not any("unknown -> alive" in str(line) for line in cluster.logs[joined:]):
