@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -17,7 +18,7 @@ from node.containers.runtime.spec import ContainerSpec
 from node.images.stack import locate
 from node.network.interface import NetworkSpec
 from scheduler.overcommit.relief import kernel_score
-from tests.end_to_end.command_line import TIMEOUT_FACTOR
+from tests.end_to_end.command_line import TIMEOUT_FACTOR, eventually
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 SETTINGS = (
@@ -198,8 +199,9 @@ async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
     with trio.fail_after(30 * TIMEOUT_FACTOR):
         while lxc_runtime.meter.usage()["1.1.1"].memory_bytes < 60 << 20:
             await trio.sleep(0.05)
-    await trio.sleep(0.5 * TIMEOUT_FACTOR)
-    assert squeezer.needed_bytes("1.1.1") < 10 << 20
+        while squeezer.needed_bytes("1.1.1") >= 10 << 20:  # The kernel updates memory.stat later than the usage.
+            await trio.sleep(0.05)
+    assert lxc_runtime.meter.usage()["1.1.1"].memory_bytes >= 50 << 20
     squeezer.cap(wanted, 32 << 20, firm=True)
     assert lxc_runtime.meter.usage()["1.1.1"].memory_bytes <= 33 << 20
     words = [*lxc_runtime.access.attach_command("1.1.1").command, "sh", "-c", ">/go"]
@@ -371,3 +373,25 @@ async def test_image_is_mounted_once_per_id_range(lxc_runtime: LxcRuntime, busyb
     ]
     assert len(mounts) == 2
     assert all(" ro," in line for line in mounts)
+
+
+async def test_thaw_succeeds_if_the_container_exits_at_once(lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch):
+    wanted = spec(busybox_image, argv=("sleep", "600"))
+    await lxc_runtime.prepare(wanted)
+    await lxc_runtime.start(wanted)
+    await lxc_runtime.freezer.freeze("1.1.1")
+    cgroups = lxc_runtime._cgroups
+    set_frozen = cgroups.freeze
+
+    def thaw_and_exit(name, frozen):
+        monkeypatch.undo()
+        set_frozen(name, frozen)
+        for pid in cgroups.payload_processes(name):
+            with suppress(psutil.NoSuchProcess):  # The others die with the first process.
+                psutil.Process(pid).kill()
+        eventually("its cgroups are removed", lambda: name not in cgroups.names())
+
+    monkeypatch.setattr(cgroups, "freeze", thaw_and_exit)
+    await lxc_runtime.freezer.thaw("1.1.1")
+
+    assert not lxc_runtime.freezer.is_frozen("1.1.1")

@@ -464,10 +464,10 @@ async def test_frozen_container_gets_warning_after_thaw(backend: Backend) -> Non
     runtime = backend.open()
     if backend.kind == "fake" or "freeze" not in runtime.features:
         pytest.skip("nothing to freeze")
-    spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=600.0, warn_signal="USR1", warn_s=598.8)
+    spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=600.0, warn_signal="USR1", warn_s=596.0)
     await start_and_await_output(runtime, spec)
     await runtime.freezer.freeze("1.1.1")
-    await trio.sleep(1.5)
+    await trio.sleep(4.3)
     assert runtime.freezer.is_frozen("1.1.1")
     await runtime.freezer.thaw("1.1.1")
     with trio.fail_after(30):

@@ -39,10 +39,15 @@ class CgroupFreezer(Freezer):
         try:
             with trio.fail_after(FREEZE_TIMEOUT_S):
                 self._cgroups.freeze(container, frozen)
-                while self._cgroups.is_frozen(container) != frozen:  # noqa: ASYNC110
+                while not self._has_reached(name, frozen):  # noqa: ASYNC110
                     await trio.sleep(FREEZE_POLL_S)
         except trio.TooSlowError:
             self._cgroups.freeze(container, False)
             raise FreezeError(name, f"it did not freeze within {FREEZE_TIMEOUT_S:g} s and continues to run") from None
         except (OSError, CgroupError) as error:
             raise FreezeError(name, str(error)) from error
+
+    def _has_reached(self, name: str, frozen: bool) -> bool:
+        if frozen:
+            return self._cgroups.is_frozen(self._warm.container_of(name))
+        return not self.is_frozen(name)  # A thawed container may exit at once, which removes its cgroup.
