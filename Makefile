@@ -27,7 +27,7 @@ PROCESSES ?= 1
 # Without cached bytecode, every pytest worker would compile every test file again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo simulate bench test-overload test test-fast test-references quick-tests long-tests long-tests-in-real-time long-simulations host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project test-executor check docs requirements deb check-debian-upgrade clean
+.PHONY: setup demo simulate bench test-overload test test-fast test-references quick-tests long-tests long-tests-in-real-time long-simulations extended-tests host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project test-executor check docs requirements deb check-debian-upgrade clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -54,13 +54,16 @@ test-fast: check
 test-long: setup
 	@$(MAKE) --no-print-directory --keep-going docs long-tests
 
-long-tests: long-tests-in-real-time long-simulations
+long-tests: long-tests-in-real-time long-simulations extended-tests
 
 long-tests-in-real-time: host-for-tests
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --simulations=none
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --part=real-time
 
 long-simulations: setup
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --simulations=only
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --part=simulations
+
+extended-tests: host-for-tests
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --part=extended
 
 host-for-tests: setup
 	@tools/prepare-host test

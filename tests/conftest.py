@@ -45,7 +45,7 @@ gc.set_threshold(50_000, 20, 20)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--simulations", choices=("only", "none"), help="select or omit the files in suites.SIMULATIONS")
+    parser.addoption("--part", choices=("real-time", "simulations", "extended"), help="select files by suites.part_of")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -71,7 +71,7 @@ def _is_quick_run(config: pytest.Config) -> bool:
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Use more workers than cores, because end-to-end tests spend most of their time waiting."""
-    if config.getoption("simulations") == "only":
+    if config.getoption("part") == "simulations":
         return CORES
     return CORES + 1 if _is_quick_run(config) else WORKERS
 
@@ -88,8 +88,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
     if _is_quick_run(config) and suites.is_long_file(collection_path):
         return True
-    omitted_by = "none" if suites.is_simulation(collection_path) else "only"
-    if config.getoption("simulations") == omitted_by:
+    if config.getoption("part") not in (None, suites.part_of(collection_path)):
         return True
     return None
 

@@ -65,6 +65,35 @@ LONG = (
 SIMULATIONS = ("cluster/", "scheduler/", "sim/", "simulation/test_", "node/cli/test_sim_")
 """These files only compute, in virtual time. They can therefore use whatever CPU time other tests leave."""
 
+EXTENDED = (
+    # Long scenarios, whose steps have shorter tests
+    "end_to_end/test_backup_scenarios.py",
+    "end_to_end/test_console_lab_actions.py",
+    "end_to_end/test_three_machines.py",
+    # Packages. The emulated host installs one too.
+    "end_to_end/test_debian_package.py",
+    "end_to_end/test_pip_install.py",
+    # Third-party clients and checkers
+    "end_to_end/slurm/test_clients.py",
+    "end_to_end/test_alerts.py",
+    "end_to_end/test_console_accessibility.py",
+    "end_to_end/test_openapi.py",
+    # Tools for developers
+    "benchmarks/",
+    "sim/faults/test_world_checkers.py",
+    "sim/faults/test_world_shrinking.py",
+    # Comparisons of the simulator with agents and with published traces
+    "sim/purchase/test_real_log.py",
+    "sim/test_agents_queue.py",
+    "sim/test_replay_homes.py",
+    "sim/test_replay_nodes.py",
+)
+"""CI runs the long tests of these files last, and omits them on a machine that is too slow for its time limit.
+
+List only expensive files that are not the sole test of durability, isolation or compatibility. Never list a file
+because it fails.
+"""
+
 STARTED_FIRST = (
     "end_to_end/test_backup_scenarios.py",
     "end_to_end/test_fault_tolerance.py",
@@ -115,8 +144,12 @@ def is_long(test: pytest.Item) -> bool:
     return is_long_file(test.path) or bool(markers & {"long", "slow", "root", "lxc"})
 
 
-def is_simulation(path: Path) -> bool:
-    return name_of(path).startswith(SIMULATIONS)
+def part_of(path: Path) -> str:
+    """Return the part of `make test-long` that runs a file's long tests."""
+    name = name_of(path)
+    if name.startswith(EXTENDED):
+        return "extended"
+    return "simulations" if name.startswith(SIMULATIONS) else "real-time"
 
 
 def start_rank(path: Path) -> int:
