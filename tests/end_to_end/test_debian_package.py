@@ -279,4 +279,5 @@ def test_removal_stops_containers_and_purge_spares_data_in_use(node: BootedCopy)
     refused = node(f"{data_exists} && flock /var/lib/fofoca/ledger.db.lock dpkg --purge fofoca")
     assert (refused.code, "uses /var/lib/fofoca" in refused.text) == (1, True), refused.text
     node.ok(f"{data_exists} && dpkg --purge fofoca")
-    assert node("find /etc /run /var/lib /usr/lib -name '*fofoca*' -not -path '/var/lib/fofoca-lab*'").text == ""
+    of_other_tests = "-path '/var/lib/fofoca-lab*' -prune -o -path '/var/lib/fofoca-bench.*' -prune"
+    assert node(f"find /etc /run /var/lib /usr/lib {of_other_tests} -o -name '*fofoca*' -print").text == ""
