@@ -76,6 +76,11 @@ def _rules(placement: Placement, spec: JobSpec, job: int) -> Iterator[Constraint
         yield at_most_constraint(placement.per_node - 1, f"id:{job}", counts_self=True)
 
 
+def requires_other_tasks(constraints: tuple[Constraint, ...]) -> bool:
+    """Return whether a task can start only beside other tasks, so that an empty node does not suit it."""
+    return any(each.operator is Operator.NEAR and not each.soft for each in constraints)
+
+
 def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bool = False) -> Constraint:
     """Return a constraint that at most `count` tasks matching `selector` already run on the node.
 

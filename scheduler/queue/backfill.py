@@ -27,7 +27,7 @@ from sortedcontainers import SortedList
 
 from scheduler.model.job import Constraint
 from scheduler.model.resources import NOTHING, WHOLE_NODE, Resources
-from scheduler.placement.affinity import RUNNING_TAGS
+from scheduler.placement.affinity import RUNNING_TAGS, requires_other_tasks
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes, earliest_assignment
 from scheduler.placement.fit import first_unmet, fits
@@ -249,7 +249,13 @@ class BackfillPlan:
         return Resources(max((0, *map(_free_cpu, nodes))), max((0, *map(_free_memory, nodes))))
 
     def is_feasible(self, eq_class: EquivalenceClass) -> bool:
-        """Return whether an empty cluster could run a job with the request and constraints in `eq_class`."""
+        """Return whether an empty cluster could run a job with the request and constraints in `eq_class`.
+
+        If the job must be near other tasks, only the nodes whose current tasks suit it count.
+        """
+        if requires_other_tasks(eq_class.constraints):
+            nearby = (node for node in self._view.nodes() if _is_eligible(node, eq_class.constraints))
+            return any(fits(eq_class.amount, node.largest) for node in nearby)
         if not eq_class.nodes:
             return self._view.is_feasible(eq_class.amount, eq_class.constraints)
         self._invalidate_caches()

@@ -1,7 +1,7 @@
 """The leader's record of all waiting jobs, each of which is queued, unschedulable or over quota.
 
-A job is unschedulable if it would not fit even in an empty cluster, and over quota if one of its quotas is exhausted.
-Such jobs are set aside, so that they do not block the queue.
+A job is unschedulable if it would not fit even in an empty cluster, or if the tasks that it must be near are not
+running. It is over quota if one of its quotas is exhausted. Such jobs are set aside, so that they block no others.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from math import inf
 
 from scheduler.model.messages import PendingJob
 from scheduler.model.settings import Ranking
+from scheduler.placement.affinity import requires_other_tasks
 from scheduler.queue.backfill import QueuedJob
 from scheduler.queue.fair_share import RERANK_THRESHOLD, FairShare
 from scheduler.queue.over_quota import NOT_BLOCKED, OverQuota
@@ -53,6 +54,8 @@ class Waitlist(Component):
         self.quotas = QuotaTracker(shared.settings)
         self.shares = FairShare(shared.settings)
         self._unschedulable: dict[int, None] = {}
+        self._awaiting_tasks: dict[EquivalenceClass, None] = {}
+        """The classes of the unschedulable jobs that another task's start or exit can make schedulable."""
         self.over_quota = OverQuota(self.quotas)
         self._clocks: dict[tuple[str, int], float] = {}
         self._capacity_version = -1
@@ -65,8 +68,10 @@ class Waitlist(Component):
 
     @property
     def is_idle(self) -> bool:
-        """Whether the queue is empty, and capacity and quotas are unchanged since blocked jobs were last checked."""
-        return not self.queue and self._capacity_version == self._view.capacity_version and not self.over_quota.has_work
+        """Whether no job is queued or awaits other tasks, and capacity and quotas are as at the last check."""
+        if self.queue or self._awaiting_tasks:
+            return False
+        return self._capacity_version == self._view.capacity_version and not self.over_quota.has_work
 
     @property
     def ranking(self) -> Ranking:
@@ -93,6 +98,7 @@ class Waitlist(Component):
         self.quotas.clear()
         self.shares = FairShare(self._settings)
         self._unschedulable.clear()
+        self._awaiting_tasks.clear()
         self.over_quota = OverQuota(self.quotas)
         self._clocks.clear()
         self._moved = False
@@ -208,6 +214,9 @@ class Waitlist(Component):
     def mark_unschedulable(self, job_id: int) -> None:
         self._unschedulable[job_id] = None
         self.queue.remove(job_id)
+        eq_class = self.entries[job_id].queued.eq_class
+        if requires_other_tasks(eq_class.constraints):
+            self._awaiting_tasks[eq_class] = None
 
     def retry_unschedulable(self) -> None:
         """Requeue the unschedulable and over-quota jobs if the cluster's capacity or the quotas now allow them."""
@@ -215,14 +224,23 @@ class Waitlist(Component):
         self._retry_over_quota()
 
     def _retry_unschedulable(self) -> None:
-        if self._capacity_version == self._view.capacity_version:
+        if not self._must_recheck():
             return
         self._capacity_version = self._view.capacity_version
+        self._awaiting_tasks.clear()
         for job_id in list(self._unschedulable):
             entry = self.entries[job_id]
             if self._is_feasible(entry.queued.eq_class):
                 del self._unschedulable[job_id]
                 self.update_queue(job_id, entry)
+            else:
+                self.mark_unschedulable(job_id)
+
+    def _must_recheck(self) -> bool:
+        if self._capacity_version != self._view.capacity_version:
+            return True
+        has_stale_classes = len(self._awaiting_tasks) > len(self._unschedulable)
+        return has_stale_classes or any(map(self._is_feasible, self._awaiting_tasks))
 
     def _retry_over_quota(self) -> None:
         for job_id in self.over_quota.release() if self.over_quota.has_work else ():
