@@ -436,12 +436,13 @@ class ImageExchange:
     async def _holders(self, digest: str, *, lasting: bool = False) -> dict[str, int]:
         """Return the other reachable nodes that store the image, each with the size that it reports."""
 
-        async def query_size(node: str) -> int:
+        async def query_size(node: str) -> int | None:
             with suppress(PeerError, Busy):
-                return await self._peers.call(node, HAS, LASTING * lasting + digest, CALL_TIMEOUT_S) or 0
-            return 0
+                return await self._peers.call(node, HAS, LASTING * lasting + digest, CALL_TIMEOUT_S)
+            return None
 
-        return {node: size for node, size in (await call_all(self._alive(), query_size)).items() if size}
+        sizes = await call_all(self._alive(), query_size)
+        return {node: size for node, size in sizes.items() if size is not None}
 
     async def holders(self, digest: str, local_node: str) -> Sequence[str]:
         """Return all reachable nodes that store an image, including this one under the name `local_node`."""
