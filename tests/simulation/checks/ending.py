@@ -163,13 +163,18 @@ async def _has_lost_image(session: Session) -> bool:
     return _may_have_lost_jobs(session) and all(image["name"] != "busybox" for image in await session.items("images"))
 
 
+async def _has_orphans(session: Session) -> bool:
+    """The tasks of lost jobs keep their capacity for a day, so the head of the queue may rightly wait for them."""
+    return _may_have_lost_jobs(session) and any(node["orphans"] for node in await session.items("nodes"))
+
+
 async def work_that_fits_starts(session: Session) -> str:
     """Cancel each job once it has started, so that every job that fits must get its turn."""
     problem = await workloads_can_be_removed(session)
     for job in await session.items("jobs", state="pending,running"):
         if job["state"] == "running" or job["started_unix_s"]:
             problem = f"job {job['id']} was active before {await session.call('DELETE /v1/jobs/{id}', job['id'])}"
-        elif _certainly_fits(session, job) and not await _has_lost_image(session):
+        elif _certainly_fits(session, job) and not await _has_lost_image(session) and not await _has_orphans(session):
             problem = str(await session.call("GET /v1/jobs/{id}/explain", job["id"]))
     return problem
 
