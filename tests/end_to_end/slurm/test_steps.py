@@ -369,16 +369,18 @@ def test_mpi_programs_find_their_hosts(ana: User, compiler: str, launcher: str, 
         pytest.skip(f"no {compiler}; `tools/prepare-host test` installs it")
     source = ana.write("program.c", MPI)
     subprocess.run([compiler, "-o", ana.home / "program", source], check=True)
-    for network in ("bridge", "host"):
+    for network, device in (("bridge", "eth0"), ("host", "up0")):
+        (ana.home / "errors").unlink(missing_ok=True)
         _, out = run_batch_job(
             ana,
             f"""#SBATCH -N3 -n3 --mem=300M --network={network}
 export OMPI_MCA_btl_tcp_disable_family=6  # a lab's nodes have IPv4 addresses, so no IPv6 is routed between them
+export UCX_NET_DEVICES={device}  # before 1.16, UCX also opens the bridge, and fails if its last container exits
 # MPICH over UCX's TCP transport often hangs in MPI_Finalize, also without Fofoca. A program is therefore stopped
 # soon after all of its ranks have printed their line.
 each() {{
     ranks=$1; shift; : >said
-    timeout -k 1 60 "$@" >said 2>errors &
+    timeout -k 1 60 "$@" >said 2>>errors &
     while kill -0 $! 2>/dev/null && [ "$(wc -l <said)" -lt "$ranks" ]; do sleep 0.2; done
     timeout 3 tail --pid=$! -s 0.2 -f /dev/null
     sort said  # before the kill, which makes the launcher print a banner
@@ -392,7 +394,7 @@ SLURM_MPI_TYPE={served} each 2 srun -n2 -N1 env ./program | cut -c-4  # as a pro
 """,
         )
         on_three = ["0: 3", "1: 3", "2: 3", "0: 0: 3 0/3", "1: 1: 3 1/3", "2: 2: 3 2/3"]
-        assert out.splitlines() == [*on_three, *["0: 1", "1: 1"] * 2]
+        assert out.splitlines() == [*on_three, *["0: 1", "1: 1"] * 2], (ana.home / "errors").read_text()
 
 
 def test_tasks_on_every_node_get_their_grace_period(ana: User) -> None:
