@@ -19,6 +19,11 @@ DEPENDENCY_EXPECTED = (
 _TARGET = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
 SELF = "self"
 WARN_DEFAULT = "60s"
+SIGNAL_NAMES = {
+    "1": "HUP", "2": "INT", "3": "QUIT", "6": "ABRT", "10": "USR1", "12": "USR2", "14": "ALRM", "15": "TERM",
+    "18": "CONT", "23": "URG", "24": "XCPU", "28": "WINCH",
+}  # fmt: skip
+"""The signals of jobs by their numbers on Linux. The client's own system may number them differently."""
 MAIL_TYPE_EVENTS = {
     "NONE": (), "BEGIN": ("begin",), "END": ("end",), "FAIL": ("fail",), "REQUEUE": ("requeue",),
     "ALL": ("begin", "end", "fail", "requeue"),
@@ -93,9 +98,10 @@ def _dependency(kind: str, target: str, text: str, unit: str, parse_job: JobPars
     return dependency
 
 
-def normalize_signal(text: str, _option: str) -> str:
-    """Convert a name such as `sigusr1` into `USR1`. The node checks whether it is supported."""
-    return text.strip().upper().removeprefix("SIG")
+def normalize_signal(text: str, _option: str = "") -> str:
+    """Convert `sigusr1` or `10` into `USR1`. The node checks whether the signal is supported."""
+    word = text.strip().upper().removeprefix("SIG")
+    return SIGNAL_NAMES.get(word, word)
 
 
 def parse_warning(text: str | None, parse_signal: Callable[[str, str], str] = normalize_signal) -> dict[str, Any]:

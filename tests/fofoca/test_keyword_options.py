@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import signal
 from functools import reduce
 from operator import getitem
 from pathlib import Path
@@ -21,6 +22,7 @@ from node.api.schema.job_schema import read_submission
 from node.cli import python_options
 from node.cli.job_body import body_of
 from scheduler.model.spec.files import SECRET_BYTES_MAX
+from scheduler.model.spec.life import SIGNALS
 
 
 def test_generated_options_are_up_to_date() -> None:
@@ -55,6 +57,7 @@ def test_generated_options_are_up_to_date() -> None:
             {"volume": ("d:/d:ro",), "tmpfs": ("/t:1M",), "scratch": "1G"},
         ),
         ({"health_http": 80, "health_status": 200}, {"health_http": "80", "health_status": "200"}),
+        ({"signal": "10@90", "stop_signal": 2}, {"signal": "10@90", "stop_signal": "2"}),
         ({"env": ["A=b=c"], "cap_add": "NET_RAW"}, {"env": ("A=b=c",), "cap_add": ("NET_RAW",)}),
         ({"gpus": 2, "extra": {"fpga": 1}}, {"gpus": "2", "extra": ("fpga",)}),
         ({"gpus": "a100:2", "licence": "matlab:3"}, {"gpus": "a100:2", "licence": ("matlab:3",)}),
@@ -77,6 +80,12 @@ def test_keywords_match_command_line(keywords: dict[str, Any], typed: dict[str, 
     bodies = job_body(["true"], keywords), body_of(("true",), {"args": False, **typed})
     ours, theirs = (read_submission(json.dumps(body).encode()) for body in bodies)
     assert ours == theirs
+
+
+@pytest.mark.parametrize("name", SIGNALS)
+def test_every_signal_can_be_given_by_number(name: str) -> None:
+    number = signal.Signals[f"SIG{name}"].value
+    assert job_body("true", {"stop_signal": str(number)})["life"] == {"stop_signal": name}
 
 
 def test_every_text_option_is_sent_unchanged() -> None:
