@@ -109,7 +109,7 @@ def test_job_requeues_itself_on_time_limit_warning(ana: User) -> None:
     """As with submitit, the shell survives the signal, and the requeue command succeeds before the job stops."""
     _, out = run_batch_job(
         ana,
-        """#SBATCH --mem=100M --open-mode=append --time=1 --signal=USR2@57
+        """#SBATCH --mem=100M --open-mode=append --time=1 --signal=USR2@53
 trap : TERM
 [ "$SLURM_RESTART_COUNT" ] && exec echo again
 srun bash -c 'trap : TERM; trap "scontrol requeue $SLURM_JOB_ID; echo told \\$?" USR2; while :; do sleep 0.1; done'
@@ -189,8 +189,9 @@ def test_steps_and_allocations_survive_agent_restart(ana: User) -> None:
     script = "#SBATCH -N3 -n3 --mem=100M\nsrun -l bash -c 'for i in {1..8}; do echo $i; sleep 1; done'"
     (ana.home / "out").unlink(missing_ok=True)  # an earlier test's output would look like a start
     with ThreadPoolExecutor() as threads:
-        allocation = threads.submit(ana.shell, "salloc -Q --mem=100M sleep 8")
+        allocation = threads.submit(ana.shell, "salloc -Q --mem=100M sh -c '>granted; sleep 8'")
         ran = threads.submit(run_batch_job, ana, script)
+        eventually("the allocation is granted", (ana.home / "granted").exists)
         eventually("it begins", (ana.home / "out").exists)
         eventually("all run", lambda: len(set((ana.home / "out").read_text().splitlines())) >= 3)
         for node in ("n1", "n2"):
@@ -216,18 +217,18 @@ def test_step_waits_for_an_agent_that_is_restarting(ana: User) -> None:
 def test_timed_out_job_can_save_results_and_gets_notice(ana: User) -> None:
     saves = "trap 'sleep 8; echo saved; exit 0' TERM\nsleep 100 & wait\n"
     for files, noted in (("", "out"), ("#SBATCH -e errors\n", "errors")):
-        job, out = run_batch_job(ana, f"#SBATCH --mem=100M -t 0:01\n{files}{saves}")
+        job, out = run_batch_job(ana, f"#SBATCH --mem=100M -t 0:04\n{files}{saves}")
         assert "saved" in out.splitlines()
         notice = rf"slurmstepd: error: \*\*\* JOB {job} ON n\d CANCELLED AT [-\dT:]+ DUE TO TIME LIMIT \*\*\*\n"
         assert re.search(notice, (ana.home / noted).read_text())
 
 
 def test_operator_extends_time_limit_of_running_job_on_all_nodes(ana: User) -> None:
-    job = ana.shell("sbatch --parsable -N 2 --mem=50M -t 0:06 -o more --wrap 'srun sleep 7; echo done'").out.strip()
+    job = ana.shell("sbatch --parsable -N 2 --mem=50M -t 0:12 -o more --wrap 'srun sleep 13; echo done'").out.strip()
     eventually("it runs", (ana.home / "more").exists)
     update = ("lab", "exec", "n2", "--", f"{ana.commands}/scontrol", "update", f"JobId={job}", "TimeLimit=+30")
     eventually("both nodes have begun", lambda: ana.fofoca(*update).code == 0)
-    assert ana.shell(f"squeue -h -j {job} -o %l").out == "30:06\n"
+    assert ana.shell(f"squeue -h -j {job} -o %l").out == "30:12\n"
     assert "Only operators can extend the time limit of a running job" in ana("update", job, "--time", "1h").err
     assert (ana("wait", job).code, (ana.home / "more").read_text()) == (0, "done\n")
 
@@ -254,7 +255,7 @@ def test_draining_node_is_listed_with_reason(ana: User) -> None:
 def test_array_element_has_own_job_id(ana: User) -> None:
     """The ID must survive conversion to a double, which is how most JSON parsers store numbers."""
     job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 60'").out.strip()
-    eventually("all run", lambda: len(list(ana.home.glob("o[0-9]*"))) == 3)
+    eventually("all run", lambda: sum(bool(path.read_text()) for path in ana.home.glob("o[0-9]*")) == 3)
     listed = json.loads(ana.shell(f"squeue --json -j {job}").out)["jobs"]
     ids = {each["array_task_id"]["number"]: int(float(each["job_id"])) for each in listed}
     assert ids[2] == int(job)
@@ -313,9 +314,11 @@ def test_elements_in_ranges_get_same_variables_files_and_steps(ana: User) -> Non
 
 
 def test_only_element_with_killed_supervisor_is_retried(ana: User) -> None:
-    script = (
-        "echo >>begun$SLURM_ARRAY_TASK_ID; [ $SLURM_ARRAY_TASK_ID != 2 ] || sleep 2; echo >>done$SLURM_ARRAY_TASK_ID"
-    )
+    script = """
+echo >>begun$SLURM_ARRAY_TASK_ID
+[ $SLURM_ARRAY_TASK_ID != 2 ] || [ $(wc -l <begun2) != 1 ] || sleep 60
+echo >>done$SLURM_ARRAY_TASK_ID
+"""
     job = ana.shell('sbatch --parsable --mem=50M -o /dev/null --array=0-4%1 --wrap "$1"', script).out.strip()
     eventually("others have been there before", (ana.home / "begun2").exists)
     os.kill(next(supervisors_of(ana.fofoca.lab, f"{job}.2.1")), signal.SIGKILL)
@@ -325,7 +328,11 @@ def test_only_element_with_killed_supervisor_is_retried(ana: User) -> None:
 
 
 def test_killed_output_writer_corrupts_output_of_at_most_one_array_element(ana: User) -> None:
-    script = "sleep 0.02; echo $SLURM_ARRAY_TASK_ID"
+    # A writer can exit faster than the processes are listed, so one element waits for the kill.
+    script = """
+[ $SLURM_ARRAY_TASK_ID != 9 ] || until [ -e killed ]; do : >waiting; sleep 0.02; done
+echo $SLURM_ARRAY_TASK_ID
+"""
     job = ana.shell('sbatch --parsable --mem=50M -o w%a --array=0-59%1 --wrap "$1"', script).out.strip()
 
     def kill_writer() -> bool:
@@ -336,7 +343,9 @@ def test_killed_output_writer_corrupts_output_of_at_most_one_array_element(ana: 
                     return True
         return False
 
+    eventually("an element waits", (ana.home / "waiting").exists)
     eventually("a worker has a writer", kill_writer)
+    (ana.home / "killed").touch()
     ana.fofoca("wait", job)
     first_attempts = [task["index"] for task in ana.fofoca.job(int(job))["tasks"] if task["attempt"] == 1]
     assert sum((ana.home / f"w{index}").read_text() == f"{index}\n" for index in first_attempts) >= 59
