@@ -163,6 +163,6 @@ def test_agent_restarted_with_less_capacity_keeps_running_tasks(agents: Agents) 
     eventually("it is back", node.is_responding)
     assert node.task(held)["attempt"] == 1
     late = node.submit(argv=["true"], cpu_milli=100)
-    assert "cpu" in eventually("a reason", lambda: node.get(f"/v1/jobs/{late}/explain")["summary"])
+    eventually("it waits for CPU", lambda: "cpu" in node.get(f"/v1/jobs/{late}/explain")["summary"])
     node.cancel(held)
     assert node.wait(late)["state"] == "succeeded"

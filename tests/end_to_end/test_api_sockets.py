@@ -200,18 +200,26 @@ async def test_malformed_request_closes_only_its_connection(tmp_path, request_by
         assert (await call(agents.get, "/v1/version")).json()["node"] == "n1"
 
 
-async def test_request_in_flight_completes_before_shutdown(tmp_path, nursery):
+async def test_request_in_flight_completes_before_shutdown(tmp_path, nursery, monkeypatch):
+    arrived, responded = trio.Event(), trio.Event()
     async with served(tmp_path) as node:
         agents = make_client(f"http://127.0.0.1:{node.port}")
         job_id = (await call(agents.post, "/v1/jobs", JOB)).json()["id"]
-        responses = []
+        responses, wait_for_job = [], node.jobs.wait
+
+        async def report_arrival(*arguments):
+            arrived.set()
+            return await wait_for_job(*arguments)
 
         async def wait() -> None:
             responses.append((await call(agents.get, f"/v1/jobs/{job_id}", wait_s=0.5)).json())
+            responded.set()
 
+        monkeypatch.setattr(node.jobs, "wait", report_arrival)
         nursery.start_soon(wait)
-        await trio.sleep(0.1)
-    await trio.sleep(0.6)
+        await arrived.wait()
+    with trio.fail_after(20):
+        await responded.wait()
     assert [job["state"] for job in responses] == ["pending"]
 
 

@@ -23,6 +23,14 @@ TRACES = Path(__file__).with_name("traces.c")
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
 
+@pytest.fixture(autouse=True)
+def idle_timeout_s(monkeypatch: pytest.MonkeyPatch) -> float:
+    """Disable the removal of idle containers, which a slow step would trigger. Return the default timeout."""
+    default_s = warm_containers.IDLE_S
+    monkeypatch.setattr(warm_containers, "IDLE_S", math.inf)
+    return default_s
+
+
 def spec(image: Path, index: int, line: str, **changes: object) -> ContainerSpec:
     fields: dict[str, object] = {
         "name": f"1.{index}.1",
@@ -144,7 +152,6 @@ async def test_writes_to_root_do_not_use_up_later_tasks_quota(
         _, output = await run(lxc_runtime, spec(busybox_image, index, line, files=files))
         assert output == "written\n"
     monkeypatch.setattr(layer_usage, "LEFTOVER_BYTES_MAX", 1 << 20)
-    monkeypatch.setattr(warm_containers, "IDLE_S", math.inf)
     await run(lxc_runtime, spec(busybox_image, 3, "true"))
     await run(lxc_runtime, spec(busybox_image, 4, "dd if=/dev/zero of=/left bs=1M count=2", reuse="2"))
     with trio.fail_after(30):
@@ -181,7 +188,7 @@ async def test_container_helper_does_not_count_against_task_pid_limit(
 
 
 async def test_only_identical_tasks_share_container_and_idle_ones_are_removed(
-    lxc_runtime: LxcRuntime, busybox_image: Path
+    lxc_runtime: LxcRuntime, busybox_image: Path, idle_timeout_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sleeping = spec(busybox_image, 0, "sleep 60")
     await start_task(lxc_runtime, sleeping)
@@ -190,6 +197,7 @@ async def test_only_identical_tasks_share_container_and_idle_ones_are_removed(
     await run(lxc_runtime, spec(busybox_image, 3, "true", reuse="2"))
     await run(lxc_runtime, spec(busybox_image, 4, "true"))
     assert len(containers(lxc_runtime)) == 4, "one in use, one for each kind"
+    monkeypatch.setattr(warm_containers, "IDLE_S", idle_timeout_s)
     with trio.fail_after(30):
         while len(containers(lxc_runtime)) > 1:
             await trio.sleep(0.1)

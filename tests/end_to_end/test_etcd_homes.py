@@ -96,10 +96,13 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
     n1, n2 = agents["n1"], agents["n2"]
     elsewhere = n1.submit(argv=["sleep", "600"], constraints=["node=n2"])
     held = n1.submit(argv=["sh", "-c", "exit 0"], queueing={"hold": True})
-    meanwhile = n1.submit(argv=["sleep", "2"], constraints=["node=n1"])
+    gate = tmp_path / "paused"
+    meanwhile = n1.submit(argv=["sh", "-c", f"until [ -e {gate} ]; do sleep 0.1; done"], constraints=["node=n1"])
     eventually("both run", lambda: all(n2.task(job)["state"] == "running" for job in (elsewhere, meanwhile)))
     n1.signal(signal.SIGSTOP)
     try:
+        n1.wait_until_stopped()
+        gate.touch()
         eventually("n2 has taken over", lambda: n2.node("n1")["stand_in"] == "n2")
         eventually("n2 answers for n1's jobs", lambda: post(n2, f"/v1/jobs/{held}/release"))
         assert n2.wait(held)["node"] == "n2"

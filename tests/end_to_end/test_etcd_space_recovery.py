@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import trio
 from cluster import Member, Status
 from cluster.replication.model import EtcdMembership, Fault, HaNodeStatus, LedgerLocation
 from node.base.config.agent import from_tables
+from node.lab.configuration import endpoints
 from node.ledger.etcd.client import EtcdClient, EtcdError, put, transact
 from node.ledger.etcd.homes import list_homes
 from node.ledger.managed_etcd import member_calls
@@ -48,10 +48,8 @@ class OneNode:
 
 
 def free_port_pair() -> int:
-    with socket.socket() as one, socket.socket() as next_one:
-        one.bind((HOST, 0))
-        next_one.bind((HOST, one.getsockname()[1] + 1))
-        return int(one.getsockname()[1])
+    """Return a free port whose successor is free too."""
+    return endpoints(1, isolated=False)[0].member_port
 
 
 @pytest.fixture

@@ -150,7 +150,7 @@ def test_exec_allocates_terminal_and_returns_exit_code(fofoca: CommandLine, task
     pid, terminal = pty.fork()
     if pid == 0:
         os.execve(FOFOCA, ["fofoca", "exec", "-it", str(task), "--", "sh"], fofoca.full_environment())
-    seen, deadline, typed = b"", time.monotonic() + 20, False
+    seen, deadline, typed = b"", time.monotonic() + TIMEOUT_S, False
     while time.monotonic() < deadline:
         if select.select([terminal], [], [], 0.1)[0]:
             try:

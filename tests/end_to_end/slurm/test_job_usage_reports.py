@@ -38,7 +38,8 @@ def test_webhook_and_seff_recommend_resource_requests(ana: User, tmp_path: Path)
     notification = json.loads(hook_output.read_text())
     assert (notification["occasion"], notification["job"]["id"]) == ("fail", int(job))
     message_lines = notification["text"].splitlines()
-    assert message_lines[0] == f"Slurm Job_id={job} Name=job.sh Failed, Run time 00:00:00, FAILED, ExitCode 3"
+    ran_s = int(notification["job"]["ended_unix_s"] - notification["job"]["started_unix_s"])
+    assert message_lines[0] == f"Slurm Job_id={job} Name=job.sh Failed, Run time 00:00:{ran_s:02}, FAILED, ExitCode 3"
     assert message_lines[-1] == "  too bad"
     lines = ana.shell(f"seff {job}").out.splitlines()
     assert lines[:4] == [

@@ -91,12 +91,17 @@ def test_service_cannot_move_into_a_qos_with_a_maximum_time(ana: User) -> None:
 
 @pytest.mark.usefixtures("site")
 def test_only_an_operator_suspends_a_job_and_that_stops_its_clock(ana: User) -> None:
-    job = ana.shell("sbatch --parsable -t9 -o /dev/null --wrap 'until [ -e resumed ]; do sleep 0.1; done'").out.strip()
-    eventually("it runs", lambda: ana.shell(f"squeue -h -j {job} -o %T").out == "RUNNING\n")
-    assert [ana.shell(each).code for each in (f"scontrol suspend {job}", f"scontrol update JobId={job} NumCPUs=2")] == [
-        1,
-        1,
-    ]
+    def start_job() -> str:
+        submit = "sbatch --parsable -t9 -o /dev/null --wrap 'until [ -e resumed ]; do sleep 0.1; done'"
+        job = ana.shell(submit).out.strip()
+        eventually("it runs", lambda: ana.shell(f"squeue -h -j {job} -o %T").out == "RUNNING\n")
+        return job
+
+    # The refusals use a separate job, so that slow commands do not use up the time limit below.
+    other = start_job()
+    assert ana.shell(f"scontrol suspend {other}").code == 1
+    assert ana.shell(f"scontrol update JobId={other} NumCPUs=2").code == 1
+    job = start_job()
     ana.fofoca.ok("update", job, "--time", "10s")
     assert operator(ana, f"scontrol suspend {job}").code == 0
     assert "Only an operator can resume" in ana.shell(f"scontrol resume {job}").err
