@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from node.containers.allocations.monitoring.probes import OUTPUT_BYTES, probe
 from node.containers.runtime.errors import EnterError
@@ -19,6 +20,7 @@ from node.containers.runtime.protocol import AttachCommand
 from node.gateway.sites.probe import wait_until_ready
 from scheduler.model.spec.health import Health, HttpCheck
 from tests.end_to_end.agents import is_running
+from tests.end_to_end.command_line import eventually
 from tests.node.containers.runtime.fake_runtime import FakeRuntime
 
 LOOPBACK = "127.0.0.1"
@@ -56,9 +58,21 @@ async def test_background_process_does_not_block_command_probe() -> None:
     assert time.monotonic() - started_s < 15
 
 
-async def test_timed_out_command_is_killed_with_its_descendants(tmp_path: Path) -> None:
+async def test_timed_out_command_is_killed_with_its_descendants(
+    tmp_path: Path, mock_clock: trio.testing.MockClock
+) -> None:
     line = f"sleep 300 & echo $! >{tmp_path}/a; sh -c 'sleep 300 & echo $! >{tmp_path}/b; wait' & wait"
-    assert await command("sh", "-c", line, timeout_s=1.5) == "no response within 1.5 s"
+
+    def has_started() -> bool:
+        return all(file.exists() and file.read_text() for file in (tmp_path / "a", tmp_path / "b"))
+
+    async def start_clock() -> None:
+        await trio.to_thread.run_sync(eventually, "the descendants have started", has_started)
+        mock_clock.rate = 1.0
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(start_clock)
+        assert await command("sh", "-c", line, timeout_s=1.5) == "no response within 1.5 s"
     for name in ("a", "b"):
         pid = int((tmp_path / name).read_text())
         with trio.fail_after(30):

@@ -88,12 +88,21 @@ async def test_exec_command_has_containers_oom_score(lxc_runtime: LxcRuntime, bu
     """A change of the score also applies to processes that are already running."""
     line = "cat /proc/self/oom_score_adj"
     wanted = spec(busybox_image, f"{line}; sleep 0.5; while :; do {line}; sleep 0.1; done", oom_score=700)
+
+    async def wait_for_score(score: str) -> list[str]:
+        with trio.fail_after(30):
+            while True:
+                scores = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.decode().split()
+                if score in scores:
+                    return scores
+                await trio.sleep(0.05)
+
     await start_container(lxc_runtime, wanted)
+    await wait_for_score("700")
     assert await run_inside(lxc_runtime, line) == "700\n"
     await lxc_runtime.limits.update(replace(wanted, oom_score=20))
     assert await run_inside(lxc_runtime, line) == "20\n"
-    await trio.sleep(1.0)
-    output = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.decode().split()
+    output = await wait_for_score("20")
     assert (output[0], output[-1]) == ("700", "20")
 
 

@@ -221,6 +221,7 @@ async def test_resource_bombs_do_not_affect_neighbour(inside: ContainerShell) ->
         ):
             nursery.start_soon(bomb, line)
     before = inside.output(neighbour.name).count("\n")
-    await trio.sleep(0.5)
-    assert inside.output(neighbour.name).count("\n") > before
+    with trio.fail_after(30):
+        while inside.output(neighbour.name).count("\n") <= before:
+            await trio.sleep(0.05)
     assert neighbour.name in inside.runtime.meter.usage()

@@ -305,7 +305,8 @@ async def test_image_program_is_pid_1_and_low_ports_are_unprivileged(
 async def test_pid_1_stops_like_any_other_process(
     lxc_runtime: LxcRuntime, busybox_image: Path, line: str, exit_code: int, said: str
 ) -> None:
-    wanted = spec(line, busybox_image, first=True, stop_grace_s=2.0)
+    grace_s = 2.0 if said == "begun" else 30.0  # A handler must have time to finish on a busy machine.
+    wanted = spec(line, busybox_image, first=True, stop_grace_s=grace_s)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
     with trio.fail_after(60):

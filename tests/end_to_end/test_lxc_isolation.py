@@ -152,10 +152,8 @@ async def test_fork_bomb_is_capped_by_pid_limit(inside: ContainerShell) -> None:
     await inside.runtime.start(spec)
     max_pids = 0
     with trio.fail_after(30):
-        while spec.name in inside.runtime.meter.usage():
-            max_pids = max(
-                max_pids, inside.runtime.meter.usage()[spec.name].pids if inside.runtime.meter.usage() else 0
-            )
+        while (usage := inside.runtime.meter.usage().get(spec.name)) is not None:
+            max_pids = max(max_pids, usage.pids)
             await trio.sleep(0.05)
         exit_status = await inside.runtime.wait(spec.name)
     assert max_pids <= 40

@@ -37,12 +37,17 @@ def state(node: AgentProcess, job: int) -> str:
     return str(node.get(f"/v1/jobs/{job}")["state"])
 
 
-def test_job_waits_for_dependency_on_another_home_and_reports_it(agents: Agents) -> None:
+def until_exists(gate: Path) -> list[str]:
+    return ["sh", "-c", f"until [ -e {gate} ]; do sleep 0.05; done"]
+
+
+def test_job_waits_for_dependency_on_another_home_and_reports_it(agents: Agents, tmp_path: Path) -> None:
     n1, n2 = agents.nodes["n1"], agents.nodes["n2"]
-    first = n1.submit(argv=["sleep", "2"])
+    first = n1.submit(argv=until_exists(tmp_path / "go"))
     after = {"kind": "afterok", "job": first}
     second = n2.submit(argv=["true"], queueing={"after": [after]})
     reasons = n1.get(f"/v1/jobs/{second}/explain")["reasons"]
+    (tmp_path / "go").touch()
     assert [each["kind"] for each in reasons] == ["dependency"]
     assert n2.wait(second)["state"] == "succeeded"
     assert state(n2, first) == "succeeded"
@@ -70,7 +75,9 @@ def test_licence_limit_set_at_one_node_applies_across_homes(agents: Agents) -> N
     max_running = 0
     n1 = agents.nodes["n1"]
     while any(state(n1, job) in ("pending", "running") for job in jobs):
-        max_running = max(max_running, sum(state(n1, job) == "running" for job in jobs))
+        # The licence can pass to the next job between two requests. Jobs that run in both passes ran at the same time.
+        running = [job for job in jobs if state(n1, job) == "running"]
+        max_running = max(max_running, sum(state(n1, job) == "running" for job in running))
         time.sleep(0.05)
     assert max_running == 1
     assert [state(n1, job) for job in jobs] == ["succeeded"] * 3
@@ -130,7 +137,7 @@ def test_at_most_once_task_runs_under_lease(agents: Agents) -> None:
     n2.cancel(job)
 
 
-def test_higher_tier_job_preempts_lower_one_which_is_requeued(agents: Agents) -> None:
+def test_higher_tier_job_preempts_lower_one_which_is_requeued(agents: Agents, tmp_path: Path) -> None:
     home, other = agents["n1"], agents["n2"]
     for name, fields in (
         ("partition/urgent", {"tier": 10}),
@@ -140,10 +147,11 @@ def test_higher_tier_job_preempts_lower_one_which_is_requeued(agents: Agents) ->
     eventually("all know", lambda: all(len(each.get("/v1/settings")) >= 2 for each in agents.nodes.values()))
     low = [home.submit(argv=["sleep", "60"], cpu_milli=900, attempts_max=1) for _ in agents.nodes]
     eventually("the nodes are full", lambda: all(state(home, job) == "running" for job in low))
-    high = other.submit(argv=["sleep", "3"], cpu_milli=900, queueing={"partition": "urgent"})
-    eventually("it has room", lambda: state(other, high) in ("running", "succeeded"))
-    (preempted,) = (job for job in low if home.task(job)["state"] == "pending")
+    high = other.submit(argv=until_exists(tmp_path / "go"), cpu_milli=900, queueing={"partition": "urgent"})
+    eventually("it has room", lambda: state(other, high) == "running")
+    (preempted,) = eventually("one is requeued", lambda: [job for job in low if home.task(job)["state"] == "pending"])
     assert f"for job {high} (tier 10)" in home.task(preempted)["reason"]
+    (tmp_path / "go").touch()
     assert other.wait(high)["state"] == "succeeded"
     eventually("it runs again", lambda: state(home, preempted) == "running")
     assert home.task(preempted)["attempt"] == 2

@@ -69,7 +69,8 @@ def test_schedule_usage_errors_are_reported(lab: CommandLine) -> None:
 
 
 def test_manuals_schedule_example_works(fofoca: CommandLine, tmp_path: Path) -> None:
-    environment = {**fofoca.full_environment(), "FOFOCA_LAB": f"{fofoca.lab}t"}
+    own_lab = CommandLine(f"{fofoca.lab}t")
+    environment = own_lab.full_environment()
     environment["PATH"] = f"{Path(FOFOCA).parent}:{environment['PATH']}"
     outputs = {}
     try:
@@ -81,6 +82,8 @@ def test_manuals_schedule_example_works(fofoca: CommandLine, tmp_path: Path) -> 
                 )  # fmt: skip
                 assert ran.returncode == 0, (command, ran.stderr)
                 outputs[command] = ran.stdout
+            if command.startswith("sleep"):  # A busy machine can need longer than the page waits.
+                eventually("a run has succeeded", lambda: "succeeded" in own_lab.ok("schedule", "show", "tick").out, 60)
     finally:
         subprocess.run([FOFOCA, "lab", "down"], env=environment, capture_output=True, check=False)
     assert "succeeded" in outputs["fofoca schedule show tick"]

@@ -14,7 +14,7 @@ import pytest
 
 from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import FOFOCA, TIMEOUT_FACTOR, CommandLine, eventually
-from tests.end_to_end.docker.images import archives
+from tests.end_to_end.docker import images
 from tests.end_to_end.load import Load
 from tests.end_to_end.transcript import run_transcript
 
@@ -152,8 +152,8 @@ name: checked
 services:
   db:
     image: checked
-    command: [sh, -c, "touch /tmp/unwell; sleep 2; httpd -p 80 -h /srv; ${THEN:-rm /tmp/unwell}; exec sleep 999"]
-    healthcheck: {interval: 300ms, start_period: 4s, retries: 1}
+    command: [sh, -c, "sleep 2; httpd -p 80 -h /srv; ${THEN:-rm /tmp/unwell}; exec sleep 999"]
+    healthcheck: {interval: 300ms, start_period: "${START:-60s}", retries: 1}
     ports: ["8089:81"]
   app:
     image: busybox
@@ -162,19 +162,24 @@ services:
 """
 
 
-def test_image_health_check_gates_dependents_and_stops_nothing(lab: CommandLine, tmp_path: Path) -> None:
+def test_image_health_check_gates_dependents_and_stops_nothing(
+    lab: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def db() -> dict[str, Any]:
         (instance,) = lab.ok("service", "show", "db", "--json").json["instances"]
         return dict(instance)
 
-    lab.ok("image", "import", "checked", dict(archives(tmp_path, "checked"))["checked"])
+    # The first check can run before the command's first step, so the image itself must make that check fail.
+    entries = (images.directory("tmp", mode=0o1777), images.file("tmp/unwell", user=1000))
+    monkeypatch.setitem(images.IMAGES, "checked", images.IMAGES["checked"]._replace(entries=entries))
+    lab.ok("image", "import", "checked", dict(images.archives(tmp_path, "checked"))["checked"])
     (file := tmp_path / "compose.yaml").write_text(CHECKED)
     lab.ok("service", "deploy", "--file", file, "--detach")
     first = db()
     assert first["ready"], "though nothing listens at its published port"
     assert eventually("it has asked", lambda: lab("logs", "app").out).endswith("hello\n")
 
-    never_healthy = CommandLine(lab.lab, {"THEN": "true"})
+    never_healthy = CommandLine(lab.lab, {"THEN": "true", "START": "4s"})
     ran = never_healthy("service", "deploy", "--file", file)
     assert (ran.code, "failed: exit code 1. Version 1 is still running" in ran.err) == (1, True), ran.err
 

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
 SMALL = ("--cpu", "50m", "--memory", "16M", "--image", "busybox")
 WEB = "mkdir -p /tmp/www && touch /tmp/www/ok && exec httpd -f -p 8080 -h /tmp/www"
+UNTIL_DONE = "until [ -e /tmp/done ]; do sleep 0.1; done"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -42,12 +43,16 @@ def wait_for_task(fofoca: CommandLine, id: int, **wanted: object) -> dict[str, A
 
 def test_unhealthy_service_is_restarted_with_reason(fofoca: CommandLine) -> None:
     checks = ("--health-http", "8080/ok", "--health-interval", "500ms", "--health-failures", "2")
-    policy = ("--kind", "service", "--restart", "on-failure", "--restart-backoff", "3s")
+    policy = ("--kind", "service", "--restart", "on-failure", "--restart-backoff", "500ms", "--constraint", "node=n3")
     id = fofoca.submit(*SMALL, *checks, *policy, "--", "sh", "-c", WEB)
     wait_for_task(fofoca, id, state="running", health="healthy", attempt=1)
     assert "healthy" in fofoca.ok("job", id).out
-    fofoca.ok("exec", id, "--", "rm", "/tmp/www/ok")
-    ended = wait_for_task(fofoca, id, state="pending", attempt=1)
+    fofoca.ok("cordon", "n3")  # This keeps the task pending until the test has seen it.
+    try:
+        fofoca.ok("exec", id, "--", "rm", "/tmp/www/ok")
+        ended = wait_for_task(fofoca, id, state="pending", attempt=1)
+    finally:
+        fofoca.ok("uncordon", "n3")
     assert ended["reason"].startswith("unhealthy: GET /ok: status 404 Not Found, expected 200 to 399")
     wait_for_task(fofoca, id, state="running", health="healthy", attempt=2)
     fofoca.ok("cancel", id)
@@ -164,16 +169,23 @@ def _size(file: Path) -> int:
 
 
 def test_output_of_next_attempt_is_followed_from_start(fofoca: CommandLine, tmp_path: Path) -> None:
-    # The first attempt must outlast the start of `logs`, which takes seconds on a busy machine.
-    line = 'echo "attempt $FOFOCA_ATTEMPT of many"; sleep $((FOFOCA_ATTEMPT == 1 ? 8 : 1)); [ $FOFOCA_ATTEMPT = 3 ]'
+    line = f'echo "attempt $FOFOCA_ATTEMPT of many"; {UNTIL_DONE}; [ $FOFOCA_ATTEMPT = 3 ]'
     policy = ("--kind", "service", "--restart", "on-failure", "--restart-backoff", "500ms")
     id = fofoca.submit(*SMALL, *policy, "--", "sh", "-c", line)
-    followed = fofoca.ok("logs", "-f", id, "--stdout")
-    assert followed.out == "".join(f"attempt {attempt} of many\n" for attempt in (1, 2, 3))
+    followed = tmp_path / "followed"
+    follower = fofoca.start("logs", "-f", id, "--stdout", output=followed)
+    try:
+        for attempt in (1, 2, 3):
+            eventually(f"attempt {attempt} is followed", lambda n=attempt: f"attempt {n}" in followed.read_text(), 60)
+            wait_for_task(fofoca, id, state="running", attempt=attempt)
+            fofoca("exec", id, "--", "touch", "/tmp/done")  # The container may exit before this command does.
+        assert follower.wait(40) == 0
+    finally:
+        stop(follower)
+    assert followed.read_text() == "".join(f"attempt {attempt} of many\n" for attempt in (1, 2, 3))
 
 
-COUNTER = "n=0; while [ $n -lt 60 ]; do n=$((n+1)); echo $n; sleep 0.1; done"
-UNTIL_DONE = "until [ -e /tmp/done ]; do sleep 0.1; done"
+COUNTER = "n=0; until [ -e /tmp/done ]; do n=$((n+1)); echo $n; sleep 0.1; done"
 
 
 @pytest.fixture
@@ -200,17 +212,22 @@ def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
     assert refused.code == 2
     assert f"was frozen because job {high} preempted it" in refused.err
     assert "frozen for a higher tier" in fofoca("update", low, "--memory", "32M").err
+    counted = fofoca.ok("logs", low).out
     fofoca.ok("lab", "kill", "n2")
     assert _is_frozen(lab_name, low)
     fofoca.ok("lab", "start", "n2")
     eventually("it answers", lambda: fofoca("exec", high, "--", "true").code == 0, 40)
     eventually("it is known again", lambda: "by preemption" in fofoca.ok("explain", low).out, 40)
     assert _is_frozen(lab_name, low)
-    assert "60\n" not in fofoca.ok("logs", low).out
+    assert fofoca.ok("logs", low).out == counted
     fofoca.ok("exec", high, "--", "touch", "/tmp/done")
     wait_for_task(fofoca, high, state="succeeded")
+    wait_for_task(fofoca, low, state="running", frozen=False, attempt=1)
+    eventually("it counts again", lambda: fofoca.ok("logs", low).out != counted, 40)
+    fofoca("exec", low, "--", "touch", "/tmp/done")  # The container may exit before this command does.
     wait_for_task(fofoca, low, state="succeeded", attempt=1)
-    assert fofoca.ok("logs", low).out.split() == [str(n) for n in range(1, 61)]
+    numbers = fofoca.ok("logs", low).out.split()
+    assert numbers == [str(n) for n in range(1, len(numbers) + 1)]
 
 
 def _two_thirds_cpu(fofoca: CommandLine, node: str) -> int:

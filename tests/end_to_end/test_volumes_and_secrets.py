@@ -75,16 +75,21 @@ def test_home_volume_persists_files_across_jobs(fofoca: CommandLine, homes: Path
 
 
 def test_secret_reaches_container_but_no_disk_ledger_log_or_response(fofoca: CommandLine, lab: Any) -> None:
-    line = "test $(wc -c < /run/secrets/key) = 32 && sleep 5"
+    line = "test $(wc -c < /run/secrets/key) = 32 && until [ -e /tmp/done ]; do sleep 0.1; done"
     job_id = int(fofoca.ok("submit", *SMALL, "--secret", "key=-", "--", "sh", "-c", line, stdin=SECRET).out)
     eventually("it runs", lambda: fofoca.task(job_id)["state"] == "running")
     assert SECRET not in json.dumps(fofoca.job(job_id)) + fofoca.ok("lab", "log", "n1").out
     files = subprocess.run(["grep", "-rlF", SECRET, lab["data"]], capture_output=True, text=True, check=False).stdout
     assert files == "", "the secrets' own mount is in the node's namespace alone"
     restart(fofoca)
-    eventually("it ends well under the next agent", lambda: fofoca.task(job_id)["state"] == "succeeded")
-    held = fofoca.ok("lab", "exec", "n1", "--", "ls", f"{lab['data']}/n1/secrets").out
-    assert held == "", "gone with the container"
+
+    def finish() -> bool:
+        fofoca("exec", job_id, "--", "touch", "/tmp/done")  # This fails until the agent has adopted the container.
+        return fofoca.task(job_id)["state"] == "succeeded"
+
+    eventually("it ends well under the next agent", finish)
+    list_secrets = ("lab", "exec", "n1", "--", "ls", f"{lab['data']}/n1/secrets")
+    eventually("the secret is removed with the container", lambda: fofoca.ok(*list_secrets).out == "")
 
 
 def test_allowed_seccomp_profile_and_capability_are_granted(fofoca: CommandLine) -> None:
