@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
+
 import pytest
 import trio
 
@@ -67,7 +69,7 @@ async def test_long_poll_returns_when_event_arrives(cluster) -> None:
 
 
 @pytest.mark.parametrize("way", ["?follow=1", ""])
-async def test_stream_resumes_after_last_event_id(cluster, way: str) -> None:
+async def test_stream_resumes_after_last_event_id(cluster, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     headers = {} if way else {"accept": "text/event-stream"}
     services = cluster["n1"].services
     async with trio.open_nursery() as nursery, cluster["n1"].client("ana") as client:
@@ -76,10 +78,21 @@ async def test_stream_resumes_after_last_event_id(cluster, way: str) -> None:
         for job in (1, 2, 3):
             await emit(cluster, "n1", ended(job, "ana"))
 
+        follow, last_sent = services.events.follow, trio.Event()
+
+        async def observed_follow(*arguments):
+            async with aclosing(follow(*arguments)) as batches:
+                async for batch in batches:
+                    yield batch
+                    if any(event.notice.job == 3 for event, _ in batch):
+                        last_sent.set()
+
         async def end() -> None:
-            await trio.sleep(0.3)
+            await last_sent.wait()
+            await trio.sleep(0.1)
             services.events.finish()
 
+        monkeypatch.setattr(services.events, "follow", observed_follow)
         nursery.start_soon(end)
         with trio.fail_after(10):
             response = await client.get(f"/v1/events{way}", headers=headers)

@@ -94,6 +94,8 @@ async def test_revocation_aborts_long_polls_and_streams(cluster, monkeypatch: py
                 async with trio.open_nursery() as fetching:
                     for path in waiting:
                         fetching.start_soon(fetch, path)
+                    while n1.events._feed._followers < 2:  # The stream has sent its status by then.
+                        await trio.sleep(0.01)
                     await trio.sleep(0.2)
                     assert not statuses
                     await root.delete(f"/v1/tokens/{id_of(ana.headers['authorization'].split()[1])}")

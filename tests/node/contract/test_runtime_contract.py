@@ -188,6 +188,17 @@ async def run(runtime: Runtime, spec: ContainerSpec) -> Exit:
         return await runtime.wait(spec.name)
 
 
+async def run_with_time_limit_after_output(backend: Backend, spec: ContainerSpec) -> Exit:
+    """Run a container, and apply its time limit only after its signal handlers are installed."""
+    runtime = backend.open()
+    if backend.kind == "fake":
+        return await run(runtime, spec)
+    await start_and_await_output(runtime, replace(spec, time_limit_s=3600.0))
+    await runtime.limits.update(spec)
+    with trio.fail_after(20):
+        return await runtime.wait(spec.name)
+
+
 @pytest.mark.parametrize("code", [0, 1, 137, 255])
 async def test_exit_code_is_passed_through(backend: Backend, code: int) -> None:
     exit_status = await run(backend.open(), backend.spec("1.1.1", backend.exits(code)))
@@ -289,13 +300,14 @@ async def test_slow_container_teardown_keeps_exit_code(backend: Backend) -> None
         pytest.skip("only LXC has an init of its own")
     runtime = backend.open()
     assert isinstance(runtime, LxcRuntime)
-    await start_container(runtime, backend.spec("1.1.1", ("/bin/sleep", "1")))
+    await start_and_await_output(runtime, backend.spec("1.1.1", backend.traps("USR1", 0)))
     lists = [each for path in runtime._cgroups.directories("1.1.1") for each in path.rglob("cgroup.procs")]
     inside = {int(word) for path in lists for word in path.read_text().split()}
     init = next(pid for pid in inside if namespace_pids(pid)[1:] == ["1"])
     os.kill(init, signal.SIGSTOP)
     try:
-        await trio.sleep(5.0)
+        await runtime.signal("1.1.1", "USR1", "command")
+        await trio.sleep(4.5)
     finally:
         os.kill(init, signal.SIGCONT)
     with trio.fail_after(30):
@@ -375,11 +387,10 @@ async def test_stop_kills_after_grace_period(backend: Backend) -> None:
     runtime = backend.open()
     await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
     with trio.fail_after(20):
+        began_s = trio.current_time()
         await runtime.stop("1.1.1", grace_s=0.3)
-        with trio.move_on_after(0.1) as too_early:
-            await runtime.wait("1.1.1")
         exit_status = await runtime.wait("1.1.1")
-    assert too_early.cancelled_caught
+    assert trio.current_time() - began_s > 0.29
     assert (exit_status.exit_code, exit_status.signal) == (137, 9)
 
 
@@ -395,13 +406,13 @@ async def test_stop_uses_configured_signal(backend: Backend, name: str) -> None:
 
 async def test_time_limit_uses_configured_stop_signal(backend: Backend) -> None:
     spec = backend.spec("1.1.1", backend.traps("INT", 9), stop_signal="INT", stop_grace_s=60.0, time_limit_s=1.0)
-    exit_status = await run(backend.open(), spec)
+    exit_status = await run_with_time_limit_after_output(backend, spec)
     assert (exit_status.exit_code, exit_status.timed_out) == (9, True)
 
 
 async def test_warning_signal_precedes_time_limit(backend: Backend) -> None:
     spec = backend.spec("1.1.1", backend.traps("USR2", 5), time_limit_s=600.0, warn_signal="USR2", warn_s=599.0)
-    exit_status = await run(backend.open(), spec)
+    exit_status = await run_with_time_limit_after_output(backend, spec)
     assert (exit_status.exit_code, exit_status.timed_out) == (5, False)
 
 
@@ -418,13 +429,14 @@ async def test_warning_lead_longer_than_time_limit_fires_immediately(backend: Ba
 async def test_warning_can_target_only_main_process(backend: Backend, alone: bool, output: bytes) -> None:
     if backend.kind == "fake":
         pytest.skip("its commands start nothing")
-    child = "trap 'echo child; exit' USR1; while :; do sleep 0.05; done"
-    line = f"sh -c \"{child}\" & trap 'sleep 0.3; echo parent; exit 3' USR1; while :; do sleep 0.05; done"
-    runtime = backend.open()
+    child = "trap 'echo child; exit' USR1; echo ready; while :; do sleep 0.05; done"
+    await_child = "sleep 0.3" if alone else "wait"
+    line = f"trap '{await_child}; echo parent; exit 3' USR1; sh -c \"{child}\" & while :; do sleep 0.05; done"
     warning = {"time_limit_s": 100.0, "warn_signal": "USR1", "warn_s": 99.0, "warn_alone": alone}
-    exit_status = await run(runtime, backend.spec("1.1.1", ("/bin/sh", "-c", line), **warning))
+    spec = backend.spec("1.1.1", ("/bin/sh", "-c", line), **warning)
+    exit_status = await run_with_time_limit_after_output(backend, spec)
     assert (exit_status.exit_code, exit_status.timed_out) == (3, False)
-    assert runtime.output.read_log("1.1.1", "stdout", 0, 100).data == output
+    assert backend.open().output.read_log("1.1.1", "stdout", 0, 100).data == b"ready\n" + output
 
 
 STEP = """printf '#!/bin/sh\\ntrap "echo srun" USR1; sh -c "$1" & wait; wait' > /tmp/srun; chmod +x /tmp/srun"""
@@ -438,22 +450,29 @@ async def test_signal_reaches_selected_processes(backend: Backend) -> None:
     if not backend.kind.startswith("lxc"):
         pytest.skip("whose processes can't be told apart")
     runtime, loop = backend.open(), "while :; do sleep 0.05; done"
-    child = f"sh -c \"trap 'echo child' USR1; {loop}\" &"
+    child = f"sh -c \"trap 'echo child' USR1; echo deaf; {loop}\" &"
     step = f"/tmp/srun \"trap 'echo step; exit' USR1; echo deaf; {loop}\" &"
-    await start_and_await_output(
+    await start_container(
         runtime, backend.spec("1.1.1", ("/bin/sh", "-c", f"{STEP}; trap 'echo main' USR1; {child} {step} {loop}"))
     )
 
-    async def signal_and_read(whom: SignalTarget) -> list[bytes]:
+    async def await_lines(offset: int, count: int) -> None:
+        with trio.fail_after(30):
+            while runtime.output.read_log("1.1.1", "stdout", offset, 100).data.count(b"\n") < count:
+                await trio.sleep(0.005)
+
+    async def signal_and_read(whom: SignalTarget, lines: int = 1) -> list[bytes]:
         size = runtime.output.read_log("1.1.1", "stdout", 0, 100).size
         await runtime.signal("1.1.1", "USR1", whom)
-        await trio.sleep(0.5)
+        await await_lines(size, lines)
+        await trio.sleep(0.5)  # A process that was signalled by mistake gets time to print its line.
         return sorted(runtime.output.read_log("1.1.1", "stdout", size, 100).data.split())
 
+    await await_lines(0, 2)
     assert await signal_and_read("steps") == [b"step"]
     assert await signal_and_read("steps") == [b"child"]
     assert await signal_and_read("command") == [b"main"]
-    assert await signal_and_read("all") == [b"child", b"main"]
+    assert await signal_and_read("all", lines=2) == [b"child", b"main"]
     await runtime.kill("1.1.1")
     await runtime.wait("1.1.1")
     with pytest.raises(ContainerError, match="is not running"):
@@ -508,7 +527,7 @@ async def test_time_limit_stops_container_and_sets_timed_out(backend: Backend) -
 
 async def test_time_limit_kills_after_grace_period(backend: Backend) -> None:
     spec = backend.spec("1.1.1", backend.ignores_sigterm(), time_limit_s=0.5, stop_grace_s=0.2)
-    exit_status = await run(backend.open(), spec)
+    exit_status = await run_with_time_limit_after_output(backend, spec)
     assert exit_status.timed_out
     assert exit_status.exit_code == 137
 
@@ -525,10 +544,10 @@ async def test_expired_lease_stops_container(backend: Backend) -> None:
 
 async def test_renewed_lease_keeps_container_running(backend: Backend) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(1.0, 5)))
-    for _ in range(6):
-        await runtime.set_lease("1.1.1", 0.5)
-        await trio.sleep(0.1)
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(2.5, 5)))
+    for _ in range(2):
+        await runtime.set_lease("1.1.1", 2.0)
+        await trio.sleep(0.05)
     await runtime.set_lease("1.1.1", 60)
     with trio.fail_after(10):
         exit_status = await runtime.wait("1.1.1")
@@ -547,12 +566,13 @@ async def test_output_is_read_by_offset(backend: Backend) -> None:
 
 async def test_new_agent_adopts_running_container(backend: Backend) -> None:
     former = backend.open()
-    spec = backend.spec("1.1.1", backend.sleeps(1.5 * TIMEOUT_FACTOR, 9), labels=(("owner", "ana"),))
-    await start_container(former, spec)
+    spec = backend.spec("1.1.1", backend.traps("USR1", 9), stop_signal="USR1", labels=(("owner", "ana"),))
+    await (start_container if backend.kind == "fake" else start_and_await_output)(former, spec)
     runtime = backend.open()
     (container,) = await runtime.recover()
     assert (container.name, container.running, container.exit, container.spec) == ("1.1.1", True, None, spec)
     assert "1.1.1" in runtime.meter.usage()
+    await runtime.stop("1.1.1", 60)
     with trio.fail_after(10 * TIMEOUT_FACTOR):
         assert (await runtime.wait("1.1.1")).exit_code == 9
 
@@ -720,7 +740,7 @@ async def test_updated_time_limit_applies_without_agent_and_moves_warning(
     command = backend.traps("USR2", 5) if code == 5 else backend.sleeps(60 if code else 2.5)
     spec = backend.spec("1.1.1", command, time_limit_s=before_s, warn_signal="USR2" * (code == 5), warn_s=59.5)
     runtime = backend.open()
-    await start_container(runtime, spec)
+    await (start_and_await_output if code == 5 else start_container)(runtime, spec)
     await runtime.limits.update(replace(spec, time_limit_s=after_s))
     later = backend.open()
     (container,) = await later.recover()

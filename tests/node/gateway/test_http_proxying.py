@@ -414,7 +414,10 @@ async def test_request_waits_during_controller_failover() -> None:
 
 
 async def test_shutdown_lets_open_requests_finish() -> None:
+    may_respond = trio.Event()
+
     async def slowly(_: Backend, connection: h11.Connection, stream: trio.SocketStream) -> None:
+        await may_respond.wait()
         await trio.sleep(0.3)
         await send_response(connection, stream, b"{}")
 
@@ -424,6 +427,7 @@ async def test_shutdown_lets_open_requests_finish() -> None:
         await until(lambda: len(upstream.requests) == 1)
         gateway.scope.cancel()
         assert await idle.read_to_eof() == b""
+        may_respond.set()
         status, headers, _ = await busy.read_response()
         assert (status, headers["connection"]) == (200, "close")
         await busy.stream.aclose()

@@ -104,8 +104,9 @@ async def test_build_timeout_kills_all_child_processes(tmp_path: Path, play: Ins
             tmp_path, settings=SimpleNamespace(build_mirror=None, build_timeout_s=2, disk_bytes_max=1 << 36)
         )
     child = int((tmp_path / "child").read_text())
-    await trio.sleep(0.05)
-    assert not is_running(child)
+    with trio.fail_after(30):
+        while is_running(child):
+            await trio.sleep(0.01)
     assert leftovers(tmp_path) == []
 
 

@@ -313,10 +313,16 @@ def test_allocation_ends_when_its_controlling_process_exits(job: Job) -> None:
     for words, code in (("3\n", 3), ("", 1)):
         job.list.write_bytes(b"")
         holder, controller = job.start("--hold"), job.start("--keep")
-        time.sleep(0.2)
+        eventually(lambda: has_lock_waiter(job.list))  # The holder has noticed the controller.
         assert holder.poll() is None
         controller.communicate(words, timeout=10)
         assert holder.wait(10) == code
+
+
+def has_lock_waiter(path: Path) -> bool:
+    """Return whether a process is blocked on a lock of the file."""
+    inode = f":{path.stat().st_ino} "
+    return any("->" in line and inode in line for line in Path("/proc/locks").read_text().splitlines())
 
 
 def test_corrupted_step_list_is_read_within_bounds(tmp_path: Path) -> None:

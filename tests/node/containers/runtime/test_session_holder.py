@@ -95,20 +95,28 @@ async def test_terminal_supports_resizing_and_forwards_keys(holders: SessionHold
         )
     finally:
         signal.signal(signal.SIGINT, former)
-    assert (await holders.request(client.token, READ, 0, 0, WAIT_S))[1] == b"30 90\r\n"
+    out = b""
+    with trio.fail_after(3 * WAIT_S):
+        while b"\n" not in out:  # The terminal passes on the text and the line ending separately.
+            out += (await holders.request(client.token, READ, len(out), 0, WAIT_S))[1]
+    assert out == b"30 90\r\n"
     await holders.request(client.token, CONTROL, 40, 100)
     await client.write(0, b"x\r")
-    out = b""
     while b"40 100" not in out:
         out += (await holders.request(client.token, READ, len(out), 0, WAIT_S))[1]
     await client.write(2, b"\x03")
     assert (await client.read_to_exit(out))[2] == 128 + signal.SIGINT
 
 
-async def test_background_process_does_not_delay_session_exit(holders: SessionHolders) -> None:
-    client = await SessionClient(holders).start("/bin/sh", "-c", "sleep 3 & echo ready")
-    with trio.fail_after(2.5):
-        assert await client.read_to_exit() == (b"ready\n", b"", 0)
+async def test_background_process_does_not_delay_session_exit(holders: SessionHolders, tmp_path: Path) -> None:
+    (running := tmp_path / "running").touch()
+    line = f"while [ -e {running} ]; do sleep 0.05; done & echo ready"
+    try:
+        client = await SessionClient(holders).start("/bin/sh", "-c", line)
+        with trio.fail_after(WAIT_S):
+            assert await client.read_to_exit() == (b"ready\n", b"", 0)
+    finally:
+        running.unlink()
 
 
 async def test_closing_session_kills_command_and_cleans_up(holders: SessionHolders) -> None:

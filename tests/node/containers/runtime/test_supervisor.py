@@ -67,6 +67,15 @@ async def output(directory: ContainerDirectory, size: int = 1) -> bytes:
     return chunk
 
 
+def until_exists(path: Path) -> str:
+    """Return a shell command that waits until the test creates `path`."""
+    return f"until [ -e {path} ]; do sleep 0.01; done"
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
 async def test_short_output_is_stored_completely(start: Start) -> None:
     directory = start("for i in 1 2 3; do echo line $i; done; echo oops >&2", log_bytes=16384)
     assert (await exit_of(directory)).exit_code == 0
@@ -107,10 +116,12 @@ async def test_large_output_retains_head_and_tail_within_limit(start: Start, lin
     assert seen.endswith(b"%07d\n" % lines)
 
 
-async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start) -> None:
+async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start, tmp_path: Path) -> None:
     bound, lines = 16384, 30_000
-    directory = start(f"sleep 0.1; seq -f %07.0f 1 {lines}; echo end >&2", log_bytes=bound)
+    go = tmp_path / "go"
+    directory = start(f"{until_exists(go)}; seq -f %07.0f 1 {lines}; echo end >&2", log_bytes=bound)
     await_reader(directory.path, "stdout", 0, 60)
+    go.touch()
     seen = b""
     with trio.fail_after(30):
         while len(seen) < lines * 8:
@@ -168,12 +179,18 @@ def test_reader_finds_tail_segment_after_concurrent_rotation(tmp_path: Path, mon
     assert (chunk.offset, chunk.data, chunk.size) == (18, b"aa", 24)
 
 
-async def test_command_waits_for_reader_only_until_timeout(start: Start) -> None:
-    directory = start("sleep 0.1; seq -f %07.0f 1 30000; echo end >&2", log_bytes=16384)
-    await_reader(directory.path, "stdout", 0, 1.0)
-    await trio.sleep(0.6)
+async def test_command_waits_for_reader_only_until_timeout(start: Start, tmp_path: Path) -> None:
+    go = tmp_path / "go"
+    directory = start(f"{until_exists(go)}; seq -f %07.0f 1 30000; echo end >&2", log_bytes=16384)
+    await_reader(directory.path, "stdout", 0, 60)
+    go.touch()
+    with trio.fail_after(20):
+        while read_log(directory.path, "stdout", 0, 1).size < 16384:
+            await trio.sleep(0.005)
+    await trio.sleep(0.5)
     assert directory.exit() is None
     assert read_log(directory.path, "stdout", 0, 1).size == 16384
+    await_reader(directory.path, "stdout", 0, 0.3)
     assert (await exit_of(directory)).written == (240_000, 4)
 
 
@@ -209,12 +226,13 @@ async def test_command_inherits_no_descriptors_or_variables_from_agent(start: St
     assert set(words[1:]) <= {b"PATH", b"PWD", b"SHLVL", b"_", b"OLDPWD"}
 
 
-async def test_lock_is_held_exactly_while_supervisor_runs(start: Start) -> None:
-    directory = start("sleep 0.3")
+async def test_lock_is_held_exactly_while_supervisor_runs(start: Start, tmp_path: Path) -> None:
+    directory = start(until_exists(tmp_path / "end"))
     assert directory.is_locked()
     assert directory.is_locked(), "asking does not take it"
     with pytest.raises(BlockingIOError):
         directory.lock()
+    (tmp_path / "end").touch()
     await exit_of(directory)
     assert not directory.is_locked()
 
@@ -316,7 +334,7 @@ async def test_host_shutdown_stops_command_gracefully_and_records_no_exit_code(s
 async def test_command_already_stopping_keeps_its_exit_code_on_shutdown(start: Start) -> None:
     directory = start("trap 'sleep 0.3; exit 4' TERM; echo on; while :; do sleep 0.05; done")
     await output(directory)
-    directory.write("stop", b"5000")
+    directory.write("stop", b"60000")
     assert supervisor.send_signal(directory, signal.SIGHUP)
     await trio.sleep(0.1)
     supervisor.send_signal(directory, signal.SIGTERM)
@@ -342,19 +360,29 @@ def test_supervisor_in_another_pid_namespace_is_not_signalled_by_pid(tmp_path: P
             os.close(lock)
 
 
-async def test_output_lines_are_timestamped(start: Start) -> None:
-    directory = start("echo first; sleep 1.2; echo second; sleep 1.2; printf 'third\n'; printf rest", log_bytes=16384)
-    started_ms = time.time() * 1000
+async def test_output_lines_are_timestamped(start: Start, tmp_path: Path) -> None:
+    second, third = tmp_path / "second", tmp_path / "third"
+    line = f"echo first; {until_exists(second)}; echo second; {until_exists(third)}; echo third; printf rest"
+    earliest_ms, latest_ms = [now_ms()], []
+    directory = start(line, log_bytes=16384)
+    for printed, gate in ((b"first\n", second), (b"first\nsecond\n", third)):
+        await output(directory, len(printed))
+        latest_ms.append(now_ms())
+        await trio.sleep(1.2)
+        earliest_ms.append(now_ms())
+        gate.touch()
     await exit_of(directory)
+    latest_ms.append(now_ms())
     data = read_log(directory.path, "stdout", 0, 1000).data
     lines, used = add_timestamps(data, 0, time_marks_between(directory.path, "stdout", 0, len(data)), 1000, last=True)
     assert used == len(data)
     entries = [line.split(b" ", 1) for line in lines.splitlines()]
     assert [text for _, text in entries] == [b"first", b"second", b"third", b"rest"]
-    after = [datetime.fromisoformat(at.decode()).timestamp() * 1000 - started_ms for at, _ in entries]
-    assert [round(each / 1200) for each in after] == [0, 1, 2, 2]
-    assert offset_since(directory.path, "stdout", round(started_ms + 600)) == len(b"first\n")
-    assert offset_since(directory.path, "stdout", round(started_ms + 9000)) == len(data)
+    for (at, text), phase in zip(entries, (0, 1, 2, 2), strict=True):
+        at_ms = round(datetime.fromisoformat(at.decode()).timestamp() * 1000)
+        assert earliest_ms[phase] <= at_ms <= latest_ms[phase], text
+    assert offset_since(directory.path, "stdout", latest_ms[0] + 600) == len(b"first\n")
+    assert offset_since(directory.path, "stdout", latest_ms[2] + 600) == len(data)
 
 
 async def test_timestamp_files_rotate_with_output_and_use_an_eighth_of_limit(start: Start) -> None:
