@@ -60,7 +60,9 @@ def test_release_names_match_the_tested_commits():
 def test_new_cluster_has_the_current_version_at_once_and_excludes_the_previous_release(agents, released_code):
     n1, n2 = agents["n1"], agents["n2"]
     agents.start()
-    assert version(n1)["active"] == version(n2)["active"] == CURRENT
+    # A new agent decides its version shortly after it sees a peer. It must not pass through an earlier version.
+    eventually("both have decided", lambda: version(n1)["active"] == version(n2)["active"] == CURRENT)
+    assert "the cluster version has risen" not in n1.log() + n2.log()
 
     stop(n2)
     start(n2, released_code)
@@ -75,7 +77,7 @@ def test_new_cluster_has_the_current_version_at_once_and_excludes_the_previous_r
     n2.kill()
     start(n2)
     agents.round_up()
-    assert (version(n2)["active"], version(n1)["excluded"]) == (CURRENT, [])
+    eventually("n2 has joined", lambda: (version(n2)["active"], version(n1)["excluded"]) == (CURRENT, []))
 
 
 @releases(released.PREVIOUS)

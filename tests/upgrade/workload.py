@@ -47,7 +47,13 @@ class Workload:
                 self._lab.client("n1", self._lab.ana).delete(f"/v1/jobs/{job}")
             raise AssertionError(message) from None
         self._submit("waiting", "n1", queueing=LICENCE)
+        # A task creates its file before its home node receives the report of its start and its addresses.
+        eventually("the home nodes report all starts", lambda: self._reported_starts() == RUNNING, 60)
         self.before = self.tasks("n1")
+
+    def _reported_starts(self) -> int:
+        tasks = [task for tasks in self.tasks("n1").values() for task in tasks]
+        return sum(task["state"] == "running" and bool(task["addresses"]) for task in tasks)
 
     def _submit(self, name: str, home: str, on: str = "", **fields: Any) -> None:
         volume = {"name": "homes", "folder": self._shared.name, "target": str(self._shared)}
