@@ -20,6 +20,8 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())),
 ]
+RESOLVES = "resolves() { nslookup -timeout=30 -retry=10 $1 | grep -A1 ^Name: | grep -q 10.77; }; "
+"""A shell function that ignores the name server's own address, which nslookup prints even if the lookup fails."""
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M")
 SERVE = "while :; do echo served | nc -l -p 80; done"
 SLEEP = "sleep 1000"
@@ -176,7 +178,7 @@ def test_container_cannot_reach_hosts(owners: Owners, target: str) -> None:
 def test_gang_members_resolve_each_other_from_the_start(
     owners: Owners,
 ) -> None:
-    line = "for each in $(echo $FOFOCA_PEERS | tr , ' '); do nslookup $each | grep -q 10.77 || exit 9; done"
+    line = RESOLVES + "for each in $(echo $FOFOCA_PEERS | tr , ' '); do resolves $each || exit 9; done"
     gang = ["--nodes", "2", "--tasks-per-node", "2"]
     job = owners.in_lab("submit", *SMALL, *gang, "--", "sh", "-c", line, user="ann")
 
@@ -189,10 +191,10 @@ def test_gang_members_resolve_each_other_from_the_start(
 
 
 def test_gang_tasks_on_one_node_share_network_across_agent_restart(owners: Owners) -> None:
-    line = (
+    line = RESOLVES + (
         "if [ $FOFOCA_LOCAL_RANK = 0 ]; then while :; do echo of $FOFOCA_RANK | nc -l -p 7 || sleep 1; done; fi; "
         "until nc -w 1 127.0.0.1 7 </dev/null | grep -q of; do sleep 0.2; done; "
-        "nslookup job$FOFOCA_JOB_ID-$((3 - FOFOCA_RANK)) | grep -q 10.77 && echo all reached; sleep 1000"
+        "until resolves job$FOFOCA_JOB_ID-$((3 - FOFOCA_RANK)); do sleep 0.2; done; echo all reached; sleep 1000"
     )
     gang = ["--nodes", "2", "--tasks-per-node", "2", "--network", "shared", "--publish", "8097:7"]
     job = owners.in_lab("submit", *SMALL, *gang, "--", "sh", "-c", line, user="ann")
@@ -231,10 +233,9 @@ def test_job_dns_names_resolve_across_nodes_only_for_owner(owners: Owners) -> No
         "--network",
         "bridge",
     ]
-    line = (
-        'for i in 0 1 2 3; do for t in 1 2 3 4 5 6; do nslookup task-$i.job-$FOFOCA_JOB_ID.fofoca | grep -q "10.77" '
-        "&& break; sleep 0.5; done; nslookup task-$i.job-$FOFOCA_JOB_ID.fofoca | grep -q 10.77 || exit 9; done; "
-        "nslookup task-3 | grep -q 10.77 || exit 8; echo all found; sleep 1000"
+    line = RESOLVES + (
+        "for i in 0 1 2 3; do until resolves task-$i.job-$FOFOCA_JOB_ID.fofoca; do sleep 0.5; done; done; "
+        "resolves task-3 || exit 8; echo all found; sleep 1000"
     )
     job = owners.in_lab(*words, "--", "sh", "-c", line, user="ann")
     reports = eventually(
