@@ -24,18 +24,24 @@ FULL_COLLECTION_TIME_SHARE = 1e-5
 """The fraction of time spent on full collections. After a collection of 0.1 s, the next one is three hours later."""
 
 
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
 """From glibc's malloc.h."""
+MALLOC_OPTIONS = {M_ARENA_MAX: 1, M_MMAP_THRESHOLD: 8 << 20, M_TRIM_THRESHOLD: 32 << 20}
 
 
-def use_single_malloc_arena() -> None:
-    """Make all threads share one malloc arena. Call this before any thread starts.
+def tune_malloc() -> None:
+    """Make all threads share one malloc arena, which reuses large buffers. Call this before any thread starts.
 
-    By default glibc gives each thread its own arena, which the agent's threads barely use.
+    By default glibc gives each thread its own arena, which the agent's threads barely use. It also returns the buffers
+    of each large call between nodes to the kernel, so that the next call of a transfer faults all their pages in again.
     """
     set_option = getattr(ctypes.CDLL(None), "mallopt", None)
-    if set_option is not None:
-        set_option(M_ARENA_MAX, 1)
+    if set_option is None:
+        return
+    for option, value in MALLOC_OPTIONS.items():
+        set_option(option, value)
 
 
 def tune_garbage_collector() -> None:

@@ -9,7 +9,7 @@ import trio
 
 from node.agent.agent import Agent
 from node.agent.edges import INSTALLED, Edges
-from node.agent.garbage_collection import use_single_malloc_arena
+from node.agent.garbage_collection import tune_malloc
 from node.base import logs
 from node.base.config.agent import AgentConfig
 from node.base.config.node_address import with_node_address
@@ -65,7 +65,7 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
     Raises NodeError if the agent cannot run. Any other exception is a bug.
     """
     os.umask(0o077)
-    use_single_malloc_arena()
+    tune_malloc()
     logs.configure(config.log.level, config.log.format, config.node_name)
     try:
         restarts = Restarts(with_node_address(config), first_start, INSTALLED)

@@ -17,8 +17,8 @@ from node.agent import garbage_collection
 
 HEAPS = """
 import ctypes, threading
-from node.agent.garbage_collection import use_single_malloc_arena
-use_single_malloc_arena()
+from node.agent.garbage_collection import tune_malloc
+tune_malloc()
 kept, all_run = [], threading.Barrier(4)
 def work():
     kept.append(bytearray(10_000))
@@ -29,6 +29,18 @@ threads = [threading.Thread(target=work) for _ in range(4)]
 libc = ctypes.CDLL(None)
 libc.malloc_info(0, ctypes.c_void_p.in_dll(libc, "stdout"))
 libc.fflush(None)
+"""
+TRANSFER = """
+import resource
+from node.agent.garbage_collection import tune_malloc
+tune_malloc()
+def call():
+    return len([b"x" * (2 << 20) + bytes([copy]) for copy in range(6)])
+call()
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(20):
+    call()
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
@@ -83,3 +95,9 @@ def test_collections_scan_only_new_objects_on_large_heap() -> None:
 def test_agent_threads_share_one_malloc_arena() -> None:
     output = subprocess.run([sys.executable, "-c", HEAPS], capture_output=True, text=True, check=True).stdout
     assert output.count("<heap nr=") == 1
+
+
+def test_large_calls_reuse_their_buffers_without_page_faults() -> None:
+    output = subprocess.run([sys.executable, "-c", TRANSFER], capture_output=True, text=True, check=True).stdout
+    pages_per_call = 6 * 512
+    assert int(output) < pages_per_call
