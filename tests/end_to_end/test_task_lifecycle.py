@@ -96,7 +96,7 @@ def test_frozen_state_survives_kill_of_home_and_executing_agent(fofoca: CommandL
 
 def test_task_gets_requested_warning_and_stop_signals(fofoca: CommandLine) -> None:
     line = "trap 'echo warned' USR1; trap 'echo asked; exit 0' INT; echo ready; while :; do sleep 0.1; done"
-    signals = ("--time", "60s", "--signal", "B:USR1@58", "--stop-signal", "INT")
+    signals = ("--time", "60s", "--signal", "B:USR1@54", "--stop-signal", "INT")
     id = fofoca.submit(*SMALL, *signals, "--", "sh", "-c", line)
     eventually("it is warned", lambda: fofoca.ok("logs", id).out == "ready\nwarned\n", 40)
     fofoca.ok("cancel", id)

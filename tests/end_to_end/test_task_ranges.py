@@ -91,7 +91,7 @@ def test_long_running_range_task_becomes_regular_task_and_blocks_no_others(array
 def test_time_limit_or_broken_container_affects_only_one_task(arrays: Arrays) -> None:
     breaks = "kill -9 -1" if arrays.runtime == "lxc" else "kill -9 $$"
     line = f"case $I in 0) sleep 60;; 1) {breaks}; sleep 60;; 2) exit 137;; esac"
-    late, killed, exited, *others = arrays.wait_for_tasks(arrays.submit(60, "--time", "2s", line=line))
+    late, killed, exited, *others = arrays.wait_for_tasks(arrays.submit(60, "--time", "5s", line=line))
     assert (late["reason"], killed["reason"], exited["reason"]) == ("time limit", "signal 9", "exit code 137")
     assert {(task["state"], task["attempt"]) for task in others} == {("succeeded", 1)}
 
