@@ -124,6 +124,7 @@ def print_table(sites: Sequence[Site], planned: Sequence[Advice]) -> None:
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--half", choices=HALVES, default="development")
+    parser.add_argument("--repeats", type=int, default=4, help="The number of sites for each workload and kind.")
     parser.add_argument("--only", nargs="+", default=[""], help="Select the sites whose names contain such a text.")
     parser.add_argument("--checkout", type=Path, default=ROOT, help="The checkout whose planner is scored.")
     parser.add_argument("--cache", type=Path, default=ROOT / ".scratch/sites", help="The directory for the sites.")
@@ -140,13 +141,13 @@ def main() -> None:
     cache = options.cache.resolve() / generator_digest() / options.half
     sites = []
     planned: list[Advice] = []
-    for recipe in recipes(options.half):
+    for recipe in recipes(options.half, options.repeats):
         if not any(text in recipe.name for text in options.only):
             continue
         site = load_site(recipe, cache / recipe.name)
         sites.append(site)
         line = (
-            f"{recipe.name:25} load {site.load:.0%} +{site.growth_percent}%, {site.metric} "
+            f"{recipe.name:27} load {site.load:.0%} +{site.growth_percent}%, {site.metric} "
             f"{site.recorded_s / HOUR_S:.1f}h, target {site.target_s / HOUR_S:g}h, "
             f"has {site.nodes}, needs {site.nodes_needed}"
         )

@@ -121,7 +121,7 @@ def test_replay_benchmark_runs(tmp_path):
 
 
 def test_purchase_benchmark_runs(tmp_path):
-    command = f"sim/purchase_advice.py --only campus-memory --cache {tmp_path}"
+    command = f"sim/purchase_advice.py --only campus-memory --repeats 1 --cache {tmp_path}"
     assert "| Planner |" in run(command, benchmarks__sim__sites__workloads__JOBS_PER_WEEK=20)
 
 

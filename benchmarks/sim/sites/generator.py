@@ -47,10 +47,13 @@ class Recipe(NamedTuple):
     workload: str
     kind: str
     number: int
+    repeat: int
+    """Distinguishes the sites of one workload and kind, which differ in everything that is drawn."""
 
     @property
     def name(self) -> str:
-        return f"{self.workload}-{self.kind}"
+        suffix = f"-{self.repeat}" if self.repeat else ""
+        return f"{self.workload}-{self.kind}{suffix}"
 
 
 class Site(NamedTuple):
@@ -68,9 +71,13 @@ class Site(NamedTuple):
     """The smallest sufficient total, which is at least `nodes`. It is None if no purchase helps."""
 
 
-def recipes(half: str) -> list[Recipe]:
+def recipes(half: str, repeats: int) -> list[Recipe]:
     workloads = [workload for workload in HALVES[half] for _ in range(SITES_PER_WORKLOAD)]
-    return [Recipe(half, workload, KINDS[number % len(KINDS)], number) for number, workload in enumerate(workloads)]
+    return [
+        Recipe(half, workload, KINDS[number % len(KINDS)], number, repeat)
+        for repeat in range(repeats)
+        for number, workload in enumerate(workloads)
+    ]
 
 
 def generate(recipe: Recipe) -> tuple[Site, str]:
