@@ -98,12 +98,25 @@ def sizes(directory: Path) -> dict[str, int]:
 
 def _size(path: Path) -> int:
     # A walk in Python would take the interpreter lock from the event loop once per file.
-    command = ["find", "-H", str(path), "-mindepth", "1", "!", "-type", "d", "-printf", "%b\n"]
+    command = ["find", "-H", str(path), "-mindepth", "1", "!", "-type", "d", "-printf", "%b %n %D:%i\n"]
     try:
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as find:
             assert find.stdout is not None
-            blocks = sum(map(int, find.stdout))
+            blocks = _count_blocks(find.stdout)
     except OSError as error:
         log.warning("cannot measure a volume", directory=str(path), why=str(error))
         return 0
     return blocks * 512
+
+
+def _count_blocks(lines: Iterable[bytes]) -> int:
+    """Add up lines of a file's blocks, link count and inode. A file with several hard links counts once."""
+    total = 0
+    linked: dict[bytes, int] = {}
+    for line in lines:
+        blocks, links, inode = line.split()
+        if links == b"1":
+            total += int(blocks)
+        else:
+            linked[inode] = int(blocks)
+    return total + sum(linked.values())
