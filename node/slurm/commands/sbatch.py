@@ -63,7 +63,7 @@ def main(arguments: Sequence[str]) -> int:
 
         print("\n".join(f"sbatch: {line}" for line in describe_options(parsed)), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
-    for warning in submission_warnings(options, submission.directory, lambda: not AgentClient().lab_runtime()):
+    for warning in submission_warnings(options, submission.directory, _writes_output_files):
         print(f"sbatch: {warning}", file=sys.stderr)
     has_own_ports = "exclusive" in options or options.get("network") in ("bridge", "none")
     if not has_own_ports and (warning := port_warning(text)):
@@ -79,6 +79,11 @@ def main(arguments: Sequence[str]) -> int:
     return on_enough_nodes(
         AgentClient().request, options, lambda chosen, may_wait: _submit(job_body(chosen, submission), chosen, may_wait)
     )
+
+
+def _writes_output_files() -> bool:
+    """Return whether the job would write its output to files. For root and a lab's owner, it is only in the log."""
+    return os.geteuid() != 0 and not AgentClient().lab_runtime()
 
 
 def _components(arguments: Sequence[str]) -> list[ParsedOptions]:

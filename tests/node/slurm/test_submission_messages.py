@@ -240,3 +240,14 @@ def test_options_of_later_components_take_effect_or_are_reported(
     assert warnings == ["--nice"]
     assert program.run("sbatch", ["--wrap", "true", "-t5", ":", "-t50"]) != 0
     assert "All components must use the same value (5)" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("uid", "is_warned"), [(0, False), (1000, True)])
+def test_only_job_that_writes_an_output_file_is_warned_about_its_directory(
+    uid: int, is_warned: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes = [node(allocatable={"cpu_milli": 4000})]
+    fake_cluster(monkeypatch, nodes, nodes)
+    monkeypatch.setattr("os.geteuid", lambda: uid)
+    assert program.run("sbatch", ["--image=busybox", "--chdir=/tmp/work", "--wrap", "true"]) == 0
+    assert ("the job will fail" in capsys.readouterr().err) == is_warned
