@@ -62,9 +62,10 @@ def member(tmp_path: Path) -> Iterator[EtcdProcess]:
     assert not (tmp_path / "data").exists()
 
 
-async def fill(etcd: EtcdClient, rows: int = 1) -> None:
-    for number in range(40):
-        await transact(etcd, [], [put(b"row%d" % (number % rows), b"x" * (1 << 20))])
+async def fill(etcd: EtcdClient, rows: int = 1, row_bytes: int = 1 << 20) -> None:
+    """Write 40 MiB to a number of rows."""
+    for number in range((40 << 20) // row_bytes):
+        await transact(etcd, [], [put(b"row%d" % (number % rows), b"x" * row_bytes)])
 
 
 async def test_full_etcd_is_compacted_and_accepts_writes_again(member: EtcdProcess, tmp_path: Path) -> None:
@@ -93,7 +94,8 @@ async def test_etcd_that_is_full_of_live_data_works_again_with_a_higher_quota(me
     etcd = location.client()
     assert not lacks_space(await member_calls.probe(location, member.client_url), member.quota_bytes)
     with pytest.raises(EtcdError, match=r"space exceeded.*member_quota_bytes"):
-        await fill(etcd, rows=40)
+        # The free pages of a few rewritten rows count towards the quota, so the rows must be small in comparison.
+        await fill(etcd, rows=640, row_bytes=64 << 10)
     assert lacks_space(await member_calls.probe(location, member.client_url), member.quota_bytes)
     member.quota_bytes *= 8
     assert member.is_outdated()
