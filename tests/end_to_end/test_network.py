@@ -178,16 +178,20 @@ def test_container_cannot_reach_hosts(owners: Owners, target: str) -> None:
 def test_gang_members_resolve_each_other_from_the_start(
     owners: Owners,
 ) -> None:
-    line = RESOLVES + "for each in $(echo $FOFOCA_PEERS | tr , ' '); do resolves $each || exit 9; done"
+    # The members keep running, because a member's name is removed when it exits.
+    lookups = "for each in $(echo $FOFOCA_PEERS | tr , ' '); do resolves $each || echo missing $each; done"
+    line = f"{RESOLVES}{lookups}; echo finished; {SLEEP}"
     gang = ["--nodes", "2", "--tasks-per-node", "2"]
     job = owners.in_lab("submit", *SMALL, *gang, "--", "sh", "-c", line, user="ann")
 
-    def finished() -> list[int] | None:
-        tasks = json.loads(owners.command("job", str(job), "--json", user="ann").stdout)["tasks"]
-        codes = [task["exit_code"] for task in tasks]
-        return codes if None not in codes else None
+    def finished() -> list[str] | None:
+        outputs = [owners.command("logs", str(job), "--task", task, "--stdout", user="ann").stdout for task in "0123"]
+        return outputs if all("finished" in output for output in outputs) else None
 
-    assert eventually(f"all of job {job} end", finished, 60) == [0, 0, 0, 0]
+    try:
+        assert eventually(f"all of job {job} have looked up their peers", finished, 60) == ["finished\n"] * 4
+    finally:
+        owners.command("cancel", str(job), user="ann")
 
 
 def test_gang_tasks_on_one_node_share_network_across_agent_restart(owners: Owners) -> None:
