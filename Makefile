@@ -17,6 +17,7 @@
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.complete
+C_SOURCES := $(shell find node/containers/runtime/native -name "*.[ch]")
 # Distribute tests by file, because a file's tests share a lab. pytest-xdist's groups have no effect with pytest 9.2.
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
 DEBIAN ?= 13
@@ -33,7 +34,7 @@ setup: $(STAMP)
 	@tools/prepare-host
 
 # If a C compiler is available, the setup also builds the helper programs that start containers.
-$(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(wildcard node/containers/runtime/native/*.[ch])
+$(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(C_SOURCES)
 	@tools/prepare-host
 	@tools/make-venv $(VENV)
 	@touch $@
@@ -111,7 +112,7 @@ check: setup
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
-	@$(BIN)/clang-format --dry-run --Werror node/containers/runtime/native/*.[ch]
+	@$(BIN)/clang-format --dry-run --Werror $(C_SOURCES)
 	@$(BIN)/python -m node.containers.runtime.programs --check
 
 docs: $(VENV)/.docs
