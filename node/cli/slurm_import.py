@@ -9,12 +9,12 @@ from fofoca.documents import NodeDocument
 from node.base.errors import InvalidValue
 from node.cli.sim.site import read_site
 from node.command_support.exit_codes import CommandError
-from node.slurm.account_dump import Settings, attach_to_root, read_dump
 from node.slurm.associations import AccountTree
-from node.slurm.hazard import Hazard
-from node.slurm.live_import import add_live_rules, close_references
-from node.slurm.node_import import add_default_memory, missing_nodes
-from node.slurm.slurm_conf import DEFAULT_MEMORY
+from node.slurm.site_import.account_dump import Settings, attach_to_root, read_dump
+from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.live_import import add_live_rules, close_references
+from node.slurm.site_import.node_import import add_default_memory, missing_nodes
+from node.slurm.site_import.slurm_conf import DEFAULT_MEMORY
 from scheduler.model.settings import FIELD_VERSIONS, KINDS
 from sim.text_files import read_text
 

@@ -15,6 +15,6 @@ def cluster_name() -> str:
 
 @cache
 def _ask_agent() -> str:
-    from node.slurm.commands.agent_client import AgentClient
+    from node.slurm.agent_client import AgentClient
 
     return str(AgentClient().get_identity()["cluster"])

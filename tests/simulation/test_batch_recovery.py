@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from node.slurm.jobs import lines
-from node.slurm.node_outages import outages
+from node.slurm.output.node_outages import outages
 from scheduler.model.reasons import SET_DOWN
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 

@@ -13,7 +13,7 @@ from node.backup import archive
 from node.backup.merge import merge
 from node.history.catalogue import Catalogue
 from node.history.segment_file import digest_of
-from node.slurm.accounting import records
+from node.slurm.output.accounting import records
 from scheduler.home.job_ids import stored_timelines
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.timeline import timeline_of

@@ -34,6 +34,7 @@ ORDER = {
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
     "node/gateway": "sites < proxy < ingress",
+    "node/slurm": ". < options < output | site_import < commands",
     "node/api": """schema < framework < console | storage | tasks < jobs < workloads < cluster | operations
         < client_code""",
 }
@@ -154,6 +155,7 @@ def test_cli_startup_imports_nothing_heavy() -> None:
         *(ROOT / "node" / "base" / "client").glob("*.py"),
         ROOT / "node" / "base" / "notation" / "quantities.py",
         ROOT / "node" / "base" / "errors.py",
+        ROOT / "node" / "slurm" / "agent_client.py",
     ]
     light += (ROOT / "node" / "command_support").glob("*.py")
     light += (ROOT / "node" / "slurm" / "commands").glob("*.py")

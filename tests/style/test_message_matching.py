@@ -37,7 +37,7 @@ ALLOWED = {
     "node/containers/runtime/start_failure.py": {"KILLED", "NOT_CREATED"},
     "node/cli/sim/size.py": {"EXCEEDS_CAPACITY"},
     # scontrol itself writes this tag into the reason of a drain.
-    "node/slurm/node_outages.py": {"SET_DOWN"},
+    "node/slurm/output/node_outages.py": {"SET_DOWN"},
     "scheduler/home/batch_grace.py": {"SET_DOWN"},
     # Slurm's reason codes.
     "node/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
@@ -45,7 +45,7 @@ ALLOWED = {
     "node/slurm/commands/sprio.py": {"JobHeld"},
     "node/slurm/jobs.py": {"JobHeld"},
     # Released programs depend on the warning code `beyond-limit`, which covers licences and quotas alike.
-    "node/slurm/submission_messages.py": {"but the cluster has"},
+    "node/slurm/options/submission_messages.py": {"but the cluster has"},
     # The previous release sends no code for an unknown method.
     "node/peers/rpc.py": {"there is no method"},
 }

@@ -20,7 +20,7 @@ CLIENTS = (
     "node/operations",
     "node/slurm",
 )
-NOT_CHECKED = ("fofoca/routes.py", "node/cli/compose/", "node/slurm/slurm_conf.py")
+NOT_CHECKED = ("fofoca/routes.py", "node/cli/compose/", "node/slurm/site_import/slurm_conf.py")
 """The generated requests, and the readers of Compose's and Slurm's files."""
 UNTYPED = re.compile(r"\bAny\b|\[str, object\]")
 NOT_RESPONSES = {"body", "fields", "filters", "given", "options", "opts"}
@@ -40,9 +40,9 @@ EXCEPTIONS = {
     ("node/cli/sim/plan.py", "files"): "a command's options",
     ("node/lab/state.py", "raw"): "the lab's state file",
     ("node/slurm/associations.py", "settings"): "settings of all kinds, also from Slurm's files",
-    ("node/slurm/components.py", "all_sizes"): "parts of a job's body",
-    ("node/slurm/preemption_import.py", "partitions"): "settings from Slurm's files",
-    ("node/slurm/request.py", "queueing"): "a part of a job's body",
+    ("node/slurm/options/components.py", "all_sizes"): "parts of a job's body",
+    ("node/slurm/site_import/preemption_import.py", "partitions"): "settings from Slurm's files",
+    ("node/slurm/options/request.py", "queueing"): "a part of a job's body",
 }
 """The other untyped dictionaries that a file may read, and what they contain."""
 

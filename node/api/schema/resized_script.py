@@ -1,7 +1,7 @@
 """Change the node and task counts of a batch script job, as if it had been submitted with them.
 
-The job's SLURM_* variables (node/slurm/request.py) show whether each amount was requested per task, per node or in
-total.
+The job's SLURM_* variables (node/slurm/options/request.py) show whether each amount was requested per task, per node
+or in total.
 """
 
 from __future__ import annotations

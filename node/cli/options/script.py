@@ -16,13 +16,13 @@ from node.command_support.exit_codes import CommandError
 from node.command_support.lab_scripts import adapt_script
 from node.command_support.umask import current_umask
 from node.slurm.commands.submission import with_default_memory
-from node.slurm.directives import check_script, is_script, script_components
-from node.slurm.host_files import expand_host_files
-from node.slurm.option_parser import OptionError, check_support
-from node.slurm.option_warnings import ignored_options
-from node.slurm.request import Submission, job_body, submission_warnings
-from node.slurm.sbatch_options import SBATCH
-from node.slurm.ulimits import current_limits
+from node.slurm.options.directives import check_script, is_script, script_components
+from node.slurm.options.host_files import expand_host_files
+from node.slurm.options.option_parser import OptionError, check_support
+from node.slurm.options.option_warnings import ignored_options
+from node.slurm.options.request import Submission, job_body, submission_warnings
+from node.slurm.options.sbatch_options import SBATCH
+from node.slurm.options.ulimits import current_limits
 from scheduler.text_encoding import SAMPLE_BYTES
 
 

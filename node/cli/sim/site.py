@@ -21,7 +21,7 @@ from node.command_support import exit_codes as failures
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from node.slurm.slurm_conf import SlurmSite
+    from node.slurm.site_import.slurm_conf import SlurmSite
     from sim.planning.cluster import Cluster
     from sim.planning.site import Alternative
     from sim.replay.jobs import Schedule
@@ -79,8 +79,8 @@ def site(
 
 
 def read_site(conf: str, assoc: str | None, qos: str | None = None) -> SlurmSite:
-    from node.slurm import association_import as tables
-    from node.slurm.slurm_conf import read_slurm_conf
+    from node.slurm.site_import import association_import as tables
+    from node.slurm.site_import.slurm_conf import read_slurm_conf
     from sim.text_files import read_text
 
     path = conf

@@ -1,8 +1,8 @@
 """Generate the environment variables that Slurm sets for batch jobs.
 
 They follow "output environment variables" in sbatch(1). Variables that depend on how the job was requested are sent by
-the client (see node/slurm/request.py). Clients of earlier releases do not send them, so for their scripts they are
-inferred by dividing the cores among the tasks.
+the client (see node/slurm/options/request.py). Clients of earlier releases do not send them, so for their scripts
+they are inferred by dividing the cores among the tasks.
 """
 
 from __future__ import annotations

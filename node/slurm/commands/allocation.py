@@ -20,16 +20,16 @@ from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeErro
 from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
-from node.slurm.commands.agent_client import with_retries
+from node.slurm.agent_client import with_retries
 from node.slurm.commands.submission import SendRequest, dry_run, on_enough_nodes, print_warnings, submit, submit_line
-from node.slurm.host_files import expand_host_files
-from node.slurm.option_parser import OptionError, OptionTable, ParsedOptions, check_support
-from node.slurm.option_warnings import ignored_options
-from node.slurm.request import Submission, job_body
-from node.slurm.sbatch_options import from_environment
-from node.slurm.steps import PROGRAM, SlurmAllocation, describe_options
-from node.slurm.submission_messages import SubmissionRejected
-from node.slurm.ulimits import current_limits
+from node.slurm.options.host_files import expand_host_files
+from node.slurm.options.option_parser import OptionError, OptionTable, ParsedOptions, check_support
+from node.slurm.options.option_warnings import ignored_options
+from node.slurm.options.request import Submission, job_body
+from node.slurm.options.sbatch_options import from_environment
+from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options
+from node.slurm.options.submission_messages import SubmissionRejected
+from node.slurm.options.ulimits import current_limits
 
 HOLD = f"#!/bin/sh\nexec {PROGRAM} --hold\n"
 SLEEP_SCRIPT = "#!/bin/sh\nexec sleep infinity\n"

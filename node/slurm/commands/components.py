@@ -13,9 +13,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from node.base.notation.job_components import VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.step import FORWARDED_SIGNALS
-from node.slurm.option_parser import OptionError, ParsedOptions
-from node.slurm.sbatch_options import SRUN
-from node.slurm.steps import PROGRAM, RANKS_VARIABLE, SlurmAllocation, kills_on_bad_exit, step_request
+from node.slurm.options.option_parser import OptionError, ParsedOptions
+from node.slurm.options.sbatch_options import SRUN
+from node.slurm.options.steps import PROGRAM, RANKS_VARIABLE, SlurmAllocation, kills_on_bad_exit, step_request
 
 GROUP = ("--het-group", "--pack-group")
 

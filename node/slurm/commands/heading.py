@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from node.slurm.option_parser import ParsedOptions
+from node.slurm.options.option_parser import ParsedOptions
 
 
 def print_date(parsed: ParsedOptions) -> None:

@@ -11,8 +11,8 @@ import re
 import shutil
 from collections.abc import Mapping, Sequence
 
-from node.slurm.option_parser import OptionError, ParsedOptions
-from node.slurm.steps import PROGRAM, StepRequest, binding_directives
+from node.slurm.options.option_parser import OptionError, ParsedOptions
+from node.slurm.options.steps import PROGRAM, StepRequest, binding_directives
 
 OPENMPI = ("mpirun", "--bind-to", "none", "-n")
 HYDRA = ("mpiexec.hydra", "-genvnone", "-n")

@@ -7,8 +7,8 @@ import re
 from collections.abc import Mapping, Sequence
 
 from node.base.errors import NodeError
-from node.slurm.option_parser import ParsedOptions
-from node.slurm.steps import StepRequest
+from node.slurm.options.option_parser import ParsedOptions
+from node.slurm.options.steps import StepRequest
 
 NO_FILES = ("", "all", "none")
 _PER_TASK = re.compile(r"%[0-9]*[tnN]")

@@ -15,8 +15,8 @@ from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
 from node.command_support.exit_codes import OUTCOME_UNKNOWN
-from node.slurm.commands.agent_client import ClusterUnreachable
-from node.slurm.option_parser import HelpRequested, OptionError, OptionSyntaxError
+from node.slurm.agent_client import ClusterUnreachable
+from node.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
 
 VERSION = "slurm 23.11.4"
 """The Slurm version whose options and formats the commands implement. Other tools parse it."""
@@ -132,7 +132,7 @@ def _report_invalid_value(name: str, error: InvalidValue) -> int:
     """Print an invalid value's error and return the exit code. The submission commands add Slurm's own message."""
     message, code = str(error), 1
     if name in ("sbatch", "srun", "salloc"):
-        from node.slurm.submission_messages import invalid_option_message
+        from node.slurm.options.submission_messages import invalid_option_message
 
         sentence, code = invalid_option_message(error)
         message = f"{message}\n{sentence}"
@@ -151,7 +151,7 @@ USAGE_ARGUMENTS = {
 def _help(name: str, kind: str) -> str:
     from importlib import import_module
 
-    from node.slurm import sbatch_options as options
+    from node.slurm.options import sbatch_options as options
 
     tables = {"sbatch": options.SBATCH, "srun": options.SRUN, "salloc": options.SALLOC}
     module = import_module(f"node.slurm.commands.{name}")

@@ -18,11 +18,9 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import parse_job
 from node.base.notation.timestamps import parse_timestamp
 from node.base.terminal.streams import print_file, verbatim
-from node.slurm.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, Steps, fields, records
-from node.slurm.columns import record_table
-from node.slurm.commands.agent_client import AgentClient, current_user
-from node.slurm.job_columns import group_name
-from node.slurm.job_selection import (
+from node.slurm.agent_client import AgentClient, current_user
+from node.slurm.jobs import JobRow, ListedJob, read_states
+from node.slurm.options.job_selection import (
     by_job,
     filters,
     is_selected,
@@ -31,8 +29,10 @@ from node.slurm.job_selection import (
     one_row_per_element,
     resolve_element_ids,
 )
-from node.slurm.jobs import JobRow, ListedJob, read_states
-from node.slurm.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.output.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, Steps, fields, records
+from node.slurm.output.columns import record_table
+from node.slurm.output.job_columns import group_name
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges
 
@@ -69,7 +69,7 @@ def main(arguments: Sequence[str]) -> int:
     if "batch-script" in parsed:
         return _print_scripts({record.line.job["id"] for record in shown})
     if "json" in parsed or "yaml" in parsed:
-        from node.slurm.documents import jobs_document
+        from node.slurm.output.documents import jobs_document
 
         print(jobs_document([record.line for record in shown if not record.step]))
         return 0

@@ -6,15 +6,15 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import GENERIC_NAME, cluster_name
-from node.slurm.columns import Column, by_widths, normalize_name, record_table
-from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.sacctmgr_changes import change
 from node.slurm.commands.sacctmgr_files import dump, load
 from node.slurm.commands.sacctmgr_history import event_rows, transaction_rows
 from node.slurm.limit_words import UNSUPPORTED, WORDS, format_word, tres_name
-from node.slurm.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
 
 OPTIONS = table_of(
     flags="quiet/Q immediate/i noheader/n parsable/p parsable2/P associations/s readonly/r oneliner/o verbose/v help/h "

@@ -13,11 +13,11 @@ from typing import NamedTuple
 from fofoca.documents import SettingChangeBody
 from node.base.errors import ApiProblem, InvalidValue
 from node.slurm import settings_writer
+from node.slurm.agent_client import AgentClient
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import GENERIC_NAME, cluster_name
-from node.slurm.commands.agent_client import AgentClient
 from node.slurm.limit_words import Fields, find_word, limited_gres, set_word, tres_name
-from node.slurm.option_parser import OptionError
+from node.slurm.options.option_parser import OptionError
 from scheduler.model.user_names import USER_NAME, USER_NAME_EXPECTED
 
 _ASSIGNMENT = re.compile(r"([^=]*?)([+-]?=)(.*)", re.DOTALL)

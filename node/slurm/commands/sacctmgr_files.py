@@ -8,10 +8,10 @@ from pathlib import Path
 
 from node.base.errors import InvalidValue
 from node.slurm import settings_writer
+from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
-from node.slurm.commands.agent_client import AgentClient
-from node.slurm.option_parser import OptionError
+from node.slurm.options.option_parser import OptionError
 
 FILE_BYTES_MAX = 16 << 20
 
@@ -27,7 +27,7 @@ def _arguments(words: Sequence[str]) -> tuple[str, list[str]]:
 
 def load(words: Sequence[str], *, quiet: bool) -> int:
     """Add and change the accounts, users and QOS of a file. Nothing is removed."""
-    from node.slurm.account_dump import read_dump
+    from node.slurm.site_import.account_dump import read_dump
     from scheduler.text_encoding import BadText, decode_text
 
     path, plain = _arguments(words)
@@ -60,7 +60,7 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
 
 def dump(words: Sequence[str]) -> int:
     """Write the accounts, users and QOS to a file, by default CLUSTER.cfg."""
-    from node.slurm.account_dump import format_dump, omitted_from_dump
+    from node.slurm.site_import.account_dump import format_dump, omitted_from_dump
 
     path, plain = _arguments(words)
     name = plain[0] if plain else cluster_name()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
-from node.slurm.commands.agent_client import AgentClient
-from node.slurm.job_columns import format_timestamp
-from node.slurm.node_outages import outages
+from node.slurm.output.job_columns import format_timestamp
+from node.slurm.output.node_outages import outages
 
 EVENTS_MAX = 1000
 

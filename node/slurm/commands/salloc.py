@@ -24,8 +24,8 @@ from node.slurm.commands.allocation import (
     immediate_timeout_s,
 )
 from node.slurm.commands.terminal import ignore_ctrl_c, on_terminal
-from node.slurm.option_parser import ParsedOptions
-from node.slurm.sbatch_options import SALLOC
+from node.slurm.options.option_parser import ParsedOptions
+from node.slurm.options.sbatch_options import SALLOC
 from node.slurm.syntax import parse_signal
 
 

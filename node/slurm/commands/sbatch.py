@@ -12,7 +12,7 @@ from node.base.errors import NodeError
 from node.base.host.login_environment import login_environment
 from node.command_support.task_pages import with_all_tasks
 from node.command_support.umask import current_umask
-from node.slurm.commands.agent_client import AgentClient
+from node.slurm.agent_client import AgentClient
 from node.slurm.commands.submission import (
     dry_run,
     on_enough_nodes,
@@ -22,15 +22,15 @@ from node.slurm.commands.submission import (
     supported_by_nodes,
     with_default_requeue,
 )
-from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
-from node.slurm.host_files import expand_host_files
-from node.slurm.job_id_ports import port_warning
-from node.slurm.option_parser import HelpRequested, OptionError, ParsedOptions, check_support
-from node.slurm.option_warnings import ignored_options
-from node.slurm.request import Submission, job_body, submission_warnings
-from node.slurm.sbatch_options import SBATCH, from_environment
-from node.slurm.submission_messages import BATCH_FAILED
-from node.slurm.ulimits import current_limits
+from node.slurm.options.directives import SCRIPT_BYTES_MAX, check_script, script_components
+from node.slurm.options.host_files import expand_host_files
+from node.slurm.options.job_id_ports import port_warning
+from node.slurm.options.option_parser import HelpRequested, OptionError, ParsedOptions, check_support
+from node.slurm.options.option_warnings import ignored_options
+from node.slurm.options.request import Submission, job_body, submission_warnings
+from node.slurm.options.sbatch_options import SBATCH, from_environment
+from node.slurm.options.submission_messages import BATCH_FAILED
+from node.slurm.options.ulimits import current_limits
 
 BAD_OPTION = 255
 
@@ -59,7 +59,7 @@ def main(arguments: Sequence[str]) -> int:
     )
     print_warnings("sbatch", [line for each in (options, *others) for line in ignored_options(each, SBATCH)], options)
     if "verbose" in options:
-        from node.slurm.steps import describe_options
+        from node.slurm.options.steps import describe_options
 
         print("\n".join(f"sbatch: {line}" for line in describe_options(parsed)), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
@@ -70,7 +70,7 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sbatch: {warning}", file=sys.stderr)
     options = with_default_requeue(AgentClient().request, options)
     if others:
-        from node.slurm.components import ignored_in_later_components
+        from node.slurm.options.components import ignored_in_later_components
 
         options = supported_by_nodes(AgentClient().request, options)
         body = job_body(options, submission, others)

@@ -10,7 +10,7 @@ import stat
 from collections.abc import Sequence
 
 from node.slurm.commands.srun import main as srun
-from node.slurm.option_parser import OptionError, table_of
+from node.slurm.options.option_parser import OptionError, table_of
 
 OPTIONS = table_of(
     values="jobid/j fanout/F size/s timeout/t exclude",

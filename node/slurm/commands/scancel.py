@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from fofoca.documents import SignalBody
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
-from node.slurm.commands.agent_client import AgentClient, current_user, unknown_users
-from node.slurm.job_selection import by_job, filters, is_selected, resolve_element_ids
+from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.jobs import UNFINISHED, lines, read_states
-from node.slurm.option_parser import OptionError, ParsedOptions, table_of
-from node.slurm.steps import PROGRAM
+from node.slurm.options.job_selection import by_job, filters, is_selected, resolve_element_ids
+from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.steps import PROGRAM
 from node.slurm.syntax import parse_signal
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 

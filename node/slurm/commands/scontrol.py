@@ -12,14 +12,14 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.base.terminal.streams import print_file
-from node.slurm import job_changes
+from node.slurm.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands import scontrol_reservations
-from node.slurm.commands.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
-from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import lines
-from node.slurm.option_parser import OptionError, table_of
+from node.slurm.options import job_changes
+from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.syntax import parse_time
 from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, ranges_contain
@@ -309,7 +309,7 @@ def _ping(as_json: bool) -> int:
     nodes = AgentClient().list_nodes()
     leader = next((node["name"] for node in nodes if node["leader"]), "none")
     if as_json:
-        from node.slurm.documents import document
+        from node.slurm.output.documents import document
 
         print(document(pings=[{"hostname": leader, "pinged": "UP", "latency": 0, "mode": "primary"}]))
         return 0

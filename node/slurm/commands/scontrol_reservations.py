@@ -9,8 +9,8 @@ from typing import Any
 
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.timestamps import parse_timestamp
-from node.slurm.commands.agent_client import AgentClient
-from node.slurm.option_parser import OptionError
+from node.slurm.agent_client import AgentClient
+from node.slurm.options.option_parser import OptionError
 from node.slurm.syntax import parse_time
 
 FIELDS = ("ReservationName", "StartTime", "EndTime", "Duration", "Nodes", "Users", "Accounts", "Flags")

@@ -14,14 +14,14 @@ from fofoca.documents import LicenceDocument
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
 from node.base.notation.task_ranges import parse_job
-from node.slurm import show as entries
+from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
-from node.slurm.commands.agent_client import AgentClient
-from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import JobRow, lines
-from node.slurm.nodes import partitions
-from node.slurm.request import KILL_WAIT_S
-from node.slurm.sizes import MEMORY_PER_CORE_BYTES
+from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.request import KILL_WAIT_S
+from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
+from node.slurm.output import show as entries
+from node.slurm.output.nodes import partitions
 
 KINDS = {
     "hostnames hostname": "hostnames", "hostlist": "hostlist", "hostlistsorted": "hostlistsorted",
@@ -138,8 +138,8 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
             shown = [entries.node_entry(node, all_partitions) for node in named_nodes]
     if not as_json:
         return _print(shown, one_line, kind, value)
-    from node.slurm import node_documents as of
-    from node.slurm.documents import document
+    from node.slurm.output import node_documents as of
+    from node.slurm.output.documents import document
 
     make: Mapping[str, Callable[[Any], object]] = {
         "reservation": of.reservation_document,
@@ -181,7 +181,7 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     if kind == "step":
         shown = [line for line in _steps(agent, shown) if step in ("", str(line.job["id"]).partition(".")[2])]
     if as_json:
-        from node.slurm.documents import document, jobs_document
+        from node.slurm.output.documents import document, jobs_document
 
         print(document(steps=[_step_document(line) for line in shown]) if kind == "step" else jobs_document(shown))
         return 0
@@ -191,8 +191,8 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
 
 
 def _steps(agent: AgentClient, running: Sequence[JobRow]) -> Iterator[JobRow]:
-    from node.slurm.accounting import running_steps
     from node.slurm.commands.sacct import step_fetcher
+    from node.slurm.output.accounting import running_steps
 
     steps_of = step_fetcher(agent)
     for line in running:

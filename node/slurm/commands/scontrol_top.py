@@ -6,10 +6,10 @@ import sys
 from collections.abc import Sequence
 
 from node.base.notation.task_ranges import parse_job
+from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.commands.agent_client import AgentClient
 from node.slurm.jobs import ListedJob
-from node.slurm.option_parser import OptionError
+from node.slurm.options.option_parser import OptionError
 
 QUEUED_MAX = 10_000
 

@@ -15,12 +15,12 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.host.login_environment import login_environment
 from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
-from node.slurm.commands.agent_client import AgentClient, current_user
+from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.commands.submission import with_default_memory, with_default_requeue
-from node.slurm.crontab import CrontabEntry, entries
-from node.slurm.option_parser import OptionError, check_support, table_of
-from node.slurm.request import Submission, job_body
-from node.slurm.sbatch_options import SBATCH
+from node.slurm.options.crontab import CrontabEntry, entries
+from node.slurm.options.option_parser import OptionError, check_support, table_of
+from node.slurm.options.request import Submission, job_body
+from node.slurm.options.sbatch_options import SBATCH
 
 OPTIONS = table_of(values="user/u", flags="edit/e list/l remove/r verbose/v help usage version/V")
 PREFIX = "scrontab-"

@@ -9,11 +9,11 @@ from node.agent.notify.advice import JobUsage, advice, summarize_usage
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import format_elapsed
 from node.base.notation.task_ranges import parse_job
+from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
-from node.slurm.commands.agent_client import AgentClient
-from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
-from node.slurm.option_parser import OptionError, table_of
+from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.option_parser import OptionError, table_of
 from scheduler.model.ranges import Ranges, ranges_contain
 
 OPTIONS = table_of(
@@ -50,7 +50,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _report(job: ListedJob, ranges: Ranges) -> list[str]:
-    from node.slurm.job_columns import group_name
+    from node.slurm.output.job_columns import group_name
 
     shown = [each for each in lines(job) if matches_selector(each, job["id"], ranges)]
     listed = [task for task in job["listed"] if not ranges or ranges_contain(ranges, task["index"])]

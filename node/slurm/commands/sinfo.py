@@ -11,11 +11,12 @@ from fofoca.documents import NodeDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.base.notation.quantities import format_elapsed
 from node.base.terminal.streams import verbatim
-from node.slurm.columns import Field, by_letters, by_names, sort_items, table
-from node.slurm.commands.agent_client import AgentClient
+from node.slurm.agent_client import AgentClient
 from node.slurm.commands.heading import print_date
-from node.slurm.job_columns import format_timestamp
-from node.slurm.nodes import (
+from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.output.columns import Field, by_letters, by_names, sort_items, table
+from node.slurm.output.job_columns import format_timestamp
+from node.slurm.output.nodes import (
     AGGREGATE_COLUMNS,
     BY_LETTER,
     BY_NAME,
@@ -27,7 +28,6 @@ from node.slurm.nodes import (
     sinfo_rank,
     state_of,
 )
-from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
 DEFAULT = "%#P %.5a %.10l %.6D %.6t %N"
 SUMMARY = "%#P %.5a %.10l %.16F %N"
@@ -68,8 +68,8 @@ def _show(parsed: ParsedOptions) -> None:
     if "partition" in parsed:
         shown = [each for each in shown if each.name in parsed.each("partition")]
     if "json" in parsed:
-        from node.slurm.documents import document
-        from node.slurm.node_documents import node_document, sinfo_document
+        from node.slurm.output.documents import document
+        from node.slurm.output.node_documents import node_document, sinfo_document
 
         rows = [sinfo_document(each, node) for each in shown for node in each.nodes]
         print(document(sinfo=rows, nodes=[node_document(node, shown) for node in nodes]))

@@ -14,12 +14,12 @@ from fofoca.api import QueryValue
 from fofoca.documents import WaitingDocument
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
+from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
-from node.slurm.columns import Column, by_letters, sort_items, table
-from node.slurm.commands.agent_client import AgentClient
 from node.slurm.jobs import JobRow, lines
-from node.slurm.option_parser import table_of
+from node.slurm.options.option_parser import table_of
+from node.slurm.output.columns import Column, by_letters, sort_items, table
 
 OPTIONS = table_of(
     values="jobs/j format/o partition/p sort/S user/u clusters/M",

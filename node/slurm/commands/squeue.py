@@ -12,11 +12,10 @@ from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
-from node.slurm.columns import by_letters, by_names, sort_items, table
-from node.slurm.commands.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
+from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.commands.heading import print_date
-from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
-from node.slurm.job_selection import (
+from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
+from node.slurm.options.job_selection import (
     JobSelector,
     by_job,
     filters,
@@ -25,8 +24,9 @@ from node.slurm.job_selection import (
     one_row_per_element,
     resolve_element_ids,
 )
-from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
-from node.slurm.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.output.columns import by_letters, by_names, sort_items, table
+from node.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
 
 MIN_JOB_AGE_S = 300.0
 """Slurm's MinJobAge: how long finished jobs are still listed when their states are requested."""
@@ -89,7 +89,7 @@ def _show(parsed: ParsedOptions) -> int:
     if "array" in parsed:
         shown = [each for line in shown for each in one_row_per_element(line)]
     if as_json:
-        from node.slurm.documents import jobs_document
+        from node.slurm.output.documents import jobs_document
 
         print(jobs_document(shown, missing_jobs_warning(missing) if missing else ""))
         return 0
@@ -108,8 +108,8 @@ def _job(word: str) -> tuple[int, Any]:
 
 def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -> Iterator[JobRow]:
     """Yield the running steps, optionally only those selected by step ID or job ID."""
-    from node.slurm.accounting import running_steps
     from node.slurm.commands.sacct import step_fetcher
+    from node.slurm.output.accounting import running_steps
 
     named, steps_of = parsed.each("steps"), step_fetcher(agent)
     for line in shown:

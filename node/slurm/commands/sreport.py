@@ -13,12 +13,12 @@ from typing import Literal, NamedTuple
 from fofoca.documents import UsageDocument
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
+from node.slurm.agent_client import AgentClient
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
-from node.slurm.columns import Column, by_widths, normalize_name, record_table
-from node.slurm.commands.agent_client import AgentClient
 from node.slurm.limit_words import resource_name, tres_name
-from node.slurm.option_parser import OptionError, table_of
+from node.slurm.options.option_parser import OptionError, table_of
+from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
 
 OPTIONS = table_of(
     values="cluster/M clusters tres/T time/t",

@@ -15,12 +15,12 @@ from node.base.notation.task_ranges import parse_job
 from node.slurm.commands.components import run_on_components, split_commands
 from node.slurm.commands.step import print_messages, run_step
 from node.slurm.commands.submission import print_warnings
-from node.slurm.host_files import expand_host_files
-from node.slurm.option_parser import OptionError, ParsedOptions
-from node.slurm.programs import command as programs
-from node.slurm.programs import with_prolog_and_epilog
-from node.slurm.sbatch_options import SRUN, from_environment
-from node.slurm.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
+from node.slurm.options.host_files import expand_host_files
+from node.slurm.options.option_parser import OptionError, ParsedOptions
+from node.slurm.options.programs import command as programs
+from node.slurm.options.programs import with_prolog_and_epilog
+from node.slurm.options.sbatch_options import SRUN, from_environment
+from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
 
 JOB_VARIABLES = ("SLURM_", "FOFOCA_NODES", "FOFOCA_COMPONENT")
 """The prefixes of the variables that a step outside a job needs."""
@@ -135,7 +135,7 @@ def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[
         passed["PATH"] = os.pathsep.join(filter(None, (programs, passed.get("PATH"))))
     export = parsed.get("export") or os.environ.get("SLURM_EXPORT_ENV", "ALL")
     if export != "ALL":
-        from node.slurm.request import environment as chosen_environment
+        from node.slurm.options.request import environment as chosen_environment
 
         retained = {name: value for name, value in passed.items() if name.startswith(("SLURM_", "PATH"))}
         passed = {**retained, **chosen_environment(export, passed)}

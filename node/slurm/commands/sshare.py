@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from fofoca.documents import SharesViewDocument
 from node.base.terminal.streams import verbatim
+from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
-from node.slurm.columns import Column, by_widths, normalize_name, record_table
-from node.slurm.commands.agent_client import AgentClient, current_user
 from node.slurm.limit_words import format_tres
-from node.slurm.option_parser import Option, ParsedOptions, ValueMode, table_of
+from node.slurm.options.option_parser import Option, ParsedOptions, ValueMode, table_of
+from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
 
 OPTIONS = table_of(
     values="accounts/A clusters/M format/o users/u delimiter",

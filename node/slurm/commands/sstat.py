@@ -7,12 +7,12 @@ from collections.abc import Sequence
 
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
-from node.slurm.accounting import fields, records
-from node.slurm.columns import record_table
-from node.slurm.commands.agent_client import AgentClient
+from node.slurm.agent_client import AgentClient
 from node.slurm.commands.sacct import print_fields, step_fetcher
-from node.slurm.job_selection import matches_selector, resolve_element_ids
-from node.slurm.option_parser import OptionError, table_of
+from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.option_parser import OptionError, table_of
+from node.slurm.output.accounting import fields, records
+from node.slurm.output.columns import record_table
 
 OPTIONS = table_of(
     values="format/o jobs/j fields delimiter",

@@ -26,9 +26,9 @@ from node.command_support.exec_session import ExecSession, retry_while_unreachab
 from node.command_support.umask import current_umask
 from node.slurm.commands.mpi import detect_mpi, launcher, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files
-from node.slurm.option_parser import ParsedOptions
-from node.slurm.step_gpus import step_gpus, with_visible_gpus
-from node.slurm.steps import (
+from node.slurm.options.option_parser import ParsedOptions
+from node.slurm.options.step_gpus import step_gpus, with_visible_gpus
+from node.slurm.options.steps import (
     PROGRAM,
     SlurmAllocation,
     StepRequest,
@@ -38,7 +38,7 @@ from node.slurm.steps import (
     step_request,
     step_variables,
 )
-from node.slurm.ulimits import current_limits, encode_limits
+from node.slurm.options.ulimits import current_limits, encode_limits
 
 STEPS_FILE = "/run/job/steps"
 """This file exists only inside a job (srun.c)."""

@@ -12,10 +12,10 @@ from fofoca.documents import PartitionDocument, SubmittedDocument
 from fofoca.routes import DocumentApi
 from node.base.errors import ApiProblem
 from node.slurm.jobs import DEFAULT_PARTITION
-from node.slurm.option_warnings import NEED_NODE_SUPPORT, node_warnings
-from node.slurm.request import check_in_order
-from node.slurm.sizes import describe_node_need, larger_node_counts, nodes_for
-from node.slurm.submission_messages import (
+from node.slurm.options.option_warnings import NEED_NODE_SUPPORT, node_warnings
+from node.slurm.options.request import check_in_order
+from node.slurm.options.sizes import describe_node_need, larger_node_counts, nodes_for
+from node.slurm.options.submission_messages import (
     IMPOSSIBLE,
     NEVER_MET,
     WOULD_WAIT,

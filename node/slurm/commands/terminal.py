@@ -14,8 +14,8 @@ from fofoca.documents import ExecBody
 from fofoca.transport.agents import Agents
 from node.command_support.attach import attach
 from node.slurm.commands.step import JobContainers, StepClaim
-from node.slurm.option_parser import ParsedOptions
-from node.slurm.steps import SlurmAllocation, StepRequest, step_request
+from node.slurm.options.option_parser import ParsedOptions
+from node.slurm.options.steps import SlurmAllocation, StepRequest, step_request
 
 REMOTE_WRAPPER = 'cd "$1"; export TERM="$2"; shift 2; exec "$@"'
 

@@ -16,7 +16,7 @@ from node.gateway.sites.calls import error_from_response, error_response
 from node.images.errors import ImageError
 from node.peers import rpc
 from node.slurm.commands import program
-from node.slurm.submission_messages import rejection_for
+from node.slurm.options.submission_messages import rejection_for
 from scheduler.model.errors import JobBusy, OwnerOverloaded
 from tests.node.peers.raw import raw
 

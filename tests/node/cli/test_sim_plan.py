@@ -16,7 +16,7 @@ import pytest
 import sim
 from node.base.errors import InvalidValue
 from node.cli.sim.scenario_files import read_scenario
-from node.slurm.slurm_conf import read_slurm_conf
+from node.slurm.site_import.slurm_conf import read_slurm_conf
 from sim.purchase.growth import grow
 from sim.purchase.summary import summary
 from sim.traces.batch import read_batch

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from node.slurm.agent_client import AgentClient
 from node.slurm.associations import associations
 from node.slurm.commands import sacctmgr, scontrol, sreport, sshare
-from node.slurm.commands.agent_client import AgentClient
-from node.slurm.option_parser import OptionError
+from node.slurm.options.option_parser import OptionError
 
 SETTINGS = [
     {"kind": "account", "name": "physics-department", "users": ["ana", "ben"], "shares": 3, "jobs_max": 9},

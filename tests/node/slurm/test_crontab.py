@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from node.slurm.commands import scrontab
-from node.slurm.crontab import entries
-from node.slurm.option_parser import OptionError
+from node.slurm.options.crontab import entries
+from node.slurm.options.option_parser import OptionError
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from node.base.errors import ApiProblem
+from node.slurm.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands import sacct, scancel, scontrol, seff, squeue
-from node.slurm.commands.agent_client import AgentClient, ClusterUnreachable
-from node.slurm.option_parser import OptionError
+from node.slurm.options.option_parser import OptionError
 
 JOB_SPEC = {
     "cpu_milli": 4000,

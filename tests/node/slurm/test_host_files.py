@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import InvalidValue
-from node.slurm.host_files import expand_host_files
+from node.slurm.options.host_files import expand_host_files
 
 
 @pytest.mark.parametrize(

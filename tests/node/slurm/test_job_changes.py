@@ -10,7 +10,7 @@ import pytest
 from node.api.jobs.update_job import UpdateBody, apply_update
 from node.api.schema import render
 from node.base.errors import InvalidValue
-from node.slurm.job_changes import change_body
+from node.slurm.options.job_changes import change_body
 from scheduler.model.job import JobSpec
 from tests.node.slurm.test_variables import submitted
 

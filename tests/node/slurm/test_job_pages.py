@@ -2,8 +2,8 @@
 
 import pytest
 
-from node.slurm.commands import agent_client
-from node.slurm.commands.agent_client import NEXT_AFTER, TRUNCATED, AgentClient
+from node.slurm import agent_client
+from node.slurm.agent_client import NEXT_AFTER, TRUNCATED, AgentClient
 
 IN_LEDGER = {0, 4, 20}
 

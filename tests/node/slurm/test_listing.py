@@ -11,24 +11,24 @@ import pytest
 
 from node.agent.notify.texts import subject
 from node.base.notation.task_ranges import element_number, parse_job
-from node.slurm import show
-from node.slurm.accounting import COLUMNS, AccountingRecord, fields, in_unit, records
-from node.slurm.columns import by_letters, by_names, sort_items, table
-from node.slurm.commands import agent_client
-from node.slurm.commands.agent_client import AgentClient
+from node.slurm import agent_client
+from node.slurm.agent_client import AgentClient
 from node.slurm.commands.scontrol import main as scontrol_main
 from node.slurm.commands.seff import main as seff_main
 from node.slurm.commands.sinfo import main as sinfo_main
 from node.slurm.commands.squeue import main as squeue_main
-from node.slurm.documents import jobs_document
-from node.slurm.job_columns import BY_LETTER, BY_NAME, SORT_KEYS, format_timestamp
-from node.slurm.job_selection import resolve_element_ids
 from node.slurm.jobs import NO_FILE, lines, read_states
-from node.slurm.nodes import features, partitions
-from node.slurm.nodes import reason as node_reason
-from node.slurm.nodes import state_of as node_state
-from node.slurm.option_parser import OptionError
-from node.slurm.show import partition_entry
+from node.slurm.options.job_selection import resolve_element_ids
+from node.slurm.options.option_parser import OptionError
+from node.slurm.output import show
+from node.slurm.output.accounting import COLUMNS, AccountingRecord, fields, in_unit, records
+from node.slurm.output.columns import by_letters, by_names, sort_items, table
+from node.slurm.output.documents import jobs_document
+from node.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS, format_timestamp
+from node.slurm.output.nodes import features, partitions
+from node.slurm.output.nodes import reason as node_reason
+from node.slurm.output.nodes import state_of as node_state
+from node.slurm.output.show import partition_entry
 from scheduler.model.spec.notify import Occasion
 from scheduler.placement import requirements
 

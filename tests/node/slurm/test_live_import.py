@@ -7,8 +7,8 @@ import pytest
 from node.base.errors import InvalidValue
 from node.cli.slurm_import import format_differences, remove_inactive_fields, site_settings
 from node.slurm import settings_writer
-from node.slurm.account_dump import format_dump, omitted_from_dump, read_dump
 from node.slurm.associations import AccountTree
+from node.slurm.site_import.account_dump import format_dump, omitted_from_dump, read_dump
 
 NOTHING = AccountTree([])
 DUMP = """\

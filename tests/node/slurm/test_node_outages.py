@@ -1,6 +1,6 @@
 """`sacctmgr show event` lists the true outages of nodes."""
 
-from node.slurm.node_outages import outages
+from node.slurm.output.node_outages import outages
 
 
 def periods(*rows):

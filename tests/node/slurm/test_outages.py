@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.slurm.commands import agent_client, program
+from node.slurm import agent_client
+from node.slurm.commands import program
 
 HOME_UNREACHABLE = ApiProblem(503, {"type": agent_client.HOME_UNREACHABLE, "detail": "node n1: it does not answer"})
 

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from node.slurm.job_id_ports import port_warning
+from node.slurm.options.job_id_ports import port_warning
 from scheduler.model.job_id import make_job_id
 
 IDS = [make_job_id(sequence, 7) for sequence in range(1, 500)]

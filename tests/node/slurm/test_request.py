@@ -17,11 +17,11 @@ from node.base.notation.job_components import VARIABLE, component_variables, var
 from node.base.notation.job_syntax import parse_dependencies
 from node.base.notation.task_ranges import element_number
 from node.slurm.commands.program import COMMANDS
-from node.slurm.directives import script_components
-from node.slurm.option_parser import OptionError, check_support
-from node.slurm.request import Submission, environment, job_body, submission_warnings
-from node.slurm.sbatch_options import SBATCH
-from node.slurm.sizes import nodes_for
+from node.slurm.options.directives import script_components
+from node.slurm.options.option_parser import OptionError, check_support
+from node.slurm.options.request import Submission, environment, job_body, submission_warnings
+from node.slurm.options.sbatch_options import SBATCH
+from node.slurm.options.sizes import nodes_for
 from scheduler.model.task_range import can_use_ranges
 
 TEXT = "#!/bin/sh\n"

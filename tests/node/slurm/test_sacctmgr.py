@@ -10,11 +10,11 @@ import pytest
 from fofoca.errors import ApiProblem
 from node.api.cluster.settings import document, setting
 from node.api.framework.problems import from_error
+from node.slurm.agent_client import AgentClient
 from node.slurm.commands import sacctmgr, sprio
-from node.slurm.commands.agent_client import AgentClient
 from node.slurm.limit_reasons import limit_reason, refusal_reason
 from node.slurm.limit_words import UNSUPPORTED, WORDS, Word
-from node.slurm.option_parser import OptionError
+from node.slurm.options.option_parser import OptionError
 from scheduler.model.errors import LimitExceeded
 from scheduler.model.released_reasons import limit_in
 from scheduler.model.settings import AnySetting

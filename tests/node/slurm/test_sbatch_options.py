@@ -12,8 +12,8 @@ import pytest
 
 from node.base.errors import InvalidValue
 from node.slurm.commands import allocation, components, salloc, sbatch, squeue, srun, step
-from node.slurm.host_files import expand_host_files
-from node.slurm.option_parser import (
+from node.slurm.options.host_files import expand_host_files
+from node.slurm.options.option_parser import (
     HELP,
     HelpRequested,
     Option,
@@ -23,12 +23,18 @@ from node.slurm.option_parser import (
     ValueMode,
     check_support,
 )
-from node.slurm.option_warnings import ignored_options, node_warnings
-from node.slurm.request import Submission, job_body
-from node.slurm.sbatch_options import SALLOC, SBATCH, SRUN
-from node.slurm.step_gpus import StepGpus, step_gpus, with_visible_gpus
-from node.slurm.steps import STEP_OPTIONS, SlurmAllocation, encode_launch_spec, ignored_option_warnings, step_request
-from node.slurm.ulimits import encode_limits
+from node.slurm.options.option_warnings import ignored_options, node_warnings
+from node.slurm.options.request import Submission, job_body
+from node.slurm.options.sbatch_options import SALLOC, SBATCH, SRUN
+from node.slurm.options.step_gpus import StepGpus, step_gpus, with_visible_gpus
+from node.slurm.options.steps import (
+    STEP_OPTIONS,
+    SlurmAllocation,
+    encode_launch_spec,
+    ignored_option_warnings,
+    step_request,
+)
+from node.slurm.options.ulimits import encode_limits
 
 TABLES = {"sbatch": SBATCH, "srun": SRUN, "salloc": SALLOC}
 IN_JOBS = {

@@ -9,8 +9,8 @@ import csv
 import pytest
 
 from node.base.errors import InvalidValue
-from node.slurm.association_import import add_associations, add_qos
-from node.slurm.slurm_conf import SlurmNodes, SlurmSite, read_slurm_conf
+from node.slurm.site_import.association_import import add_associations, add_qos
+from node.slurm.site_import.slurm_conf import SlurmNodes, SlurmSite, read_slurm_conf
 
 CONF = """\
 # a site

@@ -17,10 +17,10 @@ from node.base.notation.host_lists import expand_hosts
 from node.containers.runtime import steps
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
 from node.slurm.commands.output_files import truncate_output_files
-from node.slurm.option_parser import OptionError
-from node.slurm.programs import command, with_prolog_and_epilog
-from node.slurm.sbatch_options import SRUN
-from node.slurm.steps import SlurmAllocation, encode_launch_spec, step_request, step_variables
+from node.slurm.options.option_parser import OptionError
+from node.slurm.options.programs import command, with_prolog_and_epilog
+from node.slurm.options.sbatch_options import SRUN
+from node.slurm.options.steps import SlurmAllocation, encode_launch_spec, step_request, step_variables
 from tests.sanitizers import SanitizedProgram
 
 ALLOCATION = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5"})

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from node.base.errors import ApiProblem, InvalidValue
+from node.slurm.agent_client import AgentClient
 from node.slurm.commands import program
-from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.submission import SendRequest, dry_run, submit
-from node.slurm.submission_messages import (
+from node.slurm.options.submission_messages import (
     WOULD_WAIT,
     SubmissionRejected,
     expected_start,

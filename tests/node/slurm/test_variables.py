@@ -15,8 +15,8 @@ import pytest
 from node.api.schema.job_schema import read_submission
 from node.base.notation.host_lists import expand_hosts
 from node.containers.allocations.slurm_variables import slurm_variables
-from node.slurm.request import Submission, job_body
-from node.slurm.sbatch_options import SBATCH
+from node.slurm.options.request import Submission, job_body
+from node.slurm.options.sbatch_options import SBATCH
 from scheduler.model.allocated import has_all_gpus
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources

@@ -10,9 +10,9 @@ from typing import Any
 from fofoca.documents import NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
-from node.slurm.documents import number
-from node.slurm.nodes import Partition, cores, extras, features, megabytes, reason, state_of, totals
-from node.slurm.show import VERSION, UsedLicence
+from node.slurm.output.documents import number
+from node.slurm.output.nodes import Partition, cores, extras, features, megabytes, reason, state_of, totals
+from node.slurm.output.show import VERSION, UsedLicence
 
 _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
 

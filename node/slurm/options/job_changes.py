@@ -11,9 +11,9 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.limit_reasons import refusal_reason
-from node.slurm.option_parser import OptionError
-from node.slurm.sizes import LIMIT_BYTES_MIN
-from node.slurm.submission_messages import MESSAGES_BY_FIELD, NEVER_MET, VIOLATES_POLICY
+from node.slurm.options.option_parser import OptionError
+from node.slurm.options.sizes import LIMIT_BYTES_MIN
+from node.slurm.options.submission_messages import MESSAGES_BY_FIELD, NEVER_MET, VIOLATES_POLICY
 from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (

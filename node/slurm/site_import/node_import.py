@@ -7,11 +7,11 @@ from typing import Any
 
 from fofoca.documents import NodeDocument
 from node.base.notation.host_lists import compress_hosts
-from node.slurm.account_dump import Settings
 from node.slurm.associations import AccountTree
-from node.slurm.hazard import Hazard
-from node.slurm.sizes import MEMORY_PER_CORE_BYTES
-from node.slurm.slurm_conf import DEFAULT_MEMORY, SlurmSite
+from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
+from node.slurm.site_import.account_dump import Settings
+from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.slurm_conf import DEFAULT_MEMORY, SlurmSite
 
 MIB = 1 << 20
 ALLOCATABLE_SHARE = 0.9

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from node.base.errors import InvalidValue
-from node.slurm.association_import import close_qos, convert_fields, requires_reservation
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.limit_words import WORDS, Fields, format_word
+from node.slurm.site_import.association_import import close_qos, convert_fields, requires_reservation
 
 Settings = dict[tuple[str, str], Fields]
 _LINE = re.compile(r"(cluster|parent|account|user|qos)\s*-\s*(.*)", re.IGNORECASE)

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
-from node.slurm.option_parser import OptionError
-from node.slurm.sizes import GPU, gpus_of_task, requested_extras
+from node.slurm.options.option_parser import OptionError
+from node.slurm.options.sizes import GPU, gpus_of_task, requested_extras
 
 GPU_OPTIONS = ("gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "tres-per-task")
 INHERITED_VARIABLES = {

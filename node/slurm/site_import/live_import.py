@@ -10,12 +10,12 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from node.slurm.account_dump import Settings
-from node.slurm.association_import import close_qos
 from node.slurm.associations import ROOT
-from node.slurm.conf_keys import IMPORTED
-from node.slurm.hazard import Hazard
-from node.slurm.slurm_conf import SlurmSite, has_effect, is_true, parse_number
+from node.slurm.site_import.account_dump import Settings
+from node.slurm.site_import.association_import import close_qos
+from node.slurm.site_import.conf_keys import IMPORTED
+from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.slurm_conf import SlurmSite, has_effect, is_true, parse_number
 from node.slurm.syntax import parse_time
 from scheduler.model.settings import LOST_GRACE_MAX_S
 

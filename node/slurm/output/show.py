@@ -17,11 +17,11 @@ from fofoca.documents import LicenceDocument, NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
-from node.slurm import job_columns, nodes
-from node.slurm.columns import Column, Item
-from node.slurm.job_columns import allocated, expected_end, format_timestamp, memory, requested
 from node.slurm.jobs import JobRow
-from node.slurm.nodes import NodeGroup, Partition, cores, reason, shown_state, totals
+from node.slurm.output import job_columns, nodes
+from node.slurm.output.columns import Column, Item
+from node.slurm.output.job_columns import allocated, expected_end, format_timestamp, memory, requested
+from node.slurm.output.nodes import NodeGroup, Partition, cores, reason, shown_state, totals
 from node.slurm.syntax import format_extras
 
 Entry = list[str]

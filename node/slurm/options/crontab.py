@@ -12,8 +12,8 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from node.slurm.option_parser import OptionError, ParsedOptions
-from node.slurm.sbatch_options import SBATCH
+from node.slurm.options.option_parser import OptionError, ParsedOptions
+from node.slurm.options.sbatch_options import SBATCH
 
 DIRECTIVE = "#SCRON"
 _VARIABLE = re.compile(r"\s*([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)

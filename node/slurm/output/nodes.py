@@ -8,9 +8,9 @@ from typing import Literal, NamedTuple
 from fofoca.documents import NodeDocument, PartialNodeDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
-from node.slurm.columns import Column, normalize_name
-from node.slurm.job_columns import format_timestamp, memory
 from node.slurm.jobs import DEFAULT_PARTITION
+from node.slurm.output.columns import Column, normalize_name
+from node.slurm.output.job_columns import format_timestamp, memory
 from node.slurm.syntax import format_extras, format_time
 from scheduler.model.reasons import SET_DOWN
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from node.slurm.option_parser import OptionError, ParsedOptions
-from node.slurm.sbatch_options import SBATCH
+from node.slurm.options.option_parser import OptionError, ParsedOptions
+from node.slurm.options.sbatch_options import SBATCH
 from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding, undecodable_word
 
 SCRIPT_BYTES_MAX = 4 << 20

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from node.slurm.cluster_name import cluster_name
-from node.slurm.columns import Column, normalize_name
 from node.slurm.jobs import COMPACT, JobRow
+from node.slurm.output.columns import Column, normalize_name
 from node.slurm.syntax import format_extras, format_time
 
 NO_TIME = "N/A"

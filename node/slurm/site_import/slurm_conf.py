@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts
-from node.slurm.conf_keys import is_accounted_for
-from node.slurm.hazard import Hazard
 from node.slurm.limit_words import resource_name
-from node.slurm.preemption_import import import_preemption
+from node.slurm.site_import.conf_keys import is_accounted_for
+from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.preemption_import import import_preemption
 from node.slurm.syntax import parse_time
 from scheduler.model.settings import TIER_MAX, Ranking
 

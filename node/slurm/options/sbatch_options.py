@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.slurm.option_parser import HELP, Option, OptionSupport, OptionTable, ValueMode, used
+from node.slurm.options.option_parser import HELP, Option, OptionSupport, OptionTable, ValueMode, used
 
 
 def _ignored(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:

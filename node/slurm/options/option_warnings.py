@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from fofoca.documents import NodeDocument
-from node.slurm.option_parser import OptionSupport, OptionTable
+from node.slurm.options.option_parser import OptionSupport, OptionTable
 
 NETWORKS = ("host", "bridge", "none")
 """The --network values that Fofoca uses. Other values configure switches in Slurm."""

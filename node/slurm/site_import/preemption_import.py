@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from node.slurm.hazard import Hazard
+from node.slurm.site_import.hazard import Hazard
 from node.slurm.syntax import parse_time
 from scheduler.model.settings import PREEMPTIONS_MAX
 

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from node.base.notation.task_ranges import parse_ranges
-from node.slurm.option_parser import OptionError
+from node.slurm.options.option_parser import OptionError
 from scheduler.model.ranges import Ranges
 
 LINES_MAX = 10_000

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from node.base.plain_text import printable
-from node.slurm.option_parser import OptionError, ParsedOptions
+from node.slurm.options.option_parser import OptionError, ParsedOptions
 
 Item = TypeVar("Item")
 

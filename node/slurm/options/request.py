@@ -21,10 +21,10 @@ from node.base.notation.job_syntax import (
     parse_mail_types,
     parse_warning,
 )
-from node.slurm import ulimits
 from node.slurm.jobs import DEFAULT_PARTITION
-from node.slurm.option_warnings import NETWORKS
-from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
+from node.slurm.options import ulimits
+from node.slurm.options.option_warnings import NETWORKS
+from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 
@@ -98,7 +98,7 @@ def job_body(
     if body["queueing"].get("exclusive") and "exclusive" not in options:  # --mem=0 does not add cores
         body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
     if others:
-        from node.slurm.components import combine_components
+        from node.slurm.options.components import combine_components
 
         size, body["script"]["tasks"], variables = combine_components([options, *others])
         body["env"] |= variables

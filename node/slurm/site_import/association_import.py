@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from node.base.errors import InvalidValue
 from node.slurm.limit_words import Fields, find_word, set_word
-from node.slurm.slurm_conf import SlurmSite
+from node.slurm.site_import.slurm_conf import SlurmSite
 
 _LIMITS = ("Priority", "GrpJobs", "GrpTRES", "GrpSubmit", "GrpWall", "GrpTRESMins", "GrpTRESRunMins", "MaxTRES",
            "MaxTRESPerNode", "MaxTRESMins", "MaxWall")  # fmt: skip

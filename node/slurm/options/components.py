@@ -7,7 +7,7 @@ from typing import Any
 
 from node.base.errors import InvalidValue
 from node.base.notation.job_components import GPUS_VARIABLE, VARIABLE, JobComponent, format_components
-from node.slurm.sizes import GPU, sizes
+from node.slurm.options.sizes import GPU, sizes
 from node.slurm.syntax import parse_time
 
 INHERITED = ("mem",)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from node.slurm.cluster_name import cluster_name
-from node.slurm.job_columns import allocated, file_name
 from node.slurm.jobs import JobRow
+from node.slurm.output.job_columns import allocated, file_name
 
 VERSION = {"data_parser": "v0.0.40"}
 

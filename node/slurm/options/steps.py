@@ -16,8 +16,8 @@ from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.command_support.umask import current_umask
-from node.slurm.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
-from node.slurm.option_warnings import value_warnings
+from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
+from node.slurm.options.option_warnings import value_warnings
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import union_ranges
 

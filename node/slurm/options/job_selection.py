@@ -8,7 +8,7 @@ from typing import TypeVar
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
 from node.slurm.jobs import JobRow, ListedJob
-from node.slurm.option_parser import ParsedOptions
+from node.slurm.options.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 
 JobSelector = tuple[int, Ranges]
