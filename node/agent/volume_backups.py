@@ -39,7 +39,6 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
         is_gone,
         is_cordoned,
         restic,
-        base.version,
         base.events.local.emit,
     )
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, set_frozen)

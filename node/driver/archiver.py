@@ -76,8 +76,7 @@ class Archiver:
         while True:
             await aligned_sleep(interval_s)
             try:
-                if self._machine.parts.version.allows(6):
-                    await step()
+                await step()
             except (NodeError, LedgerError, trio.TooSlowError) as error:
                 log.warning("cannot maintain the job archive; retrying", why=str(error) or "timed out")
                 await trio.sleep(RETRY_S)

@@ -86,7 +86,7 @@ class ServiceControl:
         publish = tuple(replace(each, host_port=each.host_port or each.port) for each in spec.networking.publish)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         existing = self.spec_of(service_key(owner, like or name))
-        spec = await self._home.resolve_spec(owner, spec, existing, keep_sources=self.machine.parts.version.allows(6))
+        spec = await self._home.resolve_spec(owner, spec, existing, keep_sources=True)
         key = service_key(owner, name)
         former = self.spec_of(key)
         count = replicas or 1

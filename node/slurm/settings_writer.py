@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fofoca.documents import SettingChangeBody
-from fofoca.errors import ApiProblem
 from fofoca.routes import DocumentApi
 from node.base.errors import InvalidValue
 
@@ -77,20 +76,4 @@ def write(api: Agents | DocumentApi, bodies: Sequence[SettingChangeBody]) -> Non
 
     for first in range(0, len(bodies), CHANGES_MAX):
         batch = list(bodies[first : first + CHANGES_MAX])
-        try:
-            api.update_settings({"changes": batch})
-        except ApiProblem as problem:
-            if problem.status != 405:
-                raise
-            _write_singly(api, batch)
-
-
-def _write_singly(api: Agents | DocumentApi, bodies: Sequence[SettingChangeBody]) -> None:
-    """Make changes through a node of release 0.5, which has no transactions."""
-    for body in bodies:
-        if body["fields"] is None:
-            api.remove_setting(body["kind"], body["name"])
-        elif body.get("replace"):
-            api.put_setting(body["kind"], body["name"], body["fields"])
-        else:
-            api.update_setting(body["kind"], body["name"], body["fields"])
+        api.update_settings({"changes": batch})

@@ -340,9 +340,7 @@ class UserVolumes:
             except (PeerError, Busy) as error:
                 log.info("cannot query a node for the jobs that need a volume", node=home, why=str(error))
 
-        homes = [self._peers.name]
-        if machine.parts.version.allows(6):
-            homes = [node.name for node in machine.nodes() if machine.parts.view.alive(node.name)]
+        homes = [node.name for node in machine.nodes() if machine.parts.view.alive(node.name)]
         await call_all(homes, query)
         return counts
 

@@ -88,8 +88,7 @@ class InstanceAnnouncer(Component):
         else:
             ids.pop(allocation.id, None)
             self._departures.pop(allocation.id, None)
-            # An older controller does not record the exits that it has counted.
-            if self._cluster_version.allows(6) and (exit_ := _final_exit(local)):
+            if exit_ := _final_exit(local):
                 self._exits[key] = (*self._exits.get(key, ()), exit_)[-EXITS_MAX:]
         if local.result is not None or _is_state_known(local):
             self._unconfirmed.discard(allocation.id)

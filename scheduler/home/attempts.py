@@ -130,7 +130,7 @@ class Attempts(Component):
 
     def uses_barrier(self, job: Job) -> bool:
         """Return whether a job's commands wait until all its nodes are ready (see `gang_barrier.py`)."""
-        return job.spec.gang is not None and job.spec.gang.nodes > 1 and self._cluster_version.allows(6)
+        return job.spec.gang is not None and job.spec.gang.nodes > 1
 
     def _response_deadline_s(self, fx: Effects) -> float:
         return fx.now + self.response_timeout_s

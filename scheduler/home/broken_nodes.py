@@ -144,8 +144,7 @@ class BrokenNodes(HomeComponent):
             text = format_notice_text(f"avoiding {node} after {streak.length} failures in a row", streak.reason)
             fx.notify(Notice(NoticeKind.JOB_AVOIDS_NODE, text, node=node, job=job.id, owner=job.record.owner))
         streak.reported_s = fx.now
-        if self._cluster_version.allows(6):
-            fx.send(node, TasksFailHere(streak.length, job.succeeded_count))
+        fx.send(node, TasksFailHere(streak.length, job.succeeded_count))
 
     def _on_timer(self, fx: Effects, job_id: int) -> None:
         job = self._jobs.get(job_id)

@@ -75,13 +75,13 @@ class Admit(Item, frozen=True, tag="admit"):
 
 
 class StartCommand(Item, frozen=True, tag="start command"):
-    """Home to node: all members of this attempt's gang are set up. Requires cluster version 6."""
+    """Home to node: all members of this attempt's gang are set up."""
 
     id: AllocationId
 
 
 class TasksFailHere(Item, frozen=True, tag="failing"):
-    """Home to node: publish that an array avoids the node. Requires cluster version 6.
+    """Home to node: publish that an array avoids the node.
 
     The item does not identify the job, because every user can read a node's report.
     """

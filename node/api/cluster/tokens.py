@@ -36,7 +36,6 @@ async def list_tokens(context: RequestContext) -> list[TokenDocument]:
 @route("POST /v1/tokens", status=201, admins="register tokens")
 async def register(context: RequestContext, body: IssuedToken) -> TokenDocument:
     """Register a new token, so that it is listed before its first use. The request does not contain the token."""
-    context.services.cluster_version.require(6, "Registering a token")
     check_user_name(body.name)
     if ID.fullmatch(body.id) is None:
         raise InvalidValue("id", "(not shown)", "Use the token's ID of 12 hex digits.")

@@ -194,8 +194,6 @@ async def set_storage(context: RequestContext, body: BackupStorageBody) -> Backu
             raise InvalidValue(field, "(not shown)", "Use 1 to 256 printable characters.")
     optional = {"AWS_DEFAULT_REGION": body.region, "AWS_SESSION_TOKEN": body.session_token}
     variables = {name: value for name, value in optional.items() if value}
-    if variables:
-        context.services.cluster_version.require(6, "A bucket's region or session token")
     await _catalogue(context).set_storage(url, body.access_key_id, body.secret_access_key, variables)
     return BackupStorageDocument(url)
 
@@ -214,7 +212,5 @@ async def restore(context: RequestContext, body: RestoreBody) -> OperationDocume
         raise InvalidValue("backup", body.backup, "Select a backup either by its ID or by a time, not by both.")
     if body.to:
         check_volume_name("to", body.to)
-    if body.to or body.partial:
-        context.services.cluster_version.require(6, "A restore with --as or --partial")
     subject = abbreviate_list(body.volumes, 5) if body.volumes else f"the volumes of {body.lost_host[:100]}"
     return await start(context, "restore", subject, plan_restore(body, owner))

@@ -106,8 +106,6 @@ def _check(context: RequestContext, body: TransferBody) -> None:
     if body.partial and body.kind != "restore":
         raise InvalidValue("partial", body.partial, "Only a restore can be partial.")
     is_beside = body.kind == "restore" and bool(body.to) and not body.replace
-    if is_beside or body.partial or body.kind == "verify":
-        context.services.cluster_version.require(6, "A verification, or a restore with --as or --partial")
     if body.kind == "copy" or is_beside:
         check_volume_name("to", body.to)
     elif body.to or body.replace:

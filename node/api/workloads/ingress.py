@@ -176,7 +176,6 @@ async def configure(context: RequestContext, body: IngressBody) -> IngressDocume
     _check_nodes(context, [each for each in body.nodes or () if each not in directory.settings.nodes])
     _check_settings(body)
     if body.trusted_proxies:
-        context.services.cluster_version.require(6, "--trusted-proxies")
         body = msgspec.structs.replace(body, trusted_proxies=tuple(map(_network, body.trusted_proxies)))
     if body.acme_root:  # The file can also have a private key, and every user can read the settings.
         body = msgspec.structs.replace(body, acme_root="".join(f"{each}\n" for each in _PEM.findall(body.acme_root)))
@@ -191,7 +190,6 @@ async def configure(context: RequestContext, body: IngressBody) -> IngressDocume
 
     changes = [directory.stored_settings.change("default", change)]
     if body.acme_key_id is not None or body.acme_mac_key:
-        context.services.cluster_version.require(6, "--acme-key-id")
         url = directory.settings.acme_url if body.acme_url is None else body.acme_url
         changes.append(directory.credentials.change(ACCOUNT_BINDINGS, storage_group_of(url), _binding(body, url)))
     await directory.stored_settings.store.commit(*changes)

@@ -33,7 +33,6 @@ from node.peers.rpc import Peers, call_all
 from node.store.credentials import Credentials
 from node.store.tables import Kind, Table
 from node.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 
 POLICIES, STATUSES = Kind("backup-policies", BackupPolicy), Kind("backup-statuses", BackupStatus)
@@ -60,7 +59,7 @@ class BackupCatalogue:
     def __init__(
         self, directory: Path, registry: VolumeRegistry, credentials: Credentials, peers: Peers,
         hosts: Callable[[], Collection[str]], is_gone: Callable[[str], bool], is_cordoned: Callable[[str], bool],
-        restic_type: type[Restic], version: ActiveVersion, emit: Callable[[list[Notice]], object],
+        restic_type: type[Restic], emit: Callable[[list[Notice]], object],
     ) -> None:  # fmt: skip
         self.policies, self.statuses = Table(registry.store, POLICIES), Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
@@ -69,7 +68,6 @@ class BackupCatalogue:
         self._layouts.subscribe(self._forget_loads)
         self.statuses.subscribe(self._forget_loads)
         self.node = peers.name
-        self.version = version
         self._emit = emit
         self._restic_type = restic_type
         self.work = directory / "work"
@@ -107,18 +105,12 @@ class BackupCatalogue:
                 raise Conflict("another node has changed its repositories. Try again", code="try-again")
             return layout
 
-        if not self.version.allows(6):
-            self.record(key, node=layout.current.nodes[0])
-        elif layout != expected:
+        if layout != expected:
             await self._layouts.update(name, changed)
 
     def nodes(self, key: str) -> list[str]:
         """Return the hosts of the cluster that have an up-to-date copy of the current repository."""
         return [node for node in self.layout(key).current.nodes if not self._is_gone(node)]
-
-    @property
-    def copy_count(self) -> int:
-        return COPIES if self.version.allows(6) else 1
 
     def _forget_loads(self, _changes: object) -> None:
         self._loads = None
@@ -134,7 +126,7 @@ class BackupCatalogue:
         """Return whether a reachable repository lacks a copy, or has one on a worse host than necessary."""
         if set(repository.nodes).isdisjoint(self.hosts()):
             return False
-        return tuple(self.ranked_hosts(key, repository)[: self.copy_count]) != repository.nodes
+        return tuple(self.ranked_hosts(key, repository)[:COPIES]) != repository.nodes
 
     def should_move(self, key: str) -> bool:
         """Return whether a repository's first node is cordoned, and another node can take the repository."""

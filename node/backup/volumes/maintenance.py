@@ -66,8 +66,6 @@ class Maintenance:
         """Return the hosts on which the history can continue. An outdated copy counts only if no other can return."""
         current = self._layout.current
         holders, unreachable = await self._catalogue.locate(current)
-        if unreachable and not self._catalogue.version.allows(6):
-            raise Conflict(f"the backup repository is on {unreachable[0]}, which is unreachable")
         if unreachable:
             return [node for node in holders if node in current.nodes]
         return holders
@@ -79,7 +77,7 @@ class Maintenance:
             _, unreachable = await catalogue.locate(former)
             if not unreachable:
                 catalogue.report_loss(self._key, " and ".join(former.nodes))
-        if former.nodes and catalogue.version.allows(6):
+        if former.nodes:
             await self._retire(is_damaged=False)
         catalogue.record(self._key, latest=None)
         current = replace(self._layout.current, nodes=())
@@ -161,14 +159,14 @@ class Maintenance:
                 log.warning("cannot copy a backup repository", volume=self._key, node=node, why=reason)
                 continue
             nodes.append(node)
-            if len(nodes) == catalogue.copy_count:
+            if len(nodes) == rules.COPIES:
                 reason = ""
                 break
         return replace(repository, nodes=tuple(nodes)), reason
 
     async def _sweep(self, location: RemoteRepository | str) -> float:
         """Delete the files of interrupted writes, and return the usable space in bytes."""
-        if isinstance(location, str) or not self._catalogue.version.allows(6):
+        if isinstance(location, str):
             return math.inf
         return await location.sweep()
 
@@ -203,8 +201,6 @@ class Maintenance:
         """Record a suspicion if a host finds that files of its copy were changed or deleted."""
         catalogue = self._catalogue
         current = self._layout.current
-        if not catalogue.version.allows(6):
-            return
         for node in current.nodes:
             try:
                 if node in catalogue.hosts() and await catalogue.remote(current, node).needs_verification():
@@ -224,10 +220,9 @@ class Maintenance:
         except RepositoryDamaged as error:
             catalogue.report_damage(self._key, EARLIER_DAMAGED)
             catalogue.record(self._key, error=str(error), error_code="", attempt_unix_s=0.0, suspicion=str(error))
-            if catalogue.version.allows(6):
-                if current.nodes:
-                    self.avoid(current.nodes[0])
-                await self._retire(is_damaged=True)
+            if current.nodes:
+                self.avoid(current.nodes[0])
+            await self._retire(is_damaged=True)
             raise
         catalogue.record(self._key, verified_unix_s=time.time(), suspicion="", check_error="")
 

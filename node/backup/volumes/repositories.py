@@ -32,7 +32,6 @@ DIRECTORIES = ("keys", "data", "index", "snapshots", "locks")
 NAME = re.compile(rf"{CONFIG}|({'|'.join(DIRECTORIES)})/([0-9a-f]{{64}})?")
 _REPOSITORY = re.compile(r"[0-9a-f]{32}")
 Action = Literal["size", "list", "read", "write", "delete", "destroy", "sweep", "verify", "audit"]
-"""`sweep`, `verify` and `audit` need cluster version 6."""
 
 
 class FileCall(msgspec.Struct, frozen=True):

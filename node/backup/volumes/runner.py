@@ -98,7 +98,7 @@ class VolumeBackups:
     async def _watch_local_copies(self) -> None:
         while True:
             try:
-                if self.catalogue.version.allows(6) and self._volumes.has_disk:
+                if self._volumes.has_disk:
                     await report_local_copies(self.catalogue)
             except OSError as error:
                 log.warning("cannot list the backup repositories", why=str(error))
