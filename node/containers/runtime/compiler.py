@@ -19,6 +19,7 @@ from pathlib import Path
 from node.base.host.public_programs import is_public
 
 SOURCE_DIRECTORY = Path(__file__).with_name("native")
+SHARED_DIRECTORY = SOURCE_DIRECTORY / "shared"
 PREBUILT_DIRECTORY = Path(__file__).parent
 """The directory in which packages and `make setup` store the programs, so that agents need no compiler."""
 HARDENING = (
@@ -35,7 +36,7 @@ _PT_INTERP = 3
 
 @dataclass(frozen=True)
 class Program:
-    """A C program. It consists of the files in `native/` whose names start with `name`, and the `shared` files.
+    """A C program. It consists of the files in `native/NAME/`, and the `shared` files from `native/shared/`.
 
     Programs are linked statically where possible, because some of them run inside users' images.
     """
@@ -53,17 +54,17 @@ class Program:
 
     @property
     def sources(self) -> list[Path]:
-        return [*sorted(SOURCE_DIRECTORY.glob(f"{self.name}*.c")), *(SOURCE_DIRECTORY / name for name in self.shared)]
+        return [*sorted(SOURCE_DIRECTORY.glob(f"{self.name}/*.c")), *(SHARED_DIRECTORY / name for name in self.shared)]
 
     def file_name(self) -> str:
         """Return the name of the compiled file, which changes with the sources, the flags and the architecture."""
         digest = hashlib.sha256(f"{platform.machine()} {self.flag_sets}".encode())
-        for path in (*self.sources, *sorted(SOURCE_DIRECTORY.glob("*.h"))):
+        for path in (*self.sources, *sorted(SOURCE_DIRECTORY.glob("*/*.h"))):
             digest.update(path.read_bytes())
         return f"{self.name}-{digest.hexdigest()[:16]}"
 
     def command(self, compiler: str, flags: Sequence[str], output: Path) -> list[str]:
-        return [compiler, "-D_GNU_SOURCE", *flags, "-o", str(output), *map(str, self.sources)]
+        return [compiler, "-D_GNU_SOURCE", f"-I{SHARED_DIRECTORY}", *flags, "-o", str(output), *map(str, self.sources)]
 
 
 def ensure_compiled(program: Program, cache: Path, works: Callable[[Path], bool] | None = None) -> Path | None:

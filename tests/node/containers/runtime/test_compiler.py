@@ -52,15 +52,17 @@ def test_missing_compiler_error_names_package_to_install(tmp_path: Path, monkeyp
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="no compiler")
 def test_warning_fails_the_check_but_not_the_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "careless.c").write_text("int main(void) { int unused; return 2; }\n")
-    for name in ("join", "pam_fofoca", "sockets"):
-        (tmp_path / f"{name}.c").write_text(f"int {name}_variable;\n")
+    (tmp_path / "careless").mkdir()
+    (tmp_path / "careless/careless.c").write_text("int main(void) { int unused; return 2; }\n")
+    for name in ("join", "pam_fofoca"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / f"{name}.c").write_text(f"int {name}_variable;\n")
     careless = compiler.Program("careless")
     monkeypatch.setattr(compiler, "SOURCE_DIRECTORY", tmp_path)
     monkeypatch.setattr(programs, "EXECUTABLES", (careless,))
     assert programs.check() == 1
     assert compiler.ensure_compiled(careless, tmp_path / "cache") is not None
-    (tmp_path / "careless.c").write_text("int main(void) { return 2; }\n")
+    (tmp_path / "careless/careless.c").write_text("int main(void) { return 2; }\n")
     assert programs.check() == 0
 
 
