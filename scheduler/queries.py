@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 from math import inf
 
 from msgspec.structs import replace
@@ -18,7 +19,9 @@ from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.usage import JobUsage
 from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
+from scheduler.ledger_queries import LedgerQueries
 from scheduler.listed_reasons import ListedReasons
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
@@ -27,19 +30,18 @@ from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources
-from scheduler.model.service import Instance, service_key
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
-from scheduler.model.site import SiteView
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
-from scheduler.services.segments import are_separated
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
 from scheduler.settings.quotas import describe_exceeded_quotas, describe_whole_budget, quota_demands, units_within
+from scheduler.settings.store import ClusterSettings
+from scheduler.settings.user_bounds import check_new_work
 from scheduler.shares_view import SharesView, shares_view
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
 from scheduler.stored_usage import StoredUsage
@@ -58,41 +60,62 @@ from scheduler.views import (
     startable_wait_s,
     with_running,
 )
+from scheduler.workload_queries import WorkloadQueries
 
 
-class Queries:
+class Queries(LedgerQueries, WorkloadQueries):
     """The read-only interface of `Scheduler`. Queries that one component can serve are bound directly to its methods.
 
     `seed` breaks ties between nearly equal nodes in a forecast.
     """
 
     def __init__(self, parts: Components, seed: int) -> None:
-        self.parts = parts
+        LedgerQueries.__init__(self, parts)
+        WorkloadQueries.__init__(self, parts)
         self._seed = seed
-        self.stored_usage = StoredUsage(parts)
-        self.usage_without = self.stored_usage.rows_without
-        home, view, sites = parts.home, parts.view, parts.sites
-        services, requests = parts.services, parts.service_requests
-        self.explain, self.update_status, self.usage = parts.explain, home.updates.status, home.usage.rows
-        self.has_submission, self.home_of = home.intake.idempotency_keys.has, home.known_homes.name_of
-        self.site, self.site_spec, self.controls_site, self.site_claims = (
-            sites.view,
-            sites.site,
-            sites.has,
-            sites.site_summaries,
-        )
-        self.controller_nodes, self.claims = view.alive_nodes, view.claims
-        self.service, self.services, self.service_keeper = (
-            requests.view,
-            requests.views,
-            services.definitions.controller_of,
-        )
-        self.matching_service_names, self.service_to_deploy = requests.matching_names, requests.name_to_deploy
-        self.can_control_services, self.guarded = services.definitions.can_control, parts.executor.memory_guard.guarded
+        self._stored_usage = StoredUsage(parts)
+        self.config = parts.config
+        self.object_tables = tuple(parts.object_tables)
+        self.usage = parts.home.usage.rows
+        self.usage_without = self._stored_usage.rows_without
+        self.usage_copies = self._stored_usage.copies
+        self.expired_usage_copies = self._stored_usage.expired
+        self.explain = parts.explain
+        self.update_status = parts.home.updates.status
+        self.has_submission = parts.home.intake.idempotency_keys.has
+        self.home_of = parts.home.known_homes.name_of
+        self.alive_nodes = parts.view.alive_nodes
+        self.number_of = parts.view.number_of
+        self.claims = parts.view.claims
+        self.is_feasible_on = parts.view.is_feasible_on
+        self.partition_groups = parts.job_policy.partition_groups
+        self.check_new_work = partial(check_new_work, parts.job_policy)
+        self.guarded = parts.executor.memory_guard.guarded
 
-    def site_controllers(self) -> list[str]:
-        """Return the nodes that may become the controller of a site."""
-        return self.parts.view.site_controllers()
+    @property
+    def cluster_settings(self) -> ClusterSettings:
+        return self.parts.job_policy.settings
+
+    @property
+    def version(self) -> ActiveVersion:
+        return self.parts.version
+
+    @property
+    def alive_count(self) -> int:
+        return self.parts.view.alive_count
+
+    def cordon(self) -> tuple[str, str] | None:
+        """Return the reason and the operator of this node's cordon, or None if it accepts tasks."""
+        reporter = self.parts.executor.reporter
+        return None if reporter.accepting else reporter.cordon_reason[:2]
+
+    def is_draining(self) -> bool:
+        return self.parts.executor.reporter.draining
+
+    def local_spec(self, id_: AllocationId) -> JobSpec | None:
+        """Return the spec of an allocation, or None if it is not on this node."""
+        local = self.parts.executor.allocations().get(id_)
+        return local.allocation.spec if local is not None else None
 
     def job(
         self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()
@@ -149,65 +172,6 @@ class Queries:
                 self.parts.on_unexplained(job.id, bug)
                 summary = replace(summary, why=UNEXPLAINED)
             yield summary
-
-    def sites(self, now: float) -> list[SiteView]:
-        return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys()]
-
-    def sites_for_host(self, host: str, now: float) -> list[SiteView]:
-        return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys_for_host(host)]
-
-    def served(self) -> dict[str, list[tuple[str, Instance]]] | None:
-        """Return the (node, instance) pairs that serve each service, or None until all instances are known."""
-        services = self.parts.services
-        return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
-
-    def refused_services(self, unix_s: float) -> dict[str, str]:
-        """Return the services for which the current settings refuse new instances, with the reasons."""
-        return self.parts.service_requests.refused(unix_s)
-
-    def service_address_steps(self) -> dict[str, int]:
-        """Map each service's key to its `address_step`, which selects another IP address after a collision.
-
-        The keys are ordered from the oldest service to the newest, so that all nodes resolve collisions in the same
-        way.
-        """
-        services = sorted(self.parts.services.definitions.all(), key=lambda each: (each.born, each.key))
-        return {each.key: each.address_step for each in services}
-
-    def published_ports(self) -> set[tuple[str, int]]:
-        """Return the ports that services publish on every node, including old ports that an instance still serves."""
-        specs = (each.spec_of(each.version) for each in self.parts.services.definitions.all())
-        declared = {(each.protocol.value, each.host_port) for spec in specs if spec for each in spec.networking.publish}
-        instances = (each for served in (self.served() or {}).values() for _, each in served)
-        return declared | {(port.protocol, port.port) for each in instances for port in each.ports}
-
-    def services_named(self, name: str) -> list[tuple[str, list[tuple[str, Instance]]]] | None:
-        """Return the owner and the serving (node, instance) pairs of each service with this name.
-
-        Return None until all instances are known.
-        """
-        if not self.parts.services.table.settled:
-            return None
-        named = (each for each in self.parts.services.definitions.all() if each.name == name)
-        return [(each.owner, self.parts.services.serving(each.key)) for each in named]
-
-    def resolve_service_name(self, container: str, name: str) -> str:
-        """Resolve a service name, as used by a local container, to a service of the container's owner.
-
-        Return "" if the name refers to no service that the container may reach.
-        """
-        local = self.parts.executor.allocations().get(AllocationId.parse(container))
-        requests = self.parts.service_requests
-        if local is None:
-            return name
-        owner, project = local.allocation.owner, local.allocation.spec.project
-        if project:
-            name = requests.resolve_in_project(owner, name, project)
-        elif len(candidates := requests.matching_names(owner, name)) == 1:
-            name = candidates[0]
-        service = self.parts.services.definitions.get(service_key(owner, name))
-        spec = service.spec_of(service.version) if service is not None else None
-        return "" if spec is not None and are_separated(local.allocation.spec, spec) else name
 
     def job_state(self, job_id: int) -> State:
         """Return a job's state in constant time. Raises UnknownJob."""
@@ -343,10 +307,6 @@ class Queries:
         return quota_demands(
             self.parts.settings.settings, owner, spec, self.parts.job_policy.exclusive_demand(owner, spec).total
         )
-
-    def service_growth(self, key: str, spec: JobSpec, replicas: int | None) -> Draws:
-        """Return what deploying a service would add to the limits on unfinished jobs."""
-        return self.parts.service_requests.growth(key, spec, replicas)
 
     def quota_headroom(self, draws: Draws) -> QuotaHeadroom:
         """Return how many more times `draws` fits in its quotas. Only the queue leader tracks their usage."""

@@ -14,6 +14,8 @@ raises an exception leaves the state unchanged.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from copy import copy
 from typing import Any
 
 import msgspec
@@ -23,7 +25,7 @@ from scheduler.components import Components
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import SCHEDULES, SERVICES, SETTINGS, Rows, get_meta_number
-from scheduler.home.archived import JobsArchived, JobsRecalled
+from scheduler.home.archived import FinishedJob, JobsArchived, JobsRecalled
 from scheduler.model import codec, events, messages
 from scheduler.model.actions import Outcome, StoredObject
 from scheduler.model.cluster_version import CURRENT
@@ -40,6 +42,7 @@ from scheduler.model.gossip import (
     with_labels,
     with_load,
 )
+from scheduler.model.job_id import home_number
 from scheduler.model.report import Report
 from scheduler.model.service import service_key
 from scheduler.model.timeline import Timeline
@@ -63,6 +66,18 @@ class Scheduler(Queries):
         self._events = self._event_handlers()
         self._messages = self._message_handlers()
         self.parts.timers.handle(expected_homes=self._forget_expected)
+
+    @classmethod
+    def of_archived_job(cls, config: SchedulerConfig, finished: FinishedJob, now: float, unix_s: float) -> Scheduler:
+        """Return a temporary scheduler that has only this job, and responds as the job's home did."""
+        machine = cls(config, finished.home, home_number(finished.job.id), 1, 0)
+        machine.restore(now, unix_s, {})
+        machine.parts.home.jobs.add(copy(finished.job))
+        return machine
+
+    def report_unexplained(self, report: Callable[[int, Exception], None]) -> None:
+        """Pass bugs in the explanation of a job to `report`, instead of raising them."""
+        self.parts.on_unexplained = report
 
     def restore(self, now: float, unix_s: float, rows: Rows) -> Outcome:
         """Initialize the state from the ledger's rows, which are empty at the first start.
@@ -117,6 +132,10 @@ class Scheduler(Queries):
         stored = proposal.table.stored_form(fx, proposal.entry) if proposal.entry is not None else None
         return events.ProposalCommitted(proposal, tuple(fx.outcome().notices)), stored
 
+    def transaction(self) -> AbstractContextManager[None]:
+        """Return a context in which `propose` checks each setting as if the earlier proposals had been applied."""
+        return self.parts.settings.draft()
+
     def next_timer(self) -> float | None:
         """Return the time at which `handle(now, Timer())` must be called next, or None if no timer is set."""
         return self.parts.timers.next()
@@ -131,12 +150,12 @@ class Scheduler(Queries):
             parts.settings.changed.clear()
             parts.home.on_settings(fx)
             parts.leader.on_settings()
-            self.stored_usage.recount()
+            self._stored_usage.recount()
         parts.services.flush(fx)
         parts.services.publish(fx)
         parts.schedules.flush(fx)
         parts.executor.flush(fx)
-        self.stored_usage.flush(fx)
+        self._stored_usage.flush(fx)
         parts.leader.flush(fx)
         if parts.leader.leading:  # A node does not receive its own gossip.
             parts.home.ranges.on_leader_status(parts.leader.status)
@@ -195,7 +214,8 @@ class Scheduler(Queries):
             events.RemovedHomeStatuses: home.on_removed_home_statuses,
             JobsArchived: home.on_jobs_archived,
             JobsRecalled: home.on_jobs_recalled,
-            events.UsageStored: self.stored_usage.on_stored,
+            events.UsageStored: self._stored_usage.on_stored,
+            events.CollectUsage: self._stored_usage.on_collect,
             events.RunClaimsEnabled: self.parts.schedules.on_claims_enabled,
             events.RunClaimed: self.parts.schedules.on_claimed,
             **self._site_event_handlers(),
@@ -274,7 +294,7 @@ class Scheduler(Queries):
         self.parts.home.on_home_changed(fx, event.node)
         self.parts.schedules.on_membership(fx, event.node)
         self.parts.leader.on_members(fx)
-        self.stored_usage.on_members()
+        self._stored_usage.on_members()
         self._review_controllers(fx, event.node)
         if not isinstance(event, events.MemberUp):
             self.parts.sites.on_gateway_unreachable(event.node)
@@ -313,7 +333,7 @@ class Scheduler(Queries):
         """Stop waiting for a removed host. It stays in the view until gossip drops it, so that users can see it."""
         self.parts.home.on_forgotten(fx, node)
         self.parts.leader.on_forgotten(node)
-        self.stored_usage.on_members()
+        self._stored_usage.on_members()
 
     def _on_drain(self, fx: Effects, event: events.Drain) -> None:
         self.parts.executor.drain_state.on_drain(fx, event)
@@ -332,7 +352,7 @@ class Scheduler(Queries):
             self.parts.executor.on_timelines(fx, home)
             if former and former.isdisjoint(each.id for each in timelines):
                 self.parts.leader.on_forgotten(home)
-            self.stored_usage.on_members()
+            self._stored_usage.on_members()
 
     def _on_member_unreachable(
         self, fx: Effects, event: events.MemberDown | events.MemberFailed | events.MemberLeft
@@ -364,7 +384,7 @@ class Scheduler(Queries):
             self.parts.services.on_forgotten(node)
             self.parts.view.forget(node)
             self.parts.releases.forget(node)
-            self.stored_usage.on_members()
+            self._stored_usage.on_members()
 
     def _forget_expected(self, fx: Effects) -> None:
         for node in self.parts.home.known_homes.unseen_nodes():

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from scheduler.components import Components
 from scheduler.core.effects import Effects
 from scheduler.home.usage import DAY_S, RETENTION_DAYS, UsageKey, UsageRow, charges_s, daily_rows
-from scheduler.model.events import UsageStored
+from scheduler.model.events import CollectUsage, UsageStored
 from scheduler.model.timeline import Timeline
 from scheduler.model.usage import UsageDay, UsageTotals
 
@@ -63,6 +63,15 @@ class StoredUsage:
                 self.recount()
 
     # --- Writing
+
+    def on_collect(self, _fx: Effects, _event: CollectUsage) -> dict[str, UsageDay]:
+        home = self._parts.home
+        days = home.usage.changed_days
+        if not days:
+            return {}
+        home.usage.changed_days = set()
+        changed = ((key, used) for key, used in home.usage.items() if key.day in days)
+        return self.copies(home.job_ids.timelines, changed)
 
     def copies(
         self, timelines: Iterable[Timeline], totals: Iterable[tuple[UsageKey, UsageTotals]]

@@ -106,7 +106,6 @@ from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.model.events import Drain
-from scheduler.needed_images import needed_images
 
 LEFT_GRACE_S = 600.0
 
@@ -351,7 +350,7 @@ class Assembly:
             self._config, driver, home, build_base.peers, sessions, nursery,
             demand=build_base.runtime.meter.demand_of, published=published,
         )  # fmt: skip
-        prefetcher = ImagePrefetcher(machine.parts.services.upcoming_images, build_base.images.ensure_content, nursery)
+        prefetcher = ImagePrefetcher(machine.upcoming_images, build_base.images.ensure_content, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, build_base))
         handlers = ActionHandlers(
             runner=runner,
@@ -399,7 +398,7 @@ class Assembly:
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
         seed = random.getrandbits(64)
         machine = Scheduler(self._scheduler_config(), self._name, number, boot_epoch, seed, self.version.number)
-        machine.parts.on_unexplained = lambda job, _bug: log.exception("cannot explain a job", job=job)
+        machine.report_unexplained(lambda job, _bug: log.exception("cannot explain a job", job=job))
         return machine
 
     def _notifier(self, machine: Scheduler) -> Notifier:
@@ -421,19 +420,19 @@ class Assembly:
 
     def image_replicas(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> ImageReplicas:
         """Return the component that maintains second copies of the images that this node's work needs."""
-        components = parts.driver.machine.parts
+        machine = parts.driver.machine
 
         def needed() -> set[str]:
-            digests = needed_images(components)
+            digests = machine.needed_images()
             # With high availability, even unused images must survive a host. A drained host may be removed next.
-            if base.store.has_quorum_writes or components.executor.reporter.draining:
+            if base.store.has_quorum_writes or machine.is_draining():
                 return digests | base.images.imported_here()
             return digests
 
         return ImageReplicas(
             base.peers,
             nursery,
-            goal=partial(copy_goal, parts.driver.machine, base.members),
+            goal=partial(copy_goal, machine, base.members),
             needed=needed,
             holders=partial(base.images.holders, local_node=self._name),
             fetch=base.images.ensure_content,

@@ -162,10 +162,9 @@ class NodeDns:
             if scope in self._aliases:
                 snapshot.scopes[attachment.name] = scope
         snapshot.aliases = self._aliases
-        services = self._machine.parts.services
-        for service in services.definitions.all():
-            serving = services.serving(service.key)
-            if not services.table.settled:
+        for service in self._machine.service_definitions():
+            serving = self._machine.serving_instances(service.key)
+            if not self._machine.are_instances_known():
                 serving = self._previous.services.get(service.name, {}).get(service.owner, serving)
             snapshot.services.setdefault(service.name, {})[service.owner] = serving
             snapshot.service_addresses[service.key] = self._network.service_addresses.address_of(service.key)
@@ -173,16 +172,15 @@ class NodeDns:
 
     def _scope(self, attachment: Attachment) -> str:
         """Return a key that is equal for containers that resolve all service names alike."""
-        local = self._machine.parts.executor.allocations().get(AllocationId.parse(attachment.name))
-        if local is None:
+        spec = self._machine.local_spec(AllocationId.parse(attachment.name))
+        if spec is None:
             return ""
-        spec = local.allocation.spec
         return repr((attachment.owner, spec.project, spec.networking.segments, spec.networking.isolated))
 
     async def _update_aliases(self) -> None:
         """Compute the aliases of new scopes, or of all scopes if a service has changed."""
-        definitions = self._machine.parts.services.definitions
-        sources = [(service.key, service.version, service.versions) for service in definitions.all()]
+        definitions = self._machine.service_definitions
+        sources = [(service.key, service.version, service.versions) for service in definitions()]
         known = self._aliases if sources == self._alias_sources else {}
         aliases: dict[str, dict[str, str]] = {"": {}}
         for attachment in list(self._network.attachments().values()):
@@ -190,14 +188,15 @@ class NodeDns:
             if scope in known:
                 aliases[scope] = known[scope]
             elif scope not in aliases:
-                aliases[scope] = self._aliases_of(attachment.name, definitions.all(attachment.owner))
+                aliases[scope] = self._aliases_of(attachment.name, definitions(attachment.owner))
                 await trio.lowlevel.checkpoint()
         self._aliases = aliases
         self._alias_sources = sources
 
     def _aliases_of(self, container: str, services: Iterable[Service]) -> dict[str, str]:
-        project = self._machine.parts.executor.allocations()[AllocationId.parse(container)].allocation.spec.project
-        names = {name for service in services for name in possible_names(service, project)}
+        spec = self._machine.local_spec(AllocationId.parse(container))
+        assert spec is not None
+        names = {name for service in services for name in possible_names(service, spec.project)}
         resolved = {name: self._machine.resolve_service_name(container, name) for name in names}
         return {name: target for name, target in resolved.items() if target != name}
 

@@ -13,7 +13,7 @@ from scheduler.services.segments import are_separated, is_restricted
 
 def restricted_owners(machine: Scheduler) -> set[str]:
     """Return the owners whose services have networks or are isolated."""
-    services = machine.parts.services.definitions.all()
+    services = machine.service_definitions()
     return {each.owner for each in services if any(is_restricted(version.spec) for version in each.versions)}
 
 
@@ -40,11 +40,10 @@ def _services(
     machine: Scheduler, owner: str, addresses: Mapping[str, str], *, routed: bool
 ) -> Iterator[tuple[JobSpec, tuple[str, ...]]]:
     """Yield an owner's services with their virtual addresses, and the instances that are reachable on other nodes."""
-    services = machine.parts.services
-    for service in services.definitions.all(owner):
+    for service in machine.service_definitions(owner):
         current = service.spec_of(service.version) or service.versions[-1].spec
         if service.key in addresses:
             yield current, (addresses[service.key],)
-        for node, instance in services.table.of_service(service.key) if routed else ():
+        for node, instance in machine.instances_of(service.key) if routed else ():
             if node != machine.node:
                 yield service.spec_of(instance.version) or current, instance.addresses

@@ -55,7 +55,7 @@ class NodeSites:
         )
         self.directory = SiteDirectory(
             peers,
-            driver.machine.controller_nodes,
+            driver.machine.alive_nodes,
             nursery,
             candidates=driver.machine.site_controllers,
             published=published,

@@ -9,9 +9,7 @@ from node.backup.merge import merge, parts_of
 from node.ledger.protocol import Content
 from node.ledger.row_check import node_number
 from scheduler import Scheduler, SchedulerConfig
-from scheduler.components import Components
-from scheduler.dependencies import DataKind, Workload, identifiers, workloads
-from scheduler.home.artifacts import archives_of_input
+from scheduler.dependencies import DataKind, Workload, identifiers
 from scheduler.needed_images import images_of
 
 
@@ -37,7 +35,7 @@ def needed_archives(ledgers: Sequence[Content], unix_s: float) -> set[Archive]:
     nodes = _load_parts(ledgers, unix_s)
     needed: set[Archive] = set()
     for node in nodes:
-        for workload in workloads(node):
+        for workload in node.workloads():
             needed |= _uploads(workload) | _inputs(workload, nodes)
     return needed
 
@@ -52,7 +50,7 @@ def find_stranded(
     """
     nodes = _load_parts(ledgers, unix_s)
     stranded = Stranded([], [], [])
-    for workload in (each for node in nodes for each in workloads(node)):
+    for workload in (each for node in nodes for each in node.workloads()):
         if workload.kind == "job" and workload.spec.service is not None:
             continue  # The service is listed instead of its instances.
         if any(archive not in saved for archive in _uploads(workload)):
@@ -68,19 +66,19 @@ def _uploads(workload: Workload) -> set[Archive]:
     return {Archive(workload.owner, digest) for digest in workload.spec.files.archives}
 
 
-def _inputs(workload: Workload, nodes: Sequence[Components]) -> set[Archive]:
+def _inputs(workload: Workload, nodes: Sequence[Scheduler]) -> set[Archive]:
     archives: set[Archive] = set()
     for source in identifiers(workload, DataKind.INPUT):
         for node in nodes:
-            archives.update(Archive(*name.rsplit("/", 1)) for name in archives_of_input(node.home.jobs, source))
+            archives.update(Archive(*name.rsplit("/", 1)) for name in node.archives_of_input(source))
     return archives
 
 
-def _load_parts(ledgers: Sequence[Content], unix_s: float) -> list[Components]:
+def _load_parts(ledgers: Sequence[Content], unix_s: float) -> list[Scheduler]:
     return [_load(merge(ledgers, part + 1, 0, "backup"), unix_s) for part in range(len(parts_of(ledgers)))]
 
 
-def _load(rows: Content, unix_s: float) -> Components:
+def _load(rows: Content, unix_s: float) -> Scheduler:
     machine = Scheduler(SchedulerConfig(), "restored", node_number(rows), 1, 0)
     machine.restore(0.0, unix_s, rows)
-    return machine.parts
+    return machine

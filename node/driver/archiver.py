@@ -61,7 +61,7 @@ class Archiver:
         self._retention = retention
         self._goal = goal
         self._read_ledger = read_ledger
-        self._is_host = not driver.machine.parts.config.is_failover_agent
+        self._is_host = not driver.machine.config.is_failover_agent
         self._replicator = Replicator(archive.segments, CopyPlanner(INTERVAL_S, RECOUNT_S), goal)
         self._unlisted_since_s: dict[str, float] = {}
 
@@ -82,8 +82,7 @@ class Archiver:
                 await trio.sleep(RETRY_S)
 
     async def _archive_jobs(self) -> None:
-        home = self._machine.parts.home
-        while batch := home.jobs_to_archive(time.time(), self._retention.keep_s):
+        while batch := self._machine.jobs_to_archive(time.time(), self._retention.keep_s):
             archived = JobsArchived([(finished.job.record, finished.usage) for finished in batch])
             # A result that the ledger has not stored could still be replaced by another one.
             if (blocker := await self._driver.wait_durable()) is not None:
@@ -103,8 +102,8 @@ class Archiver:
         with trio.fail_after(READ_TIMEOUT_S):
             rows = await self._read_ledger(name)
         if rows:
-            home = (await load_scheduler(self._machine.parts.config, name, rows)).parts.home
-            jobs = [home.with_usage(job) for job in home.jobs.values() if job.finished]
+            home = await load_scheduler(self._machine.config, name, rows)
+            jobs = home.finished_jobs()
             for start in range(0, len(jobs), BATCH_JOBS):
                 await self._write(jobs[start : start + BATCH_JOBS])
                 await self._merge(name)

@@ -37,7 +37,7 @@ class ClusterObjects:
 
     def follow(self) -> None:
         """Pass the stored objects to the scheduler, now and after each change."""
-        for table in self._driver.machine.parts.object_tables:
+        for table in self._driver.machine.object_tables:
             self._store.cache.subscribe(table, partial(self._on_records, table))
 
     def share(self, action: ShareObjects) -> None:
@@ -75,7 +75,7 @@ class ClusterObjects:
         machine = self._driver.machine
         with ExitStack() as stack:
             if len(requests) > 1:  # A draft copies all settings.
-                stack.enter_context(machine.parts.settings.draft())
+                stack.enter_context(machine.transaction())
             for key, change in changes.items():
                 change.event, stored = machine.propose(trio.current_time(), requests[key]())
                 change.record = Record(*stored) if stored is not None else None

@@ -10,9 +10,9 @@ from scheduler.scheduler import Scheduler
 
 def copy_goal(machine: Scheduler, members: Members) -> Goal:
     """Return the reachable and the drained hosts. A failover agent is no host, because it uses another's disk."""
-    hosts = {machine.parts.node, *members.alive()}
+    hosts = {machine.node, *members.alive()}
     leaving = set()
-    for node in machine.parts.view.nodes():
+    for node in machine.nodes():
         if requirements.failover_host(node.report):
             hosts.discard(node.name)
         elif node.report is not None and node.report.draining:

@@ -31,8 +31,7 @@ from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
 from node.store.maintenance import referenced
 from node.store.store import Store
-from scheduler.dependencies import DataKind, Workload, dependents, workloads
-from scheduler.home.artifacts import archives_of_input
+from scheduler.dependencies import DataKind, Workload, dependents
 from scheduler.model.errors import SchedulerError
 from scheduler.reencryption import ReencryptSecrets, encrypted_files
 
@@ -58,7 +57,7 @@ class DependencyService:
         self._archive = archive
         self._driver = driver
         self._store = store
-        self._parts = driver.machine.parts
+        self._machine = driver.machine
         self._dependents = Dependents(peers, alive)
         self._ring = ring
         self._secrets = JobSecrets(ring)
@@ -89,7 +88,7 @@ class DependencyService:
 
     async def needed_archives(self) -> dict[str, list[str]]:
         """Return the digests of the uploads and inputs of cluster objects and this node's workloads, by owner."""
-        controlled = [each for each in workloads(self._parts) if each.is_controlled_here]
+        controlled = [each for each in self._machine.workloads() if each.is_controlled_here]
         inputs = await self._dependents.artifacts(self._labels(controlled, DataKind.INPUT))
         needed: dict[str, list[str]] = {}
         for archive in sorted(set(self._labels(controlled, DataKind.UPLOAD)).union(*inputs.values())):
@@ -98,14 +97,14 @@ class DependencyService:
         return needed
 
     async def _on_query(self, _sender: str, query: Query) -> Labels:
-        labels = self._labels(workloads(self._parts), query.kind)
+        labels = self._labels(self._machine.workloads(), query.kind)
         return {key: each[:LABELS_MAX] for key, each in labels.items() if key.startswith(query.prefixes)}
 
     async def _on_artifacts(self, _sender: str, inputs: list[str]) -> Labels:
-        jobs = self._parts.home.jobs
         if self._archive is not None:
-            await self._archive.recall(jobs, {int(name.rpartition("/")[2]) for name in inputs}, self._driver.post)
-        return {each: archives for each in inputs if (archives := archives_of_input(jobs, each))}
+            ids = {int(name.rpartition("/")[2]) for name in inputs}
+            await self._archive.recall(self._machine, ids, self._driver.post)
+        return {each: archives for each in inputs if (archives := self._machine.archives_of_input(each))}
 
     # --- Secrets
 
@@ -134,7 +133,7 @@ class DependencyService:
                 self._unconfirmed = False
             outdated = (
                 each.label
-                for each in (workloads(self._parts, finished=True) if replacements else ())
+                for each in (self._machine.workloads(finished=True) if replacements else ())
                 if any(file.sealed in replacements for file in encrypted_files(each.spec))
             )
             return list(dict.fromkeys(outdated))
@@ -143,7 +142,7 @@ class DependencyService:
         """Return a new ciphertext for each one that is not encrypted with the primary key."""
         if self._ring is None or (len(self._ring.keys) == 1 and not self._ring.removed):
             return {}
-        every = workloads(self._parts, finished=True)
+        every = self._machine.workloads(finished=True)
         files = {file.sealed: (each.owner, file) for each in every for file in encrypted_files(each.spec)}
         replacements = {}
         for old, (owner, file) in files.items():

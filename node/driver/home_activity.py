@@ -47,7 +47,7 @@ class HomeActivity:
 
     async def announce(self) -> None:
         """Make sure that a list on any node includes the job that was just submitted."""
-        if self._is_announced or self._machine.parts.view.alive_count <= NODES_CALLED_MAX:
+        if self._is_announced or self._machine.alive_count <= NODES_CALLED_MAX:
             return
         async with self._announcing:
             if not self._is_announced:
@@ -63,8 +63,8 @@ class HomeActivity:
 
     def _check(self) -> None:
         self._checks += 1
-        home, stored = self._machine.parts.home, self._table.get(self._node)
-        if home.has_unfinished_jobs or (home.jobs and stored is None):
+        stored = self._table.get(self._node)
+        if self._machine.has_unfinished_jobs() or (self._machine.has_jobs() and stored is None):
             self.on_job_changed()
         elif stored == inf and trio.current_time() - self._changed_s >= IDLE_S:
             self._table.offer_soon(self._node, time.time())

@@ -9,7 +9,6 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from copy import copy
 from functools import partial
 from typing import Any, cast
 
@@ -53,7 +52,6 @@ from scheduler.model.events import (
 )
 from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
-from scheduler.model.job_id import home_number
 from scheduler.model.messages import Draws
 from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
@@ -158,13 +156,12 @@ class HomeService:
 
     async def _provide_job_volumes(self, event: SubmitJob | SubmitJobs) -> None:
         """Run the scheduler's checks, and create the new volumes of the jobs that are not repeated submissions."""
-        intake = self.machine.parts.home.intake
         if isinstance(event, SubmitJob):
-            if isinstance(intake.check(event), JobSpec):
+            if isinstance(self.machine.check_submission(event), JobSpec):
                 await self._provide_volumes(event.owner, event.spec)
         elif self._volumes is not None:
             owner, planned = event.jobs[0].owner, dict[str, str]()
-            for index, checked in enumerate(intake.check_all(event.jobs)):
+            for index, checked in enumerate(self.machine.check_submissions(event.jobs)):
                 if isinstance(checked, JobSpec):
                     with _at_position(index):
                         planned |= await self._volumes.plan(self.machine, owner, event.jobs[index].spec, planned)
@@ -192,7 +189,7 @@ class HomeService:
         """
         if existing is None or not spec.image_digest:
             spec = await self._resolve_image(owner, spec)
-        if spec.queueing.qos and not has_qos(self.machine.parts.settings.settings):
+        if spec.queueing.qos and not has_qos(self.machine.cluster_settings):
             # The QOS is ignored now, and must not begin to apply to a stored service or schedule later.
             spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, qos=""))
         files = existing.files if existing is not None else _NO_FILES
@@ -205,7 +202,7 @@ class HomeService:
 
     async def resolve_site_spec(self, owner: str, spec: JobSpec) -> JobSpec:
         """Resolve a site's spec and check its volumes. A new volume is created when the site's container starts."""
-        require_version(spec, self.machine.parts.version)  # The gateway also defines sites, without the API.
+        require_version(spec, self.machine.version)  # The gateway also defines sites, without the API.
         spec = await self.resolve_spec(owner, spec)
         await self._provide_volumes(owner, spec, dry_run=True)
         return spec
@@ -270,8 +267,8 @@ class HomeService:
 
     async def submitted_with(self, owner: str, key: str) -> list[int]:
         """Return the IDs of the list of jobs that was submitted with an idempotency key, once they are durable."""
-        keys, specs = self.machine.parts.home.intake.idempotency_keys, list[Step]()
-        while (job_id := keys.job_id(owner, _key_of(key, len(specs)))) is not None:
+        specs: list[Step] = []
+        while (job_id := self.machine.submitted_job(owner, _key_of(key, len(specs)))) is not None:
             specs.append(Step((await self.find(job_id)).spec))
         return await self.resubmit(owner, specs, key) if specs else []
 
@@ -308,7 +305,7 @@ class HomeService:
 
     async def deploy(self, event: DeployService) -> ServiceView:
         """Deploy a service whose spec is resolved, or only plan that. Raises the same errors in both cases."""
-        require_version(event.spec, self.machine.parts.version)  # The image may have added volumes.
+        require_version(event.spec, self.machine.version)  # The image may have added volumes.
         view = cast("ServiceView", await self._commit(event))
         if event.plan and (view.starts or any(each.action == "replace" for each in view.instances)):
             spec = instance_spec(view.service, view.service.version)
@@ -321,7 +318,7 @@ class HomeService:
         spec = await self.resolve_spec(owner, spec)
         event = SubmitJob(owner, spec, time.time())
         await self.recall(_dependency_ids([spec]))
-        self.machine.parts.home.intake.check(event)
+        self.machine.check_submission(event)
         await self._check_submission_limits([event])
         return await self._forecast_resolved(owner, spec)
 
@@ -330,10 +327,10 @@ class HomeService:
         return await self._headroom_at_leader(self.machine.quota_draws(owner, spec, trio.current_time()))
 
     async def _check_submission_limits(self, jobs: Sequence[SubmitJob]) -> None:
-        settings, intake = self.machine.parts.settings.settings, self.machine.parts.home.intake
+        settings = self.machine.cluster_settings
         if not limits_submissions(settings) or not jobs:
             return
-        checked = intake.check_all(jobs) if len(jobs) > 1 else [intake.check(jobs[0])]
+        checked = self.machine.check_submissions(jobs) if len(jobs) > 1 else [self.machine.check_submission(jobs[0])]
         specs = (each for each in checked if isinstance(each, JobSpec))
         await self._check_unfinished(submission_demands(settings, jobs[0].owner, spec) for spec in specs)
 
@@ -343,7 +340,7 @@ class HomeService:
 
     async def check_site_limits(self, owner: str, spec: JobSpec) -> None:
         """Raise OwnerOverloaded unless the container of a site fits within the limits on unfinished jobs."""
-        if limits_submissions(self.machine.parts.settings.settings):
+        if limits_submissions(self.machine.cluster_settings):
             await self._check_unfinished([self.machine.service_growth(service_key(owner, ""), spec, 1)])
 
     async def _check_unfinished(self, demands: Iterable[Draws]) -> None:
@@ -353,11 +350,11 @@ class HomeService:
         """
         headroom = await self._headroom_at_leader(sum_draws(demands))
         if headroom is not None and not headroom.units:
-            raise submission_refusal(self.machine.parts.settings.settings, headroom.exhausted, headroom.dimension)
+            raise submission_refusal(self.machine.cluster_settings, headroom.exhausted, headroom.dimension)
 
     async def _headroom_at_leader(self, draws: Draws) -> QuotaHeadroom | None:
         leader = self.machine.leader
-        if not draws or self._peers is None or leader == self.machine.parts.node:
+        if not draws or self._peers is None or leader == self.machine.node:
             return self.machine.quota_headroom(draws)
         try:
             return await self._peers.call(leader, HEADROOM_METHOD, draws, LEADER_TIMEOUT_S)
@@ -475,9 +472,8 @@ class HomeService:
 
         Raises InvalidSpec, UnknownJob, OperationNotAllowed or OperatorRequired without changing anything.
         """
-        home = self.machine.parts.home
-        if not change.operator and (job := home.jobs.get(change.job_id)) is not None:
-            await self._check_unfinished([home.quotas.move_growth(job, change.spec)])
+        if not change.operator:
+            await self._check_unfinished([self.machine.update_growth(change.job_id, change.spec)])
         await self.recall(_dependency_ids([change.spec]))
         job_id, revision = change.job_id, await self.request(change)
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
@@ -503,12 +499,12 @@ class HomeService:
     async def recall(self, ids: Iterable[int]) -> None:
         """Load those of the jobs that this home has archived, for `JobTable.find`. Raises SegmentUnavailable."""
         if self.archive is not None:
-            await self.archive.recall(self.machine.parts.home.jobs, set(ids), self._driver.post)
+            await self.archive.recall(self.machine, set(ids), self._driver.post)
 
     async def find(self, job_id: int) -> Job:
         """Return a job from the ledger or the archive. Raises UnknownJob or SegmentUnavailable."""
         await self.recall([job_id])
-        resolved = self.machine.parts.home.jobs.find(job_id)
+        resolved = self.machine.find_job(job_id)
         if resolved is None:
             raise UnknownJob(f"Job {job_id} not found.")
         return resolved[0]
@@ -521,7 +517,7 @@ class HomeService:
         while True:
             await self._recall_wanted.wait()
             self._recall_wanted = trio.Event()
-            for job_id in sorted(self.machine.parts.home.eligibility.job_watches.deferred_ids()):
+            for job_id in sorted(self.machine.watched_archived_jobs()):
                 try:
                     await self.recall([job_id])
                 except SegmentUnavailable as error:
@@ -529,9 +525,7 @@ class HomeService:
 
     def view_of(self, finished: FinishedJob) -> HomeService:
         """Return a service that has only one archived job. It responds like the job's home, but stores no change."""
-        machine = Scheduler(self.machine.parts.config, finished.home, home_number(finished.job.id), 1, 0)
-        machine.restore(trio.current_time(), time.time(), {})
-        machine.parts.home.jobs.add(copy(finished.job))
+        machine = Scheduler.of_archived_job(self.machine.config, finished, trio.current_time(), time.time())
 
         async def request(event: Event) -> object:
             await trio.lowlevel.checkpoint()

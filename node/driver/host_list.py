@@ -24,6 +24,7 @@ from scheduler import Scheduler
 from scheduler.core.clock import format_time
 from scheduler.model.events import Event, HostsChanged, SetAccepting
 from scheduler.model.notice import Notice, NoticeKind
+from scheduler.placement.node import Membership
 from scheduler.placement.requirements import operator_labels
 
 HOSTS = Kind(KIND, Host, is_backed_up=False)
@@ -170,7 +171,7 @@ class HostList:
             changed = self._changed
             for name in self._removed:  # Gossip can report a host as failed after its removal.
                 gossip.remove(name, has_stopped=True)
-            seen = {node.name: each for node in machine.parts.view.nodes() if (each := sighting(node.name))}
+            seen = {node.name: each for node in machine.nodes() if (each := sighting(node.name))}
             try:
                 for name in recorder.due(trio.current_time(), time.time(), dict(self._table.items()), seen):
                     await self._correct(name, sighting, emit, announce=len(seen) <= ANNOUNCE_HOSTS_MAX)
@@ -198,13 +199,14 @@ class HostList:
 
 
 def _sighting(gossip: GossipService, machine: Scheduler, api_address: str, name: str) -> Sighting | None:
-    node = machine.parts.view.get(name)
+    node = machine.node_status(name)
     if node is None:
         return None
     host_id = gossip.state_of(name).get(HOST_ID_KEY, b"").decode(errors="replace")
     profile = _own_profile(gossip, machine, api_address) if name == machine.node else None
     # Only an agent on its own host publishes a host ID.
-    return Sighting(node.number, host_id, is_running=node.alive and bool(host_id), profile=profile)
+    is_running = node.state is Membership.ALIVE and bool(host_id)
+    return Sighting(node.number, host_id, is_running, profile)
 
 
 def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) -> HostProfile | None:
@@ -214,8 +216,6 @@ def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) ->
         return None
     capacity = status.report.capacity
     labels = tuple(operator_labels(dict(status.report.labels)).items())
-    reporter = machine.parts.executor.reporter
-    cordon = None if reporter.accepting else reporter.cordon_reason[:2]
     return HostProfile(
-        api_address, member.address, capacity.cpu_milli, capacity.memory_bytes, capacity.extra, labels, cordon
+        api_address, member.address, capacity.cpu_milli, capacity.memory_bytes, capacity.extra, labels, machine.cordon()
     )

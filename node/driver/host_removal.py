@@ -63,18 +63,16 @@ class HostRemoval:
             ) from None
         await self._usage.copy_ledger(rows)
         has_work = bool(rows.get(SITES)) or await trio.to_thread.run_sync(any_unfinished, rows)
-        parts = self._machine.parts
-        safety = parts.settings.settings.get(Safety, "default")
+        safety = self._machine.cluster_settings.get(Safety, "default")
         is_final = safety is not None and safety.final_removal
-        await self._hosts.mark_removed(name, parts.view.number_of(name), has_work=has_work, is_final=is_final)
+        await self._hosts.mark_removed(name, self._machine.number_of(name), has_work=has_work, is_final=is_final)
 
     async def resolve_dependencies(self) -> None:
         """Keep answering for removed hosts when local jobs depend on their jobs, because no agent does so any more."""
-        watches = self._machine.parts.home.eligibility.job_watches
         while True:
             await trio.sleep(DEPENDENCY_POLL_S)
             for name, host in list(self._hosts.removed().items()):
-                if not host.has_work and (requests := watches.unanswered(host.number)):
+                if not host.has_work and (requests := self._machine.unanswered_watches(host.number)):
                     try:
                         self._driver.post(RemovedHomeStatuses(await self._statuses(name, requests)))
                     except (LedgerError, SegmentUnavailable, trio.TooSlowError) as error:
@@ -84,21 +82,18 @@ class HostRemoval:
         with trio.fail_after(READ_TIMEOUT_S):
             rows = await self._read(name)
         # Without high availability the ledger is lost. This node's scheduler then reports the jobs as unknown.
-        machine = await load_scheduler(self._machine.parts.config, name, rows) if rows else self._machine
+        machine = await load_scheduler(self._machine.config, name, rows) if rows else self._machine
         if rows and self._archive is not None:
             post = partial(machine.handle, trio.current_time())
-            await self._archive.recall(machine.parts.home.jobs, {request.job for request in requests}, post)
-        return [machine.parts.home.eligibility.job_watches.status(each, trio.current_time()) for each in requests]
+            await self._archive.recall(machine, {request.job for request in requests}, post)
+        return [machine.watched_job_status(each, trio.current_time()) for each in requests]
 
     def _has_work(self) -> bool:
         """Return whether this home has sites, unfinished jobs, or cancelled tasks that have not exited.
 
         A node removes a task's container only after the home has stored its result.
         """
-        parts = self._machine.parts
-        if parts.sites.site_summaries() or parts.home.attempts.are_stopping():
-            return True
-        return any(job.stopping or not job.finished for job in parts.home.jobs.values())
+        return bool(self._machine.site_claims()) or self._machine.awaits_results()
 
     async def wait_until_handed_over(self) -> None:
         """Return when this failover agent is no longer needed, because its host was removed and it has no work."""

@@ -49,9 +49,8 @@ class RunClaims:
                 self._delete_obsolete()
 
     def _delete_obsolete(self) -> None:
-        schedules = self._driver.machine.parts.schedules.definitions
         for key, claim in self._table.items():
-            if schedules.get(key) is None and claim.unix_s < time.time() - RETENTION_S:
+            if self._driver.machine.schedule_definition(key) is None and claim.unix_s < time.time() - RETENTION_S:
                 self._table.offer_soon(key, None)
 
     async def _claim(self, claim: RunClaim) -> None:

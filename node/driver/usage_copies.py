@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
+from typing import cast
 
 from cluster.store.replica import Record
 from node.base.aligned_sleep import aligned_sleep
@@ -19,7 +20,7 @@ from node.store.tables import Kind, Table
 from scheduler.core.records import USAGE, read_table
 from scheduler.home.job_ids import stored_timelines
 from scheduler.home.usage import UsageKey
-from scheduler.model.events import UsageStored
+from scheduler.model.events import CollectUsage, UsageStored
 from scheduler.model.usage import UsageDay, UsageTotals
 from scheduler.stored_usage import KIND, merged
 
@@ -55,9 +56,9 @@ class UsageCopies:
     async def run(self) -> None:
         """Copy changed totals and delete expired copies, until cancelled."""
         while True:
-            await aligned_sleep(max(INTERVAL_S, self._machine.parts.view.alive_count / COPIES_PER_S_MAX))
+            await aligned_sleep(max(INTERVAL_S, self._machine.alive_count / COPIES_PER_S_MAX))
             if await self._copy_changes():
-                for key in self._machine.stored_usage.expired(time.time()):
+                for key in self._machine.expired_usage_copies(time.time()):
                     self._table.offer_soon(key, None)
 
     async def flush(self) -> None:
@@ -71,19 +72,16 @@ class UsageCopies:
         """Copy the totals in another home's ledger. Raises the errors of `Store.commit`."""
         totals = read_table(rows, USAGE, UsageTotals).items()
         daily = ((UsageKey.decode(key), used) for key, used in totals if not key.startswith("job/"))
-        for key, day in self._machine.stored_usage.copies(stored_timelines(rows), daily).items():
+        for key, day in self._machine.usage_copies(stored_timelines(rows), daily).items():
             await self._table.update(key, partial(merged, new=day))
 
     async def _copy_changes(self) -> bool:
         """Copy the days whose totals have changed, and return whether there were any."""
-        counters = self._machine.parts.home.usage
-        days, counters.changed_days = counters.changed_days, set()
-        if not days:
+        copies = cast("dict[str, UsageDay]", self._driver.apply(CollectUsage()).answer)
+        if not copies:
             return False
-        changed: Iterable[tuple[UsageKey, UsageTotals]] = (each for each in counters.items() if each[0].day in days)
-        copies: Mapping[str, UsageDay] = self._machine.stored_usage.copies(self._machine.timelines, changed)
         await self._driver.flush()  # A copy must not be ahead of the ledger.
         for key, day in copies.items():
             self._table.offer_soon(key, merged(self._table.get(key), day))
-        self._latest_keys = list(copies) or self._latest_keys
+        self._latest_keys = list(copies)
         return True

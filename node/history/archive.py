@@ -18,11 +18,11 @@ from node.history.catalogue import Catalogue
 from node.history.segment_file import Entry, Order, Query, unpack
 from node.history.segments import Segments, SegmentUnavailable
 from scheduler.home.archived import FinishedJob, JobsRecalled, decode_job
-from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.job_list import JobFilter
 from scheduler.model.job import State
 from scheduler.model.job_id import home_number
+from scheduler.queries import Queries
 
 UNLINKED_RERUN_S = 30 * 86_400.0
 """How far back a workflow's earlier steps are searched. A rerun from before release 0.6 does not name its first run."""
@@ -86,10 +86,12 @@ class JobArchive:
         jobs = await self.load(await self.search(Query(JobFilter(ids=frozenset({id_})))))
         return jobs[0] if jobs else None
 
-    async def recall(self, table: JobTable, ids: Collection[int], post: Callable[[JobsRecalled], object]) -> None:
-        """Give a home the archived jobs among `ids`. `post` must pass the event to the table's scheduler at once."""
-        while wanted := [id_ for id_ in ids if table.must_recall(id_)]:
-            generation = table.generation
+    async def recall(self, home: Queries, ids: Collection[int], post: Callable[[JobsRecalled], object]) -> None:
+        """Give a home the archived jobs among `ids`. `post` must pass the event to its scheduler at once."""
+        while True:
+            wanted, generation = home.jobs_to_recall(ids)
+            if not wanted:
+                return
             jobs = await self._by_ids(wanted)
             if len(jobs) < len(wanted):  # A wrong result would be final, and this node's catalogue may be behind.
                 if not await self.catalogue.store.refresh():

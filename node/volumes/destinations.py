@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from node.base.errors import Conflict
-from scheduler.dependencies import SERVICE_KINDS, workloads
+from scheduler.dependencies import SERVICE_KINDS
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.spec.files import Files
@@ -98,7 +98,7 @@ def votes(machine: Scheduler, owner: str, name: str, stored: Mapping[str, str]) 
     Unlike services, they only express a preference, because one impossible job must not block an import or a drain.
     """
     specs = []
-    for workload in workloads(machine.parts):
+    for workload in machine.workloads():
         is_service = workload.kind in SERVICE_KINDS or workload.spec.service is not None
         mounts_volume = workload.owner == owner and name in workload.spec.files.personal_volumes
         if mounts_volume and workload.is_controlled_here and not is_service:

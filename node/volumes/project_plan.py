@@ -86,7 +86,7 @@ def _candidates(machine: Scheduler, owner: str, group: Sequence[JobSpec], servic
     reports = {each.name: each.report for each in machine.nodes() if each.report is not None}
 
     def rank(node: str) -> tuple[bool, int]:
-        fits_when_empty = machine.parts.view.is_feasible_on(node, total, ())
+        fits_when_empty = machine.is_feasible_on(node, total, ())
         return not fits_when_empty, reports[node].committed.memory_bytes if node in reports else 0
 
     return sorted(common, key=rank)

@@ -217,7 +217,7 @@ class UserVolumes:
             )
 
     def _refuses_risks(self) -> bool:
-        safety = self._machine.parts.settings.settings.get(Safety, "default") if self._machine is not None else None
+        safety = self._machine.cluster_settings.get(Safety, "default") if self._machine is not None else None
         return safety is not None and safety.refuse_risky
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
@@ -340,7 +340,7 @@ class UserVolumes:
             except (PeerError, Busy) as error:
                 log.info("cannot query a node for the jobs that need a volume", node=home, why=str(error))
 
-        homes = [node.name for node in machine.nodes() if machine.parts.view.alive(node.name)]
+        homes = machine.alive_nodes()
         await call_all(homes, query)
         return counts
 

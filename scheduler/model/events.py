@@ -263,6 +263,10 @@ class UsageStored(Event, frozen=True, gc=False):
     changes: Mapping[str, UsageDay | None]
 
 
+class CollectUsage(Event, frozen=True, gc=False):
+    """Request the entries for the cluster store of the days whose totals have changed since the last request."""
+
+
 class RunClaimsEnabled(Event, frozen=True, gc=False):
     """Whether the cluster store is in etcd, and can therefore decide which node starts a schedule's run."""
 

@@ -156,7 +156,7 @@ def test_instances_of_a_removed_home_are_replaced_without_downtime():
 
 def copy_usage(cluster: Cluster, name: str) -> dict:
     agent = cluster.agent(name)
-    copies = agent.stored_usage.copies(agent.timelines, agent.parts.home.usage.items())
+    copies = agent.usage_copies(agent.timelines, agent.parts.home.usage.items())
     post_to_all(cluster, UsageStored(copies))
     return copies
 
@@ -192,7 +192,7 @@ def test_spent_budget_counts_once_whatever_happens_to_its_home(fate):
         power_off(cluster, "n1")
         cluster.run(10)
     agent = cluster.agent("n2")
-    assert agent.stored_usage.rows_without(agent.controller_nodes()) == ([] if fate == "returned" else usage)
+    assert agent.usage_without(agent.alive_nodes()) == ([] if fate == "returned" else usage)
     assert waits_for(cluster, cluster.submit("n2", replace(GPU_TASK, time_limit_s=60.0))) == "account/lab gpu-minutes"
 
 

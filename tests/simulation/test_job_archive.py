@@ -15,7 +15,6 @@ from node.history.catalogue import Catalogue
 from node.history.segment_file import digest_of
 from node.slurm.output.accounting import records
 from scheduler.home.job_ids import stored_timelines
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.timeline import timeline_of
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 from tests.simulation.test_batch_recovery import after, call, states, submit
@@ -295,19 +294,6 @@ async def test_backup_has_the_archive(cluster):
     without_last_message = content[:-20]
     with pytest.raises(archive.BackupError, match="incomplete"):
         archive.decrypt(io.BytesIO(without_last_message), "correct horse")
-
-
-@simulated
-async def test_ledger_keeps_all_jobs_until_the_cluster_version_allows_the_archive(cluster, monkeypatch):
-    await cluster.start([HOST])
-    with monkeypatch.context() as upgrade:
-        upgrade.setattr(ActiveVersion, "allows", lambda _, version: version <= 5)
-        jobs = await run_jobs(cluster, "n1", 30)
-        assert await listed(cluster, "n1", "archived=0") == jobs
-        assert not segment_files(cluster, "n1")
-    await trio.sleep(10)
-    assert len(await listed(cluster, "n1", "archived=0")) == 5
-    assert await listed(cluster, "n1") == jobs
 
 
 @simulated

@@ -114,7 +114,7 @@ async def patch(context: RequestContext) -> Any:
 async def patch_several(context: RequestContext) -> Any:
     """Make all of the changes or none, and list the settings that were set."""
     if not context.principal.operator:
-        coordinators.require_any_account(context.services.job_policy.settings, context.principal.name)
+        coordinators.require_any_account(context.services.jobs.machine.cluster_settings, context.principal.name)
     body = decode(msgspec.json.Decoder(SettingChangesBody).decode, await context.body(), SettingChangesBody)
     return await _atomically(context, partial(_apply, context, body.changes))
 
@@ -150,7 +150,7 @@ async def _permitted_body(context: RequestContext) -> dict[str, Any]:
 
 def _require_permission(context: RequestContext, name: str) -> None:
     if not context.principal.operator:
-        coordinators.require_coordinator(context.services.job_policy.settings, context.principal.name, name)
+        coordinators.require_coordinator(context.services.jobs.machine.cluster_settings, context.principal.name, name)
 
 
 async def _set(context: RequestContext, fields: dict[str, Any], *, replace: bool) -> dict[str, Any]:
@@ -165,7 +165,7 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
     def decide(name: str, change: SettingChangeBody) -> Setting | None:
         values[name] = _new_value(name, change, _all(context))
         if not context.principal.operator:
-            coordinators.check_change(context.services.job_policy.settings, name, values[name])
+            coordinators.check_change(context.services.jobs.machine.cluster_settings, name, values[name])
         return values[name]
 
     decisions = {}

@@ -82,7 +82,7 @@ async def workloads(context: RequestContext, user: str) -> WorkloadsDocument:
     sites, missing = await services.sites.list_sites(user)
     context.missing = sorted({*context.missing, *missing})
     return WorkloadsDocument(
-        schedules=sorted(each.name for each in services.jobs.machine.parts.schedules.definitions.all(user)),
+        schedules=sorted(each.name for each in services.jobs.machine.schedule_definitions(user)),
         services=[each.service.name for each in services.services.all_of(user)],
         sites=sorted(each.key for each in sites),
         jobs=sorted(jobs)[:JOBS_MAX],

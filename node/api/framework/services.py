@@ -33,7 +33,6 @@ from node.store.token_registry import TokenRegistry
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import Policy
-from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.user_bounds import with_strict_defaults
 
 if TYPE_CHECKING:
@@ -187,11 +186,7 @@ class Services:
     """A cache of each node's encoded document and the data that it was built from."""
 
     @property
-    def job_policy(self) -> JobPolicy:
-        return self.jobs.machine.parts.job_policy
-
-    @property
     def policy(self) -> Policy:
         """The bounds for regular users, with this node's defaults."""
-        policy = self.job_policy.settings.policy
+        policy = self.jobs.machine.cluster_settings.policy
         return with_strict_defaults(policy) if self.strict_defaults else policy

@@ -197,7 +197,7 @@ def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
 
 
 async def _check_partition_groups(request: Request, spec: JobSpec) -> None:
-    name, groups = request.services.job_policy.partition_groups(spec)
+    name, groups = request.services.jobs.machine.partition_groups(spec)
     if groups and not await trio.to_thread.run_sync(is_in_groups, request.owner, groups):
         expected = f"Only members of these groups may use this partition: {', '.join(groups)}."
         raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)

@@ -132,7 +132,7 @@ def _nesting(request: Request, change: Change) -> None:
 
 
 def _account_and_services(request: Request, change: Change) -> None:
-    user_bounds.check_new_work(request.services.job_policy, request.policy, request.owner, change.new)
+    request.services.jobs.machine.check_new_work(request.policy, request.owner, change.new)
 
 
 def _resize(request: Request, change: Change) -> None:

@@ -129,16 +129,13 @@ async def _at_real_home(context: RequestContext, handle_locally: LocalHandler) -
 
 async def _with_relatives(home: HomeService, job_id: int) -> Callable[[], JobTable]:
     """Return a function that returns the current jobs in the ledger, and the archived ones that a rerun concerns."""
-    ledger = home.machine.parts.home.jobs
-    if home.archive is None:
-        return lambda: ledger
     job = await home.find(job_id)
-    owned = list(ledger.by_owner.get(job.record.owner, {}).values())  # These may be archived during the request.
-    archived = await home.archive.relatives(job)
+    owned = home.machine.jobs_of(job.record.owner)  # These may be archived during the request.
+    archived = await home.archive.relatives(job) if home.archive is not None else []
 
     def table() -> JobTable:
         jobs = JobTable()
-        jobs.extend([*ledger.by_owner.get(job.record.owner, {}).values(), *owned, job, *archived])
+        jobs.extend([*home.machine.jobs_of(job.record.owner), *owned, job, *archived])
         return jobs
 
     return table
@@ -180,7 +177,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
             return await services.jobs.resubmit(owner, admitted, body.key)
 
         steps = plan()
-        requested = [as_submitted(machine.parts.settings.settings, step.spec) for step in steps]
+        requested = [as_submitted(machine.cluster_settings, step.spec) for step in steps]
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
     count = len(ids) if (await services.jobs.find(ids[0])).spec.workflow else 1

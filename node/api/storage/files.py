@@ -18,7 +18,6 @@ from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotFound, TooLarge
 from node.containers.allocations.work_directories import ARTIFACTS_CALL, Archives
 from node.files.exchange import DIGESTS_PER_QUERY, StoredCopy
-from scheduler.home.artifacts import artifacts_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.formatting import abbreviate_list, format_size
 from scheduler.model.job import JobSpec
@@ -127,6 +126,6 @@ async def list_artifacts(services: Services, request: tuple[str, Input]) -> Arch
     owner, source = request
     await services.jobs.recall([source.job])
     try:
-        return artifacts_of(services.jobs.machine.parts.home.jobs, owner, source)
+        return services.jobs.machine.artifacts_of(owner, source)
     except (UnknownJob, OperationNotAllowed) as error:
         raise NotFound(str(error)) from None

@@ -76,9 +76,8 @@ async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
     """List the schedules of the caller or of `owner`. Operators see all schedules."""
     if (owner := context.owner_filter()) is None:
         return []
-    requests = context.services.jobs.machine.parts.schedule_requests
     documents = []
-    for view in requests.views(owner, time.time()):
+    for view in context.services.jobs.machine.schedules(owner, time.time()):
         documents.append(document(view))
         await trio.lowlevel.checkpoint()  # Hundreds of schedules must not delay other requests.
     return documents
@@ -87,9 +86,7 @@ async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
 @route("GET /v1/schedules/{name}", OF_USER)
 async def show(context: RequestContext) -> ScheduleDocument:
     """Show a schedule and its recent runs."""
-    return document(
-        context.services.jobs.machine.parts.schedule_requests.view("/".join(owner_and_name(context)), time.time())
-    )
+    return document(context.services.jobs.machine.schedule("/".join(owner_and_name(context)), time.time()))
 
 
 @route(
@@ -143,8 +140,7 @@ async def run(context: RequestContext) -> ScheduleDocument:
 
 async def _start(context: RequestContext, step: ScheduleStep) -> ScheduleDocument:
     """Apply a step that makes a schedule submit its job."""
-    requests = context.services.jobs.machine.parts.schedule_requests
-    schedule = requests.view("/".join(owner_and_name(context)), time.time()).schedule
+    schedule = context.services.jobs.machine.schedule("/".join(owner_and_name(context)), time.time()).schedule
     change = repetition(schedule.spec, grows=step is ScheduleStep.RUN or schedule.paused)
     started, _ = await admit(context, Work.SCHEDULE, change, lambda _: _apply_step(context, step), owner=schedule.owner)
     return started

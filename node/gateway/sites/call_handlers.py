@@ -167,7 +167,7 @@ class SiteCallHandlers:
                 log.debug("a node did not respond to a site claim query", node=node, why=str(error))
 
         async with trio.open_nursery() as nursery:
-            for node in self._scheduler.controller_nodes():
+            for node in self._scheduler.alive_nodes():
                 if node != self._node_name:
                     nursery.start_soon(query, node)
         return claims

@@ -141,7 +141,7 @@ class LocalSites:
             self.on_awake(self._scheduler.site_spec(change.key).spec)
         responded_to = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
         recipients: list[str] = []
-        for gateway in self._scheduler.controller_nodes() if change.everywhere else list(self._subscriptions):
+        for gateway in self._scheduler.alive_nodes() if change.everywhere else list(self._subscriptions):
             if gateway in responded_to:  # The response to its waiting request carries the current state.
                 continue
             subscribed = self._subscriptions[gateway]

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -69,6 +70,7 @@ from scheduler.placement.diagnosis import ExhaustedDimension
 from scheduler.placement.node import Membership
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.store import ClusterSettings
+from scheduler.settings.user_bounds import check_new_work
 from scheduler.snapshot import JobCopy, NodeSnapshot
 from scheduler.views import HeldTask, JobSummary, JobView, NodeStatus, QueueLength, TaskView, WaitingView
 
@@ -84,10 +86,11 @@ class FakeJobs:
 
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
-        self.parts = SimpleNamespace(
-            schedules=SimpleNamespace(definitions=SimpleNamespace(all=lambda owner: [])),
-            job_policy=JobPolicy(SchedulerConfig(), ClusterSettings(), WallClock()),
-        )
+        self.schedule_definitions = lambda owner: []
+        self.cluster_settings = ClusterSettings()
+        policy = JobPolicy(SchedulerConfig(), self.cluster_settings, WallClock())
+        self.partition_groups = policy.partition_groups
+        self.check_new_work = partial(check_new_work, policy)
         self.name, self.number, self.others = name, number, others
         self.specs: dict[int, tuple[str, JobSpec]] = {}
         self.held_summaries: list[JobSummary] = []

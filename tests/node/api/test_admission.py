@@ -116,7 +116,7 @@ async def admitted(cluster, kind, spec, *, role=Role.USER, **services):
     """Return the spec that `admit` commits for ana."""
     node = cluster["n1"].services
     defaults = {"services": SimpleNamespace(check_ports=lambda *_, **__: None)}
-    defaults |= {"job_policy": node.job_policy, "policy": node.policy}
+    defaults |= {"policy": node.policy}
     context = SimpleNamespace(
         services=SimpleNamespace(**{**vars(node), **defaults, **services}),
         principal=Principal("ana", role),

@@ -539,7 +539,7 @@ async def test_internal_error_is_logged_without_leaking_details(cluster, caplog)
 
 
 async def test_requested_spec_is_in_list_and_detail_and_bad_filter_is_named(cluster):
-    settings = cluster["n1"].services.job_policy.settings
+    settings = cluster["n1"].jobs.cluster_settings
     settings.merge([settings.new_entry("partition/long", Partition(), 1, 1.0)], 1.0)
     async with cluster["n1"].client() as client:
         await client.post("/v1/jobs", json={**JOB, "array": "0-9%3", "queueing": {"partition": "long"}})

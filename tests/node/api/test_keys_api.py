@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import base64
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -16,7 +15,6 @@ from cluster import KeyRing
 from node.api.app import build
 from node.base.errors import KeysNotInSync
 from node.peers.key_rotation import KeyTable, NodeKeys
-from scheduler.settings.store import ClusterSettings
 from tests.node.store.nodes import lone_store
 
 NEW = bytes([7]) * 32
@@ -57,7 +55,6 @@ def keys(cluster: Any) -> FakeKeys:
     """Rebuild n1's API with a `FakeKeys`, and return the fake."""
     node, fake = cluster["n1"], FakeKeys()
     node.peers._methods.clear()
-    node.services.jobs.machine.parts.settings = SimpleNamespace(settings=ClusterSettings())
     node.services = replace(node.services, keys=fake, store=lone_store())
     node.app = build(node.services)
     node.states |= {"n1": "alive", "n2": "alive", "n3": "down", "n4": "left"}

@@ -140,9 +140,7 @@ class World:
     def work(self):
         """Return the spec of each unfinished job or instance, active schedule and site."""
         jobs = [self.machine.spec(job.id) for job in self.machine.jobs() if not job.state.final]
-        schedules = [
-            schedule.spec for schedule in self.machine.parts.schedules.definitions.all() if not schedule.paused
-        ]
+        schedules = [schedule.spec for schedule in self.machine.schedule_definitions() if not schedule.paused]
         return [*jobs, *schedules, *self.site_specs]
 
 

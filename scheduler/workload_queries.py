@@ -1,0 +1,102 @@
+"""Read-only queries of services, sites and schedules."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from scheduler.components import Components
+from scheduler.dependencies import workloads
+from scheduler.model.service import Instance, service_key
+from scheduler.model.site import SiteView
+from scheduler.model.task import AllocationId
+from scheduler.needed_images import needed_images
+from scheduler.services.segments import are_separated
+
+
+class WorkloadQueries:
+    """A part of `Queries`."""
+
+    def __init__(self, parts: Components) -> None:
+        self.parts = parts
+        self.site = parts.sites.view
+        self.site_spec = parts.sites.site
+        self.controls_site = parts.sites.has
+        self.site_claims = parts.sites.site_summaries
+        self.site_controllers = parts.view.site_controllers
+        self.service = parts.service_requests.view
+        self.services = parts.service_requests.views
+        self.matching_service_names = parts.service_requests.matching_names
+        self.service_to_deploy = parts.service_requests.name_to_deploy
+        self.refused_services = parts.service_requests.refused
+        self.service_growth = parts.service_requests.growth
+        self.service_definitions = parts.services.definitions.all
+        self.service_keeper = parts.services.definitions.controller_of
+        self.can_control_services = parts.services.definitions.can_control
+        self.instances_of = parts.services.table.of_service
+        self.serving_instances = parts.services.serving
+        self.upcoming_images = parts.services.upcoming_images
+        self.schedule = parts.schedule_requests.view
+        self.schedules = parts.schedule_requests.views
+        self.schedule_definition = parts.schedules.definitions.get
+        self.schedule_definitions = parts.schedules.definitions.all
+        self.workloads = partial(workloads, parts)
+        self.needed_images = partial(needed_images, parts)
+
+    def are_instances_known(self) -> bool:
+        """Return whether this node has received the instances of all services since it started."""
+        return self.parts.services.table.settled
+
+    def sites(self, now: float) -> list[SiteView]:
+        return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys()]
+
+    def sites_for_host(self, host: str, now: float) -> list[SiteView]:
+        return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys_for_host(host)]
+
+    def served(self) -> dict[str, list[tuple[str, Instance]]] | None:
+        """Return the (node, instance) pairs that serve each service, or None until all instances are known."""
+        services = self.parts.services
+        return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
+
+    def service_address_steps(self) -> dict[str, int]:
+        """Map each service's key to its `address_step`, which selects another IP address after a collision.
+
+        The keys are ordered from the oldest service to the newest, so that all nodes resolve collisions in the same
+        way.
+        """
+        services = sorted(self.parts.services.definitions.all(), key=lambda each: (each.born, each.key))
+        return {each.key: each.address_step for each in services}
+
+    def published_ports(self) -> set[tuple[str, int]]:
+        """Return the ports that services publish on every node, including old ports that an instance still serves."""
+        specs = (each.spec_of(each.version) for each in self.parts.services.definitions.all())
+        declared = {(each.protocol.value, each.host_port) for spec in specs if spec for each in spec.networking.publish}
+        instances = (each for served in (self.served() or {}).values() for _, each in served)
+        return declared | {(port.protocol, port.port) for each in instances for port in each.ports}
+
+    def services_named(self, name: str) -> list[tuple[str, list[tuple[str, Instance]]]] | None:
+        """Return the owner and the serving (node, instance) pairs of each service with this name.
+
+        Return None until all instances are known.
+        """
+        if not self.parts.services.table.settled:
+            return None
+        named = (each for each in self.parts.services.definitions.all() if each.name == name)
+        return [(each.owner, self.parts.services.serving(each.key)) for each in named]
+
+    def resolve_service_name(self, container: str, name: str) -> str:
+        """Resolve a service name, as used by a local container, to a service of the container's owner.
+
+        Return "" if the name refers to no service that the container may reach.
+        """
+        local = self.parts.executor.allocations().get(AllocationId.parse(container))
+        requests = self.parts.service_requests
+        if local is None:
+            return name
+        owner, project = local.allocation.owner, local.allocation.spec.project
+        if project:
+            name = requests.resolve_in_project(owner, name, project)
+        elif len(candidates := requests.matching_names(owner, name)) == 1:
+            name = candidates[0]
+        service = self.parts.services.definitions.get(service_key(owner, name))
+        spec = service.spec_of(service.version) if service is not None else None
+        return "" if spec is not None and are_separated(local.allocation.spec, spec) else name
