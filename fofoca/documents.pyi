@@ -707,6 +707,7 @@ class PartialResultDocument(TypedDict, total=False):
     mean_request: ReadOnly[list[int]]
     billing_weights: ReadOnly[dict[str, float]]
     asked: ReadOnly[TermsDocument]
+    not_started: ReadOnly[bool]
 
 class PartialTaskDocument(TypedDict, total=False):
     index: ReadOnly[int]
@@ -971,6 +972,7 @@ class ResultDocument(TypedDict):
     mean_request: NotRequired[list[int]]
     billing_weights: NotRequired[dict[str, float]]
     asked: NotRequired[TermsDocument]
+    not_started: NotRequired[bool]
 
 class RevokedTokenDocument(TypedDict):
     id: str

@@ -145,7 +145,8 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     millicores and bytes of memory of an attempt that was resized. If the job was updated after the attempt had started,
     `asked` has the attempt's own `account`, `partition` and `qos` and its `cpu_milli`, `memory_bytes` and `extra`.
     For an attempt that was resized, these amounts are its last ones. `billing_weights` has the weights at the end of
-    the attempt, unless a release before 0.6 recorded it.
+    the attempt, unless a release before 0.6 recorded it. `not_started` is true if the attempt certainly failed before
+    its command started. Agents before 0.7 omit it.
     """
 
     exit_code: int | None
@@ -164,6 +165,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     mean_request: tuple[int, int] | msgspec.UnsetType = msgspec.UNSET
     billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
+    not_started: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -82,6 +82,7 @@ class _LiveContainer:
     fetching: trio.CancelScope = field(default_factory=trio.CancelScope)
     watching: trio.CancelScope = field(default_factory=trio.CancelScope)
     gang_wait_over: trio.Event = field(default_factory=trio.Event)
+    may_write: bool = False
     may_have_run: bool = False
     started: bool = False
     stop_grace_s: float | None = None
@@ -267,6 +268,13 @@ class AllocationRunner:
         self._exited.discard(id)
         self._remove_soon(str(id))
 
+    def may_write(self, container: str) -> bool:
+        """Return whether a task can change its volumes, which it can from their preparation until its exit."""
+        id = AllocationId.parse(container)
+        if id in self._recovered:
+            return self._recovered[id].running
+        return id in self._live and self._live[id].may_write
+
     def _running(self, id: AllocationId) -> JobSpec | None:
         live = self._live.get(id)
         return live.allocation.spec if live is not None else None
@@ -276,6 +284,7 @@ class AllocationRunner:
         error_code = ""
         try:
             ended = result(await self._run_to_exit(live), live.allocation.spec)
+            live.may_write = False  # Storing artifacts can take long.
             if live.allocation.spec.files.artifacts and _has_artifacts(live, ended):
                 ended = await self._collect_artifacts(live, ended)
         except NoCommand as error:
@@ -288,6 +297,7 @@ class AllocationRunner:
         except Exception as bug:
             log.exception("a container failed with an internal error", allocation=str(id))
             ended = Result(error=f"internal error in the node's agent ({type(bug).__name__}, see its log)")
+        live.may_write = False
         self.credentials.revoke(str(id))
         await live.committed.wait()
         if not ended.success and live.stop_grace_s is None:
@@ -341,6 +351,7 @@ class AllocationRunner:
         if recovered is None:
             await self._set_up(live)
         else:
+            live.may_write = True
             live.may_have_run = True
             live.needs_epilog = True
             self._hold_images(live.allocation)
@@ -475,6 +486,7 @@ class AllocationRunner:
         async with self._starting:
             if live.stop_grace_s is not None:
                 raise NodeError("stopped before it started")
+            live.may_write = True
             spec = await self._spec(live.allocation, image)
             owner_mark = await services.ranges.base(live.allocation.owner)
             spec = await services.devices.add(spec, job.request, all_gpus=has_all_gpus(job))
