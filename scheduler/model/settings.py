@@ -281,8 +281,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """The image of Python jobs that specify none. It defaults to `python:{version}`, as in `python:3.11`."""
     python_index: str = ""
     """The URL of the package index from which `pip=` and `--pip` install."""
-    nesting: Allowed = Allowed.OPERATORS
-    """Who may use `--nesting`, which builds from a Dockerfile need."""
+    nesting: Allowed | None = None
+    """Who may use `--nesting`, which builds need. If unset, operators may, and work keeps what they have granted."""
     builder_image: str = ""
     """The image in which Dockerfiles are built. It needs Buildah and curl, and defaults to `buildah`."""
     user_images_bytes_max: int = 0

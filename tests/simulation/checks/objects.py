@@ -86,7 +86,7 @@ def _is_forbidden(evidence: Evidence, request: Exchange, field: str, allowing: o
         is_relevant = change.request.arguments[0] == "policy" and (change.request.method != "PATCH" or field in body)
         if not is_relevant or change.sent_unix_s > request.received_unix_s:
             continue
-        if body.get(field, default) == allowing or not change.succeeded:
+        if body.get(field, default) in (allowing, None) or not change.succeeded:
             forbidden_unix_s = math.inf
         else:
             forbidden_unix_s = min(forbidden_unix_s, change.received_unix_s + 0.1)
@@ -124,7 +124,8 @@ def services_obey_bursting_policy(evidence: Evidence):
 
 @check
 def services_obey_nesting_policy(evidence: Evidence):
-    yield from _escapes(evidence, "nesting", "everyone", "operators", lambda spec: spec.security.nesting)
+    # An unset policy lets granted services grow.
+    yield from _escapes(evidence, "nesting", "everyone", "everyone", lambda spec: spec.security.nesting)
 
 
 @check
