@@ -1,6 +1,9 @@
 # make demo   run a guided tour: three local nodes run jobs, survive an agent crash and a host failure, and are removed
 # make test   run the checks (ruff, mypy), the quick tests, and one real path through each main use
-# make test-long   run all other tests on this machine (as root, this installs servers, firewalls and a browser)
+# make test-ci   run make test, the simulations and one real path for each feature, as CI does (as root, this installs servers, firewalls and a browser)
+# make test-release   run all other tests, which takes hours (needs root)
+# make test-PART   run one of the CI_PARTS or RELEASE_PARTS below, such as make test-browsers
+# make test-long   run all of pytest's long tests that need no emulated host
 # make test-hosts-short   install the package on one emulated host, use it, and reboot the host (needs root)
 # make test-hosts [DEBIAN=12] [SUITE=two_hosts|three_hosts|checkout]   test the package on emulated hosts that boot systemd (needs root)
 # make docs   build the manual as a searchable site in site/, and check its links
@@ -25,10 +28,22 @@ SUITE ?= one_host
 SEED ?= 0
 SEEDS ?= 20
 PROCESSES ?= 1
+FRESH_SEEDS ?= 200
 # Without cached bytecode, every pytest worker would compile every test file again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo simulate bench test-overload test test-fast test-references quick-tests long-tests long-tests-in-real-time long-simulations extended-tests host-for-tests host-images test-long test-hosts test-hosts-short test-system-container test-compose-project test-executor check docs requirements deb check-debian-upgrade clean
+# tests/suites.py assigns the tests to parts.
+CI_PARTS := test-simulations test-real-paths
+LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks
+HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-checkout
+RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-fresh-seeds $(HOST_PARTS)
+RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
+
+.PHONY: setup demo simulate bench check docs requirements deb check-debian-upgrade clean
+.PHONY: test test-fast quick-tests test-ci test-release $(CI_PARTS) $(RELEASE_PARTS)
+.PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
+.PHONY: packages-for-tests host-for-tests host-images test-hosts test-hosts-short
+.PHONY: test-references test-system-container test-compose-project test-executor
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -52,22 +67,42 @@ quick-tests: setup
 test-fast: check
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" --ignore=tests/end_to_end
 
+test-ci:
+	@.ci/make-each setup test docs packages-for-tests $(CI_PARTS)
+
+test-release:
+	@.ci/make-each $(RELEASE_PARTS)
+
+test-simulations test-models: setup
+	@$(RUN_PART)
+
+test-real-paths: packages-for-tests
+	@$(RUN_PART)
+
+$(LAB_PARTS): host-for-tests
+	@$(RUN_PART)
+
+$(HOST_PARTS):
+	@$(MAKE) --no-print-directory test-hosts SUITE=$(subst -,_,$(@:test-%=%))
+
+test-fresh-seeds:
+	@$(MAKE) --no-print-directory simulate SEED=$$(date +%s) SEEDS=$(FRESH_SEEDS) PROCESSES=$$(nproc) OPTIONS=--keep-going
+
 test-long: setup
 	@$(MAKE) --no-print-directory --keep-going docs long-tests
 
 long-tests: long-tests-in-real-time long-simulations extended-tests
 
-long-tests-in-real-time: host-for-tests
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --part=real-time
+long-tests-in-real-time: test-real-paths test-end-to-end test-older-releases
 
-long-simulations: setup
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --part=simulations
+long-simulations: test-simulations test-models
 
-extended-tests: host-for-tests
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --durations=20 -m long --part=extended
+extended-tests: test-browsers test-alerts test-packages test-benchmarks
 
-host-for-tests: setup
+packages-for-tests: setup
 	@tools/prepare-host test
+
+host-for-tests: packages-for-tests
 	@$(BIN)/python -m tests.downloads
 
 test-hosts: host-images

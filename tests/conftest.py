@@ -21,9 +21,9 @@ from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests import suites
 from tests.early_failures import EarlyFailures
-from tests.flaky import FLAKY
+from tests.file_times import FileTimes
 from tests.skips import SkipCheck
-from tests.workers import CORES, WORKERS, SharedLabScheduling
+from tests.workers import SharedLabScheduling, worker_count
 
 # The "same" profile generates the same examples on every machine, so that a run fails only because of a change. The
 # "search" profile generates new examples each time. Select it with `--hypothesis-profile=search`, and repeat a run with
@@ -45,11 +45,15 @@ gc.set_threshold(50_000, 20, 20)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=("real-time", "simulations", "extended"), help="select files by suites.part_of")
+    parser.addoption("--part", choices=list(suites.PARTS), help="run one part of the long tests (tests/suites.py)")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if os.environ.get("CI") and not hasattr(config, "workerinput"):
+    if hasattr(config, "workerinput"):
+        return
+    if config.getoption("part") or os.environ.get("CI"):
+        config.pluginmanager.register(FileTimes())
+    if os.environ.get("CI"):
         config.pluginmanager.register(SkipCheck())
         config.pluginmanager.register(EarlyFailures(config))
 
@@ -70,10 +74,7 @@ def _is_quick_run(config: pytest.Config) -> bool:
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use more workers than cores, because end-to-end tests spend most of their time waiting."""
-    if config.getoption("part") == "simulations":
-        return CORES
-    return CORES + 1 if _is_quick_run(config) else WORKERS
+    return worker_count(config.getoption("part"))
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log) -> SharedLabScheduling | None:
@@ -88,21 +89,22 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
     if _is_quick_run(config) and suites.is_long_file(collection_path):
         return True
-    if config.getoption("part") not in (None, suites.part_of(collection_path)):
+    part = config.getoption("part")
+    if part and not suites.has_tests_of(part, collection_path):
         return True
     return None
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that are long, flaky or impossible without root, and start with the files that take longest."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Select a part, mark the tests that are long or impossible without root, and start with the longest files."""
+    if part := config.getoption("part"):
+        items[:] = [item for item in items if suites.is_long(item) and suites.part_of(item.path, item.name) == part]
     for item in items:
         if suites.is_long(item):
             item.add_marker(pytest.mark.long)
         if item.get_closest_marker("root") and os.geteuid() != 0:
             item.add_marker(pytest.mark.skip(reason="needs root"))
-        if item.nodeid in FLAKY:
-            item.add_marker(pytest.mark.flaky(reruns=1))
     slow = {item.path for item in items if item.get_closest_marker("slow") or "end_to_end" in item.path.parts}
     items.sort(key=lambda item: (suites.start_rank(item.path), item.path not in slow))
 
@@ -119,17 +121,6 @@ def pytest_runtest_call() -> Iterator[None]:
         if isinstance(original, pytest.skip.Exception):
             skip.msg = original.msg
         raise
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print the first failure of each rerun test, because a test that passes on the second try still indicates a
-    fault.
-    """
-    for report in terminalreporter.stats.get("rerun", []):
-        terminalreporter.section(f"run once more: {report.nodeid}")
-        terminalreporter.write_line(report.longreprtext)
-        for title, text in report.sections:
-            terminalreporter.write_line(f"--- {title}\n{text}")
 
 
 # fmt: off

@@ -1,6 +1,6 @@
-"""Settings for whole test files: the suite that they belong to, and how their labs are run and checked.
+"""The part that each test belongs to, and how the labs of each file are run and checked.
 
-Each entry is a path, or the start of a path, relative to `tests/`.
+Each entry is the start of a test's ID, relative to `tests/`: a directory, a file, or `file::test`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import pytest
 QUICK = ("cluster/", "fofoca/", "node/", "scheduler/", "sim/", "style/", "end_to_end/test_main_uses.py")
 """`make test` runs these files, except for those in `LONG` and the tests that `is_long` finds by their markers.
 
-`make test-long` runs all other tests.
+`PARTS` assigns all other tests.
 """
 
 LONG = (
@@ -62,44 +62,96 @@ LONG = (
     "sim/test_simulation_docs.py",
 )
 
-SIMULATIONS = ("cluster/", "scheduler/", "sim/", "simulation/test_", "node/cli/test_sim_")
-"""These files only compute, in virtual time. They can therefore use whatever CPU time other tests leave."""
-
-EXTENDED = (
-    # Long scenarios, whose steps have shorter tests
-    "end_to_end/test_backup_scenarios.py",
-    "end_to_end/test_console_lab_actions.py",
-    "end_to_end/test_three_machines.py",
-    # Packages. The emulated host installs one too.
-    "end_to_end/test_debian_package.py",
-    "end_to_end/test_pip_install.py",
-    # Third-party clients and checkers
-    "end_to_end/slurm/test_clients.py",
-    "end_to_end/test_alerts.py",
-    "end_to_end/test_console_accessibility.py",
-    "end_to_end/test_openapi.py",
-    # Tools for developers
-    "benchmarks/",
-    "sim/faults/test_world_checkers.py",
-    "sim/faults/test_world_shrinking.py",
-    # Comparisons of the simulator with agents and with published traces
-    "sim/purchase/test_real_log.py",
-    "sim/test_agents_queue.py",
-    "sim/test_replay_homes.py",
-    "sim/test_replay_nodes.py",
+REAL_PATHS = (
+    # Isolation and limits
+    "end_to_end/test_container_reuse.py",
+    "end_to_end/test_host_left_alone.py",
+    "end_to_end/test_lxc_",
+    "end_to_end/test_network.py",
+    "end_to_end/test_volumes_and_secrets.py",
+    # Durability and high availability
+    "end_to_end/test_cluster_backup.py::test_backup_is_restored_onto_three_new_hosts",
+    "end_to_end/test_guarantees.py",
+    "end_to_end/test_ha_cluster.py::test_all_jobs_succeed_when_their_home_is_lost",
+    "end_to_end/test_host_restart.py",
+    "end_to_end/test_killed_while_writing.py",
+    "end_to_end/test_ledger_backup.py",
+    "end_to_end/test_runtime_crash_recovery.py",
+    # Jobs and Python functions
+    "end_to_end/test_api_sockets.py",
+    "end_to_end/test_exec_and_copy.py",
+    "end_to_end/test_files_and_workflows.py",
+    "end_to_end/test_task_ranges.py",
+    # Slurm
+    "end_to_end/slurm/test_host_users.py",
+    "end_to_end/slurm/test_login_profile.py",
+    "end_to_end/slurm/test_scrontab.py",
+    "end_to_end/slurm/test_ssh_logins.py",
+    "end_to_end/slurm/test_steps.py::test_mpi_programs_find_their_hosts",
+    "end_to_end/slurm/test_steps.py::test_srun_creates_job",
+    "end_to_end/slurm/test_steps.py::test_steps_run_on_all_job_nodes",
+    # Services, projects, sites and volumes
+    "end_to_end/test_compose_projects.py::test_project_goes_through_its_life_cycle",
+    "end_to_end/test_gateway_in_lab.py",
+    "end_to_end/test_health_probes.py",
+    "end_to_end/test_ingress_and_backups.py::test_certificate_is_issued_once",
+    "end_to_end/test_ingress_and_backups.py::test_volume_of_a_lost_host",
+    "end_to_end/test_services.py::test_no_request_fails_during_rollout",
+    "end_to_end/test_user_volumes.py::test_container_keeps_its_files",
+    "end_to_end/test_user_volumes.py::test_volume_is_shared_by_name_only",
+    # Compatibility
+    "upgrade/test_rolling_upgrade.py",
+    "upgrade/test_surface.py",
 )
-"""CI runs the long tests of these files last, and omits them on a machine that is too slow for its time limit.
+"""The end-to-end and upgrade tests that CI runs: one real path for each feature.
 
-List only expensive files that are not the sole test of durability, isolation or compatibility. Never list a file
-because it fails.
+CI does not build the files of downloads.py. Never remove an entry because it fails.
 """
+
+PARTS = {
+    # CI runs these two parts after `make test`.
+    "simulations": ("cluster/", "scheduler/", "sim/", "simulation/", "style/"),
+    "real-paths": (
+        "fofoca/",
+        "node/",
+        "scheduler/schedules/test_schedule_times.py",
+        "simulation/contracts/",
+        *REAL_PATHS,
+    ),
+    # `make test-release` runs the others.
+    "end-to-end": ("end_to_end/", "node/gateway/test_caddy.py"),
+    "browsers": ("end_to_end/test_console_", "end_to_end/test_report_in_browser.py"),
+    "alerts": ("end_to_end/test_alerts.py",),
+    "packages": (
+        "end_to_end/test_debian_package.py",
+        "end_to_end/test_pip_install.py",
+        "end_to_end/test_three_machines.py",
+    ),
+    "older-releases": ("upgrade/",),
+    "models": (
+        "node/cli/test_sim_",
+        "sim/faults/test_overload.py",
+        "sim/faults/test_soak.py",
+        "sim/faults/test_world_checkers.py",
+        "sim/faults/test_world_shrinking.py",
+        "sim/gossip/",
+        "sim/planning/",
+        "sim/purchase/",
+        "sim/test_agents_queue.py",
+        "sim/test_replay_",
+        "sim/test_simulation_docs.py",
+    ),
+    "benchmarks": ("benchmarks/",),
+    "hosts": ("hosts/",),
+}
+"""The parts of the long tests. The longest entry that matches a test decides, so each test has exactly one part."""
 
 STARTED_FIRST = (
     "end_to_end/test_backup_scenarios.py",
-    "end_to_end/test_fault_tolerance.py",
     "end_to_end/test_three_machines.py",
     "upgrade/",
     "benchmarks/",
+    "node/contract/",
     "end_to_end/",
     "simulation/test_seeds.py",
     "simulation/",
@@ -134,7 +186,7 @@ def name_of(path: Path) -> str:
 
 
 def is_long_file(path: Path) -> bool:
-    """Return whether all tests of a file belong to `make test-long`."""
+    """Return whether all tests of a file are outside `make test`."""
     name = name_of(path)
     return name.startswith(LONG) or not name.startswith(QUICK)
 
@@ -144,12 +196,17 @@ def is_long(test: pytest.Item) -> bool:
     return is_long_file(test.path) or bool(markers & {"long", "slow", "root", "lxc"})
 
 
-def part_of(path: Path) -> str:
-    """Return the part of `make test-long` that runs a file's long tests."""
-    name = name_of(path)
-    if name.startswith(EXTENDED):
-        return "extended"
-    return "simulations" if name.startswith(SIMULATIONS) else "real-time"
+def part_of(path: Path, test_name: str = "") -> str:
+    """Return the part that runs a long test."""
+    test_id = f"{name_of(path)}::{test_name}"
+    matches = {entry: part for part, entries in PARTS.items() for entry in entries if test_id.startswith(entry)}
+    assert matches, f"No part runs {name_of(path)}. Add its directory to PARTS in tests/suites.py."
+    return matches[max(matches, key=len)]
+
+
+def has_tests_of(part: str, path: Path) -> bool:
+    """Return whether a file can contain tests of a part, without importing the file."""
+    return part_of(path) == part or any(entry.startswith(f"{name_of(path)}::") for entry in PARTS[part])
 
 
 def start_rank(path: Path) -> int:

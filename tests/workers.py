@@ -8,8 +8,18 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests import suites
 
-CORES = os.cpu_count() or 1
-WORKERS = 2 * CORES + 1
+CORES = len(os.sched_getaffinity(0))
+
+
+def worker_count(part: str | None) -> int:
+    """Return the number of workers for a part of the tests."""
+    if part in ("browsers", "alerts"):
+        # Chromium aborts its requests when another test adds a network interface. Alerts measure the real host's load.
+        return 1
+    if part in ("simulations", "models"):
+        return CORES
+    # Labs often wait, so one more worker fills the gaps. With more than that, agents miss their real deadlines.
+    return CORES + 1
 
 
 class SharedLabScheduling(LoadFileScheduling):

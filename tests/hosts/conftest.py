@@ -21,7 +21,7 @@ collect_ignore_glob = [] if RELEASE else ["test_*.py"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "short: belongs to make test-hosts-short, which CI runs")
+    config.addinivalue_line("markers", "short: belongs to make test-hosts-short")
 
 
 @pytest.fixture(scope="module")
