@@ -76,7 +76,6 @@ from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
 from node.peers.events.log import EventSink
-from node.peers.events.member_events import failover_node
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from node.store.maintenance import reencrypt
 from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, encode_allocation, read_table
@@ -84,7 +83,6 @@ from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
 from scheduler.model.events import GossipReceived, HomeHeldUntil, SetAccepting
-from scheduler.model.gossip import REPORT_KEY
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
@@ -454,7 +452,7 @@ class Agent:
             if name not in base.hosts.removed():
                 await parts.host_removal.remove(name)
 
-        base.hosts.follow(base.gossip, parts.driver.post)
+        base.hosts.follow(parts.driver.post)
         base.members.remove_host = remove_once
         parts.usage_copies.follow()
         nursery.start_soon(parts.usage_copies.run)
@@ -467,7 +465,6 @@ class Agent:
         else:
             nursery.start_soon(
                 base.hosts.keep_recorded,
-                base.gossip,
                 parts.driver.machine,
                 self._assembly.api_address,
                 base.events.local.emit,
@@ -499,9 +496,9 @@ class Agent:
     async def _serve(self, base: BaseParts, parts: SchedulerParts) -> None:
         services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._location)
         backups = volume_backups.assemble(self._directory.backups, base, parts, self._edges.restic)
-        machine, is_failover = parts.driver.machine, bool(self._failover_host)
+        machine = parts.driver.machine
         ingress = IngressDirectory(base.store, base.credentials, machine)
-        services = replace(services, is_failover_agent=is_failover, volume_backups=backups, ingress=ingress)
+        services = replace(services, volume_backups=backups, ingress=ingress)
         listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
             load = api_setup.application(services)
@@ -581,13 +578,9 @@ class Agent:
             states = {each.name: STATE_NAMES[each.state] for each in base.gossip.members()}
             return states, set(filter(base.gossip.is_waiting, states))
 
-        def is_failover_agent(name: str) -> bool:
-            report = base.gossip.state_of(name).get(REPORT_KEY)
-            return report is not None and bool(failover_node(report))
-
         def states() -> dict[str, str]:
             states, waiting = members()
-            stopped = [name for name, state in states.items() if state == "down" and is_failover_agent(name)]
+            stopped = [name for name, state in states.items() if state == "down" and base.hosts.holder(name) != name]
             return failover_states(states, base.hosts.removed(), waiting, stopped)
 
         base.gossip.subscribe(

@@ -50,7 +50,6 @@ from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.runtime import Runtime
 from node.driver.cluster_objects import ClusterObjects
-from node.driver.copy_goal import copy_goal
 from node.driver.disk_space import DiskSpace, NewWorkCheck
 from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
@@ -58,6 +57,7 @@ from node.driver.home_registry import HomeRegistry
 from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
+from node.driver.host_views import Homes, Hosts
 from node.driver.image_replicas import ImageReplicas
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
@@ -197,7 +197,7 @@ class Assembly:
         store = await trio.to_thread.run_sync(Store, self._directory.objects, peers, members.alive, etcd)
         await trio.to_thread.run_sync(import_earlier_files, store, self._directory.root)
         gossip.subscribe(store.exchange.on_member, store.exchange.on_state)
-        hosts = HostList(store, members.ever_seen)
+        hosts = HostList(store, gossip, members.ever_seen)
         if not self._failover_host:
             member_events = MemberEvents(events.local.emit)
             gossip.subscribe(member_events.on_member, member_events.on_state)
@@ -246,7 +246,7 @@ class Assembly:
 
         is_host = not self._failover_host
         return VersionMonitor(
-            self._local_version, gossip, peers, store, others, record.require_version, is_host=is_host
+            self._local_version, gossip, peers, store, others, hosts.holder, record.require_version, is_host=is_host
         )
 
     def _volumes(self, store: Store, peers: Peers, emit: EventSink) -> UserVolumes:
@@ -326,7 +326,7 @@ class Assembly:
         number: int,
         ledger: Ledger,
         ledger_error: Callable[[], NodeError | None],
-        build_base: BaseParts,
+        base: BaseParts,
         locator: RecordLocator,
         nursery: trio.Nursery,
     ) -> SchedulerParts:
@@ -334,45 +334,47 @@ class Assembly:
 
         Gossip must already be running.
         """
-        machine = self._empty_scheduler(number, build_base.gossip.boot_epoch)
+        machine = self._empty_scheduler(number, base.gossip.boot_epoch)
         driver = SchedulerDriver(machine, ledger, ledger_error)
-        files = await self._files(build_base, machine, nursery)
-        services = await trio.to_thread.run_sync(self.containers.runner_services, build_base, files)
+        homes = Homes(self._name, base.gossip, base.hosts, machine)
+        hosts = Hosts(self._name, homes, base.hosts, base.members, machine)
+        files = await self._files(base, hosts, nursery)
+        services = await trio.to_thread.run_sync(self.containers.runner_services, base, files)
         hooks = NodeHooks(self._config.hooks, self._name, self._config.cluster.name, partial(_drain_for_hook, driver))
-        services = replace(services, address=self.containers.published_host(build_base), hooks=hooks)
-        home = await self._home(driver, build_base)
+        services = replace(services, address=self.containers.published_host(base), hooks=hooks)
+        home = await self._home(driver, base)
         notifier = self._notifier(machine)
         runner = AllocationRunner(services, driver.container_changed, nursery)
-        memory = self.containers.memory_watch(build_base, services.limiter)
-        sessions = self._exec_sessions(build_base, runner)
-        published = build_base.network is not None and bool(services.address)
+        memory = self.containers.memory_watch(base, services.limiter)
+        sessions = self._exec_sessions(base, runner)
+        published = base.network is not None and bool(services.address)
         sites = NodeSites(
-            self._config, driver, home, build_base.peers, sessions, nursery,
-            demand=build_base.runtime.meter.demand_of, published=published,
+            self._config, driver, home, base.peers, sessions, nursery,
+            demand=base.runtime.meter.demand_of, published=published,
         )  # fmt: skip
-        prefetcher = ImagePrefetcher(machine.upcoming_images, build_base.images.ensure_content, nursery)
-        node_services = NodeServices(self._name, driver, self._service_control(home, build_base))
+        prefetcher = ImagePrefetcher(machine.upcoming_images, base.images.ensure_content, nursery)
+        node_services = NodeServices(self._name, driver, self._service_control(home, base))
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,
             home=home,
             sites=sites.local_sites,
             service_changed=node_services.changed,
-            prefetch=prefetcher.changed if "rootfs" in build_base.runtime.features else lambda _key: None,
-            objects=ClusterObjects(driver, build_base.store),
-            outbox=Outbox(build_base.peers, driver.received, driver.wait_for_backlog, nursery),
-            publish=GossipThrottle(build_base.gossip.set_state, nursery).publish,
-            set_timelines=build_base.members.set_timelines,
-            events=build_base.events.local,
+            prefetch=prefetcher.changed if "rootfs" in base.runtime.features else lambda _key: None,
+            objects=ClusterObjects(driver, base.store),
+            outbox=Outbox(base.peers, driver.received, driver.wait_for_backlog, nursery),
+            publish=GossipThrottle(base.gossip.set_state, nursery).publish,
+            set_timelines=base.members.set_timelines,
+            events=base.events.local,
             notifier=notifier,
-            hosts=build_base.hosts,
-            run_claims=RunClaims(build_base.store, driver, nursery),
+            hosts=base.hosts,
+            run_claims=RunClaims(base.store, driver, nursery),
         )
-        load = LoadHistory(self._directory.load, machine, build_base.gossip)
-        meter = self.containers.meter(build_base, hooks.startup_fault)
-        nursery.start_soon(self.containers.follow_devices, build_base, services.devices, meter)
-        home.activity = HomeActivity(build_base.peers.name, build_base.store, machine)
-        usage_copies = UsageCopies(build_base.store, driver)
+        load = LoadHistory(self._directory.load, machine, base.gossip)
+        meter = self.containers.meter(base, hooks.startup_fault)
+        nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)
+        home.activity = HomeActivity(base.peers.name, base.store, machine)
+        usage_copies = UsageCopies(base.store, driver)
         read_ledger = partial(read_home, self._config.ledger, self._config.cluster.name, locator=locator)
         return SchedulerParts(
             number,
@@ -385,14 +387,16 @@ class Assembly:
             node_services,
             meter,
             memory,
-            self.containers.disk_watch(build_base),
+            self.containers.disk_watch(base),
             notifier,
             load,
-            TaskHistory(build_base.runtime.meter.usage),
+            TaskHistory(base.runtime.meter.usage),
             files,
             hooks,
             usage_copies,
-            HostRemoval(build_base.hosts, usage_copies, driver, read_ledger, home.archive),
+            HostRemoval(base.hosts, usage_copies, driver, read_ledger, home.archive),
+            hosts,
+            homes,
         )
 
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
@@ -408,13 +412,12 @@ class Assembly:
     def _exec_sessions(self, base: BaseParts, runner: AllocationRunner) -> ExecSessions:
         return ExecSessions(base.runtime, self._directory.run / "sessions", runner.freezer, base.tokens.is_revoked)
 
-    async def _files(self, base: BaseParts, machine: Scheduler, nursery: trio.Nursery) -> FileExchange:
+    async def _files(self, base: BaseParts, hosts: Hosts, nursery: trio.Nursery) -> FileExchange:
         settings = self._config.files
         store = await trio.to_thread.run_sync(
             FileStore, self._directory.files, settings.quota_bytes, settings.keep_s, base.new_work.require_disk
         )
-        goal = partial(copy_goal, machine, base.members)
-        files = FileExchange(store, base.peers, base.members.alive, nursery, goal)
+        files = FileExchange(store, base.peers, base.members.alive, nursery, hosts.copy_goal)
         nursery.start_soon(files.run)
         return files
 
@@ -432,7 +435,7 @@ class Assembly:
         return ImageReplicas(
             base.peers,
             nursery,
-            goal=partial(copy_goal, machine, base.members),
+            goal=parts.hosts.copy_goal,
             needed=needed,
             holders=partial(base.images.holders, local_node=self._name),
             fetch=base.images.ensure_content,
@@ -461,23 +464,23 @@ class Assembly:
             sites_up_per_owner_max=self._config.door.sites_up_per_user_max,
         )
 
-    async def _home(self, driver: SchedulerDriver, build_base: BaseParts) -> HomeService:
+    async def _home(self, driver: SchedulerDriver, base: BaseParts) -> HomeService:
         return HomeService(
             driver,
-            build_base.images,
-            JobSecrets(build_base.gossip.key_ring, build_base.secrets.content),
-            image_required="rootfs" in build_base.runtime.features,
-            volumes=build_base.volumes,
-            require_space=build_base.new_work.require,
-            require_storage=build_base.new_work.require_storage,
-            peers=build_base.peers,
-            archive=await open_archive(self._directory.history, build_base),
+            base.images,
+            JobSecrets(base.gossip.key_ring, base.secrets.content),
+            image_required="rootfs" in base.runtime.features,
+            volumes=base.volumes,
+            require_space=base.new_work.require,
+            require_storage=base.new_work.require_storage,
+            peers=base.peers,
+            archive=await open_archive(self._directory.history, base),
         )
 
-    def _service_control(self, home: HomeService, build_base: BaseParts) -> ServiceControl:
+    def _service_control(self, home: HomeService, base: BaseParts) -> ServiceControl:
         settings = settings_of(self._config)
         closed = (*settings.blocked_ports, settings.internal_port)
-        if build_base.network is None:
+        if base.network is None:
             return ServiceControl(home, None, closed)
-        network = build_base.network
+        network = base.network
         return ServiceControl(home, settings.published, closed, network.service_addresses.address_of, network.gateways)

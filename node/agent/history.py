@@ -14,7 +14,6 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.base.config.agent import AgentConfig
 from node.base.supervision import start_supervised
 from node.driver.archiver import Archiver
-from node.driver.copy_goal import copy_goal
 from node.history.archive import JobArchive
 from node.history.catalogue import Catalogue
 from node.history.segments import Segments
@@ -37,7 +36,7 @@ def start_archiving(
     def goal() -> Goal:
         """Request as many copies as etcd writes before it confirms a change."""
         members = len(locator.now.members) if isinstance(locator, ManagedLocator) else 0
-        return copy_goal(parts.driver.machine, base.members)._replace(copies=max(COPIES, quorum(members)))
+        return parts.hosts.copy_goal()._replace(copies=max(COPIES, quorum(members)))
 
     assert parts.home.archive is not None
     retention = Retention(config.scheduler.history_keep_s, config.scheduler.history_bytes_max)

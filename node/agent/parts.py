@@ -24,6 +24,7 @@ from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
+from node.driver.host_views import Homes, Hosts
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.task_history import TaskHistory
@@ -108,3 +109,5 @@ class SchedulerParts:
     hooks: NodeHooks
     usage_copies: UsageCopies
     host_removal: HostRemoval
+    hosts: Hosts
+    homes: Homes

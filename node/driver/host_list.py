@@ -16,13 +16,16 @@ from msgspec.structs import replace
 from cluster.hosts import KIND, Host, HostProfile, HostRecorder, HostState, Sighting, corrected, has_returned, removed
 from node.base import logs
 from node.base.errors import NodeError
+from node.driver.members import ANNOUNCEMENT_KEY
 from node.peers.events.log import EventSink
+from node.peers.events.member_events import failover_node
 from node.peers.gossip import HOST_ID_KEY, GossipService
 from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler import Scheduler
 from scheduler.core.clock import format_time
 from scheduler.model.events import Event, HostsChanged, SetAccepting
+from scheduler.model.gossip import REPORT_KEY
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import operator_labels
@@ -47,7 +50,8 @@ class HostList:
     `ever_seen` supplies the hosts that have no record yet, such as those that were off during an upgrade.
     """
 
-    def __init__(self, store: Store, ever_seen: Callable[[], Collection[str]] = set) -> None:
+    def __init__(self, store: Store, gossip: GossipService, ever_seen: Callable[[], Collection[str]]) -> None:
+        self._gossip = gossip
         self._ever_seen = ever_seen
         self._table = Table(store, HOSTS)
         self._changed = trio.Event()
@@ -79,21 +83,28 @@ class HostList:
         if any(notice.kind in _CORDON_CHANGES for notice in notices):
             self._wake()
 
-    def runs_elsewhere(self, gossip: GossipService, name: str) -> bool:
-        """Return whether a member is away from its host. This identifies a failover agent before its first report."""
-        profile = self.profile(name)
-        member = gossip.member(name)
-        if profile is None or member is None or member.address == profile.gossip_address:
-            return False
-        return not gossip.state_of(name).get(HOST_ID_KEY)
+    def holder(self, name: str) -> str:
+        """Return the host that runs the agent with this name, or "" for a failover agent that has not reported yet."""
+        gossiped = self._gossip.state_of(name)
+        member = self._gossip.member(name)
+        if member is None or HOST_ID_KEY in gossiped:  # Only an agent on its own host publishes a host ID.
+            return name
+        if REPORT_KEY in gossiped:
+            return failover_node(gossiped[REPORT_KEY]) or name
+        record = self.get(name)
+        if record is None:
+            return name
+        if record.profile is None:
+            return "" if ANNOUNCEMENT_KEY in gossiped else name
+        return name if member.address == record.profile.gossip_address else ""
 
-    def api_address(self, gossip: GossipService, name: str) -> str:
+    def api_address(self, name: str) -> str:
         """Return the recorded API address of a member that runs on its recorded host, and otherwise "".
 
         After a failover, the address book has the failover agent's address until the host's announcement arrives.
         """
         profile = self.profile(name)
-        member = gossip.member(name)
+        member = self._gossip.member(name)
         if profile is None or member is None or member.address != profile.gossip_address:
             return ""
         return profile.api_address
@@ -147,7 +158,7 @@ class HostList:
         self._changed.set()
         self._changed = trio.Event()
 
-    def follow(self, gossip: GossipService, post: Callable[[Event], None]) -> None:
+    def follow(self, post: Callable[[Event], None]) -> None:
         """Apply the record to gossip and to the scheduler, now and after each change."""
 
         def apply(changes: Mapping[str, Host | None]) -> None:
@@ -158,19 +169,19 @@ class HostList:
             active, expired = numbers[HostState.ACTIVE], numbers[HostState.EXPIRED]
             post(HostsChanged(active, expired, numbers[HostState.REMOVED], with_work))
             for name in numbers[HostState.REMOVED]:
-                gossip.remove(name, has_stopped=True)
+                self._gossip.remove(name, has_stopped=True)
 
         self._table.subscribe(apply)
 
-    async def keep_recorded(self, gossip: GossipService, machine: Scheduler, api_address: str, emit: EventSink) -> None:
+    async def keep_recorded(self, machine: Scheduler, api_address: str, emit: EventSink) -> None:
         """Correct wrong records until cancelled. A failover agent must not call this, because it has no host."""
         recorder = HostRecorder(machine.node, random.uniform(0.0, STAGGER_S_MAX))
-        sighting = partial(_sighting, gossip, machine, api_address)
-        gossip.subscribe(self._wake, lambda _: None)
+        sighting = partial(_sighting, self._gossip, machine, api_address)
+        self._gossip.subscribe(self._wake, lambda _: None)
         while True:
             changed = self._changed
             for name in self._removed:  # Gossip can report a host as failed after its removal.
-                gossip.remove(name, has_stopped=True)
+                self._gossip.remove(name, has_stopped=True)
             seen = {node.name: each for node in machine.nodes() if (each := sighting(node.name))}
             try:
                 for name in recorder.due(trio.current_time(), time.time(), dict(self._table.items()), seen):

@@ -15,7 +15,7 @@ from cluster import Status
 from cluster.version import UNDECIDED, Blocker, Step, VersionView
 from node.base import logs
 from node.base.errors import Busy, NodeError, PeerError
-from node.peers.gossip import HOST_ID_KEY, GossipService
+from node.peers.gossip import GossipService
 from node.peers.method import DECIMAL, Method, flag
 from node.peers.rpc import Peers, call_all
 from node.store.store import Store
@@ -61,8 +61,8 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
 class VersionMonitor:
     """The cluster version on one agent.
 
-    `hosts` returns the hosts that are not retired. `protect_ledger` makes older releases refuse the ledger file. A
-    failover agent (`is_host` false) only follows the version.
+    `hosts` returns the hosts that are not retired, and `holder` the host that runs an agent. `protect_ledger` makes
+    older releases refuse the ledger file. A failover agent (`is_host` false) only follows the version.
     """
 
     def __init__(
@@ -72,6 +72,7 @@ class VersionMonitor:
         peers: Peers,
         store: Store,
         hosts: Callable[[], Collection[str]],
+        holder: Callable[[str], str],
         protect_ledger: Callable[[int], Awaitable[None]],
         *,
         is_host: bool,
@@ -79,6 +80,7 @@ class VersionMonitor:
         self._local, self._gossip, self._peers = local, gossip, peers
         self._hosts, self._protect_ledger, self._is_host = hosts, protect_ledger, is_host
         self._recorded, self._hold = Table(store, ACTIVE), Table(store, HOLD)
+        self._holder = holder
         self._has_joined = False
         self._logged: set[str] = set()
         peers.register(CONSENT_METHOD, self._on_consent)
@@ -220,7 +222,7 @@ class VersionMonitor:
         me, *others = self._gossip.members()
         reachable = [
             me,
-            *(each for each in others if each.state <= Status.SUSPECT and not self._is_failover(each.name)),
+            *(each for each in others if each.state <= Status.SUSPECT and self._holder(each.name) == each.name),
         ]
         return VersionView(
             me=me.name,
@@ -230,8 +232,3 @@ class VersionMonitor:
             recorded=self._recorded.get(CLUSTER) or UNDECIDED,
             is_founder=is_founder,
         )
-
-    def _is_failover(self, name: str) -> bool:
-        """Return whether an agent runs in place of the host with its name. Only a host publishes an ID."""
-        state = self._gossip.state_of(name)
-        return releases.ANNOUNCEMENT_KEY in state and HOST_ID_KEY not in state

@@ -9,7 +9,6 @@ import trio
 from starlette.responses import Response, StreamingResponse
 
 from cluster.volume_backups import BackupState
-from node.api.framework import node_documents
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_images
@@ -58,7 +57,7 @@ async def back_up(context: RequestContext, body: BackupRequest) -> Response:
 
     place = services.protection.place if services.protection is not None else None
     backup = await services.collector.collect(
-        {services.node, *node_documents.states(services)},
+        {services.node, *services.homes.states()},
         services.images.imported_names(),
         partial=body.partial,
         ha_disabled=place is not None and place.now.version > 0 and place.etcd is None,
@@ -88,7 +87,7 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
     volumes = services.volumes.registry.of("" if principal.operator else principal.name)
     copies = []
     for volume in volumes:
-        is_lost = node_documents.is_former_host(services, volume.node)
+        is_lost = services.hosts.status(volume.node).is_removed
         copy = SingleCopyDocument("volume", volume.key, volume.node, is_lost, **backup_fields(context, volume.key))
         is_disposable = copy.backup is BackupState.NONE and not volume.needs_backups
         if is_lost or not (is_disposable or copy.backup is BackupState.OK):

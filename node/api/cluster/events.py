@@ -14,7 +14,6 @@ import trio
 from starlette.responses import Response, StreamingResponse
 
 from node.api.framework.forward import JOB_ID_MAX
-from node.api.framework.node_documents import states
 from node.api.framework.parameters import CACHE, OWNER, WAIT, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
@@ -34,7 +33,6 @@ STREAM = "text/event-stream"
 DEFAULT_LIMIT = 1_000
 KINDS_MAX = 50
 NAME_LENGTH_MAX = 100
-REACHABLE_STATES = ("alive", "suspect", "left")
 _KIND = re.compile(r"[a-z]+(\.[a-z-]+)?", re.ASCII)
 
 _encode = msgspec.json.Encoder().encode
@@ -94,7 +92,7 @@ async def list_events(context: RequestContext) -> list[EventDocument] | Response
     if wait_s and not page:
         with context.services.long_polls.by(context.principal.name):
             page = await _wait_for_events(events, event_filter, cursor, wait_s)
-    unreachable = [name for name, state in states(context.services).items() if state not in REACHABLE_STATES]
+    unreachable = context.services.hosts.others().unreachable
     context.missing += [*missing, *unreachable]
     context.headers[NEXT_HEADER] = str(cursor)
     return [redact_for_caller(context, document(event)) for event in page]

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from node.api.framework.node_documents import host_state, is_taken_over, other_nodes
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -76,7 +75,7 @@ async def change(context: RequestContext) -> KeysDocument:
 
 def _split_risks(context: RequestContext, table: KeyTable) -> list[Risk]:
     """Return the risk of a change on a minority of the hosts. Only a majority is sure to know all earlier changes."""
-    hosts = context.services.host_names()
+    hosts = context.services.hosts.records.names()
     reached = {row.name for row in _keys_document(context, table).nodes if row.ids}
     missing = [name for name in hosts if name not in reached]
     if not missing or 2 * len(missing) < len(hosts):
@@ -93,7 +92,7 @@ def _lockout_risks(context: RequestContext, table: KeyTable, key_id: str) -> lis
     """Return the risk that a host still encrypts with a key. Without that key, no node can send it the new one."""
     services = context.services
     primaries = {row.name: row.seals for row in _keys_document(context, table).nodes}
-    hosts = [name for name in services.host_names() if primaries.get(name) in (None, key_id)]
+    hosts = [name for name in services.hosts.records.names() if primaries.get(name) in (None, key_id)]
     if not hosts:
         return []
     danger = f"Without key {key_id}, these hosts may be unable to rejoin the cluster: {abbreviate_list(hosts, 5)}."
@@ -108,7 +107,7 @@ async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
     """Encrypt all secrets in the cluster with the primary key, and return the risk of removing `key_id` afterwards."""
     assert services.keys is not None
     await services.keys.table()  # Every reachable node now has the same primary key.
-    reachable, unreachable = other_nodes(services)
+    reachable, unreachable = services.homes.others()
     dependents = Dependents(services.peers, lambda: reachable)
     findings = await dependents.reencrypt()
     for pause_s in REPLICATION_PAUSES_S:
@@ -176,12 +175,10 @@ def _is_loopback(host: str) -> bool:
 
 def _keys_document(context: RequestContext, table: KeyTable, key_id: str = "") -> KeysDocument:
     # A failover agent responds with the keys of the host that runs it.
-    hosts = [row for row in table.nodes if not is_taken_over(context.services, row.node)]
+    hosts = [row for row in table.nodes if not context.services.hosts.status(row.node).is_taken_over]
     rows = [NodeKeysDocument(row.node, row.ids[0] if row.ids else None, row.ids, row.why) for row in hosts]
     named = {row.node for row in hosts}
-    for member in context.services.members():
-        name = str(member["name"])
-        state = host_state(context.services, name)
-        if name not in named and state != "left":
-            rows.append(NodeKeysDocument(name, None, (), f"not contacted (state: {state})"))
+    for name, host in context.services.hosts.statuses().items():
+        if name not in named and not host.is_removed:
+            rows.append(NodeKeysDocument(name, None, (), f"not contacted (state: {host.state})"))
     return KeysDocument(key_id, table.version, sorted(rows, key=lambda row: row.name), table.lacking)

@@ -15,6 +15,7 @@ import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from cluster.host_status import REACHABLE_STATES, STATES
 from cluster.volume_backups import BackupState
 from node.api.framework import ingress_documents, node_documents
 from node.api.framework.services import Services
@@ -89,9 +90,9 @@ class NodeCollector:
         )
 
     def _cluster(self) -> Iterator[Metric]:
-        states = Counter(node_documents.host_states(self._services).values())
+        states = Counter(host.state for host in self._services.hosts.statuses().values())
         help_text = "Number of nodes by state, as seen by this node."
-        yield _labelled_gauge("state", "members", help_text, {state: states[state] for state in node_documents.STATES})
+        yield _labelled_gauge("state", "members", help_text, {state: states[state] for state in STATES})
         if self._services.store is not None:
             help_text = "Cluster objects that this node cannot decode or apply. Its log names them."
             yield _gauge("unusable_objects", help_text, len(self._services.store.cache.unusable))
@@ -252,11 +253,7 @@ class Monitoring:
         services = self._services
         local_node = node_documents.document(services, services.node)
         reasons = []
-        if (
-            local_node is None
-            or local_node.state not in node_documents.REACHABLE_STATES
-            or not local_node.allocatable.cpu_milli
-        ):
+        if local_node is None or local_node.state not in REACHABLE_STATES or not local_node.allocatable.cpu_milli:
             reasons.append("the node has not joined its cluster yet")
         elif local_node.trouble and not local_node.accepting:
             # One job's missing image is reported by every node, and must not remove them all from a load balancer.

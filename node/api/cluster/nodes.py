@@ -11,7 +11,7 @@ import trio
 from starlette.responses import Response, StreamingResponse
 
 from node.api.framework import node_documents
-from node.api.framework.forward import GONE, JOB_ID_MAX, at_node
+from node.api.framework.forward import JOB_ID_MAX, at_node
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
@@ -85,12 +85,12 @@ async def remove(context: RequestContext) -> Any:
     The removal takes effect at once. If the node's ledger is in etcd, a failover node manages its unfinished jobs.
     """
     name, services = context.path("name"), context.services
-    state = node_documents.host_state(services, name) or ("left" if services.is_known_host(name) else "")
-    if not state:
-        raise NotFound(f"Node {shorten(name)} not found.{did_you_mean(name, services.member_states())}")
-    if state not in GONE:
+    status = services.hosts.status(name)
+    if not status.state and not services.hosts.records.is_known(name):
+        raise NotFound(f"Node {shorten(name)} not found.{did_you_mean(name, services.homes.states())}")
+    if status.responds:
         raise Conflict(
-            f"Cannot remove {name}: it is {state}, and its containers may still be running. "
+            f"Cannot remove {name}: it is {status.state}, and its containers may still be running. "
             "Run `fofoca node shutdown --for-good` on that host. If it has just failed, try again in a few seconds."
         )
     if not context.forwarded:
@@ -101,7 +101,7 @@ async def remove(context: RequestContext) -> Any:
             *await _history_risks(context, name),
         )
     await services.remove_host(name)
-    host = services.removed_hosts.get(name)
+    host = services.hosts.records.removed().get(name)
     return RemovedDocument(name=name, state="left", has_work=host is not None and host.has_work)
 
 

@@ -7,7 +7,6 @@ import time
 import msgspec
 
 from node.api.cluster.users import WorkloadsDocument, workloads
-from node.api.framework import node_documents
 from node.api.framework.forward import collect_from_all
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
@@ -65,7 +64,7 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
     token = token or _unused_token(id_)
     unresponsive = await _register(context).revoke(id_, token.expires_unix_s)
     running = await workloads(context, token.name) if token.name else msgspec.UNSET
-    context.missing = [*unresponsive, *node_documents.other_nodes(context.services)[1]]
+    context.missing = [*unresponsive, *context.services.homes.others().unreachable]
     context.record_event(NoticeKind.TOKEN_REVOKED, f"token {id_}{f' of {token.name}' if token.name else ''} is revoked")
     return RevokedTokenDocument(**msgspec.structs.asdict(token), workloads=running)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from node.api.framework import node_documents
 from node.api.framework.forward import collect_from_all
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
@@ -97,7 +96,7 @@ async def _change(context: RequestContext, *, suspended: bool) -> UserDocument:
     unconfirmed = await context.services.suspensions.change(name, caller, suspended=suspended)
     context.record_event(NoticeKind.SETTING_CHANGED, f"user {name} is {'suspended' if suspended else 'resumed'}")
     document = await workloads(context, name)
-    context.missing = sorted({*unconfirmed, *node_documents.other_nodes(context.services)[1]})
+    context.missing = sorted({*unconfirmed, *context.services.homes.others().unreachable})
     return msgspec.structs.replace(_document(context, name), workloads=document)
 
 

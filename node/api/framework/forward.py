@@ -56,7 +56,6 @@ FAN_OUT_TIMEOUT_S = 2.0
 BUSY_TIMEOUT_S = 30.0
 """How long a node may take for a response that the caller cannot do without. Clients wait for twice as long."""
 STATE_POLL_S = 0.2
-GONE = ("failed", "left")
 """Member states in which a node is still called, in case gossip is stale, but with a short timeout."""
 CONTROLLER_TIMEOUT_S = 45.0
 CONTROLLER_RETRY_S = 0.5
@@ -182,7 +181,7 @@ async def _forward_to_home(context: RequestContext, requested_id: int, wait_s: f
                 "Submit a new job instead."
             )
     home = known_home(services, requested_id)
-    timeout_s = FAN_OUT_TIMEOUT_S if services.member_state(home) in GONE else FORWARD_TIMEOUT_S
+    timeout_s = FAN_OUT_TIMEOUT_S if services.homes.status(home).is_gone else FORWARD_TIMEOUT_S
     try:
         if not wait_s:
             return _to_http_response(await _forward(context, home, METHOD, timeout_s, path=path))
@@ -237,7 +236,7 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
     ):
         raise PeerUnreachable(name, "it was a member earlier but has not been seen recently")
     if context.forwarded or context.services.peers.address_of(name) is None:
-        suggestion = did_you_mean(name, (str(member["name"]) for member in context.services.members()))
+        suggestion = did_you_mean(name, context.services.homes.states())
         raise NotFound(f"Node {shorten(name)} not found.{suggestion}")
     return _to_http_response(await _forward(context, name, METHOD, FORWARD_TIMEOUT_S))
 
@@ -321,7 +320,7 @@ def _unconfirmed_removal(key: str) -> OutcomeUnknown:
 
 def _is_archived(services: Services, home: str) -> bool:
     """Return whether a host was removed, and no agent manages its jobs any more."""
-    return home in services.removed_hosts and bool(node_documents.archived_homes(services, [home]))
+    return home in services.hosts.records.removed() and bool(node_documents.archived_homes(services, [home]))
 
 
 def _to_http_response(forwarded: ForwardedResponse) -> Response:
@@ -364,7 +363,7 @@ async def wait_for_busy(context: RequestContext, nodes: Sequence[str]) -> dict[s
     async def call_while_reachable(node: str) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(call, node, nursery.cancel_scope)
-            while node_documents.is_reachable(context.services, node):  # noqa: ASYNC110
+            while context.services.homes.status(node).is_reachable:  # noqa: ASYNC110
                 await trio.sleep(STATE_POLL_S)
             nursery.cancel_scope.cancel()
 
@@ -382,7 +381,7 @@ async def collect_from_all(
     """
     if context.forwarded:
         return []
-    others, unreachable = (node_documents.other_hosts if from_disk else node_documents.other_nodes)(context.services)
+    others, unreachable = context.services.hosts.others() if from_disk else context.services.homes.others()
     responses, missing = await fan_out(context, others, get=get)
     context.missing += [*missing, *unreachable]
     decode = msgspec.json.Decoder(list[kind]).decode  # type: ignore[valid-type]
@@ -428,7 +427,7 @@ async def _forward(
         path, _, query = get.partition("?")
         request = ForwardedRequest("GET", path, query.encode(), context.principal.name, context.principal.role)
     services, waits = context.services, method == WAITING_METHOD
-    is_unreachable = services.member_state(node) != "alive"
+    is_unreachable = services.homes.status(node).state != "alive"
     if is_unreachable and not waits and (recorded := await serve_from_record(services, node, request)) is not None:
         return recorded
     try:

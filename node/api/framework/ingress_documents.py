@@ -8,7 +8,6 @@ from typing import Literal
 import msgspec
 
 from cluster.ingress import Route, active_routes, host_name_problem
-from node.api.framework import node_documents
 from node.api.framework.services import Services
 from node.gateway.ingress.directory import IngressDirectory, validity_of
 
@@ -81,7 +80,7 @@ def node_problems(services: Services, directory: IngressDirectory) -> dict[str, 
     """Return why the ingress is down or outdated, by node."""
     problems = {}
     for node in directory.settings.nodes:
-        if node_documents.host_state(services, node) not in node_documents.REACHABLE_STATES:
+        if not services.hosts.status(node).is_running:
             problems[node] = "its agent is unreachable"
         elif problem := directory.problems.get(node):
             problems[node] = problem

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
+from cluster.host_status import HomeStatus
 from cluster.hosts import HostProfile
 from node.api.framework.services import Services
 from node.api.schema.documents import Amounts, MemberDocument, NodeDocument, NodeReservationDocument, Ratios
@@ -24,8 +25,6 @@ from scheduler.model.settings import Reservation
 from scheduler.placement.requirements import FAILOVER_LABEL, failover_host
 from scheduler.views import NodeStatus
 
-REACHABLE_STATES = ("alive", "suspect")
-STATES = ("alive", "suspect", "down", "failed", "left")
 ENCODE_BATCH_SIZE = 200
 LISTED_AFTER_REMOVAL_S = 30 * 86_400.0
 Reservations = Mapping[str, tuple[NodeReservationDocument, ...]]
@@ -41,27 +40,9 @@ class NodeFacts(NamedTuple):
     address: str
     report: Report
     reservations: tuple[NodeReservationDocument, ...]
-    is_removed: bool
+    home: HomeStatus
     failed_host: HostProfile | None
     """The node's own host, if the other facts describe a failover agent."""
-
-
-def is_reachable(services: Services, node: str) -> bool:
-    return states(services).get(node) in REACHABLE_STATES
-
-
-def states(services: Services) -> dict[str, str]:
-    """Return the state of every node that requests must reach, from gossip or otherwise from the scheduler.
-
-    A removed host is omitted unless its ledger still has work or an agent responds under its name.
-    """
-    known = {node.name: _state(node) for node in services.jobs.machine.nodes()} | services.member_states()
-    for name, host in services.removed_hosts.items():
-        if host.has_work:
-            known.setdefault(name, "left")
-        elif known.get(name) not in REACHABLE_STATES:
-            known.pop(name, None)
-    return known
 
 
 def archived_homes(services: Services, job_homes: Collection[str] | None = None) -> list[str]:
@@ -76,77 +57,20 @@ def archived_homes(services: Services, job_homes: Collection[str] | None = None)
         is_in_archive = archive is not None and archive.catalogue.removals.get(name) == removed_unix_s
         return removed_unix_s > since_unix_s and not is_in_archive
 
-    present, since_unix_s = states(services) if services.removed_hosts else {}, time.time() - LISTED_AFTER_REMOVAL_S
+    removed = services.hosts.records.removed()
+    present = services.homes.states() if removed else {}
+    since_unix_s = time.time() - LISTED_AFTER_REMOVAL_S
     return [
         name
-        for name, host in services.removed_hosts.items()
+        for name, host in removed.items()
         if name not in present and (is_listed(name, host.since_unix_s) if job_homes is None else name in job_homes)
     ]
 
 
-def host_states(services: Services) -> dict[str, str]:
-    """Return node states for display.
-
-    A failed host is shown as failed even while a failover node responds under its name.
-    """
-    lost = (node.name for node in services.jobs.machine.nodes() if failover_host(node.report))
-    known = states(services)
-    return known | {name: host_state(services, name) for name in lost if name in known}
-
-
-def _failed_host_state(failover_state: str, is_removed: bool) -> str:
-    return "left" if is_removed or failover_state == "left" else "failed"
-
-
-def other_nodes(services: Services) -> tuple[list[str], list[str]]:
-    """Return the names of the other nodes as (reachable, unreachable).
-
-    Nodes that have left count as unreachable, because their containers may keep running during an upgrade.
-    """
-    other_states = {name: state for name, state in states(services).items() if name != services.node}
-    reachable = [name for name, state in other_states.items() if state in REACHABLE_STATES]
-    return reachable, [name for name in other_states if name not in reachable]
-
-
 def dependents(services: Services) -> Dependents:
     """Return a client that queries the reachable nodes for workloads, and reports the others as silent."""
-    reachable, unreachable = other_nodes(services)
+    reachable, unreachable = services.homes.others()
     return Dependents(services.peers, lambda: reachable, lambda: unreachable)
-
-
-def other_hosts(services: Services) -> tuple[list[str], list[str]]:
-    """Return the same as `other_nodes`, for requests about a node's disk. A failover agent counts as unreachable."""
-    reachable, unreachable = other_nodes(services)
-    failed = [name for name in reachable if is_taken_over(services, name)]
-    missing = [name for name in (*unreachable, *failed) if name not in services.removed_hosts]
-    return [name for name in reachable if name not in failed], missing
-
-
-def is_former_host(services: Services, name: str) -> bool:
-    """Return whether a host was removed, or never belonged to this cluster, as after a restore on new hosts."""
-    if host_state(services, name) in REACHABLE_STATES:
-        return False
-    return name in services.removed_hosts or not state_of(services, name)
-
-
-def is_taken_over(services: Services, name: str) -> bool:
-    """Return whether a failover agent responds under a node's name. Such an agent has nothing from the node's disk."""
-    if name == services.node:
-        return services.is_failover_agent
-    node = services.jobs.machine.node_status(name)
-    return node is not None and bool(failover_host(node.report))
-
-
-def host_state(services: Services, name: str) -> str:
-    """Return the state of a node's own host, or "" if the node is unknown."""
-    state = state_of(services, name)
-    return _failed_host_state(state, name in services.removed_hosts) if is_taken_over(services, name) else state
-
-
-def state_of(services: Services, name: str) -> str:
-    """Return the state of a node, or "" if the node is unknown."""
-    node = services.jobs.machine.node_status(name)
-    return services.member_state(name) or (_state(node) if node is not None else "")
 
 
 def document(services: Services, name: str) -> NodeDocument | None:
@@ -193,39 +117,37 @@ def _reservations(services: Services) -> Reservations:
 def _facts(services: Services, node: NodeStatus, leader: str, reservations: Reservations) -> NodeFacts:
     name = node.name
     announced = services.peers.address_of(name) or (services.address if name == services.node else "")
+    host = services.hosts.status(name)
+    # The scheduler has a failover agent's last report until the returned host sends its own.
+    is_foreign = host.is_taken_over or bool(failover_host(node.report))
     return NodeFacts(
         name,
         node.number,
-        services.member_state(name) or _state(node),
+        "failed" if is_foreign and host.is_running else host.state,
         name == leader,
-        services.host_api_address(name) or announced,
+        services.hosts.records.api_address(name) or announced,
         node.report or _UNKNOWN,
         reservations.get(name, ()),
-        name in services.removed_hosts,
-        _failed_host(services, name, node.report),
+        services.homes.status(name),
+        _profile(services, name) if is_foreign else None,
     )
 
 
-def _failed_host(services: Services, name: str, report: Report | None) -> HostProfile | None:
-    """Return the profile of a host whose name a failover agent uses, or None for any other host."""
-    if failover_host(report) or services.runs_elsewhere(name):
-        return services.host_profile(name) or _UNKNOWN_HOST
-    return None
+def _profile(services: Services, name: str) -> HostProfile:
+    return services.hosts.records.profile(name) or _UNKNOWN_HOST
 
 
 def members(services: Services) -> list[MemberDocument]:
     """Return the gossip members. Each failover agent is replaced by the failed host whose name it uses."""
     documents = []
     for gossiped in msgspec.convert(services.members(), list[MemberDocument]):
-        member = msgspec.structs.replace(gossiped, host_id=gossiped.host_id or services.host_id(gossiped.name))
-        node = services.jobs.machine.node_status(member.name)
-        failed_host = _failed_host(services, member.name, node.report if node is not None else None)
-        if failed_host is None:
-            documents.append(member)
-            continue
-        host, port = failed_host.gossip_address
-        state = _failed_host_state(member.state, member.name in services.removed_hosts)
-        documents.append(msgspec.structs.replace(member, state=state, host=host, port=port))
+        host_id = gossiped.host_id or services.hosts.records.host_id(gossiped.name)
+        member = msgspec.structs.replace(gossiped, host_id=host_id)
+        status = services.hosts.status(member.name)
+        if status.is_taken_over:
+            host, port = _profile(services, member.name).gossip_address
+            member = msgspec.structs.replace(member, state=status.state, host=host, port=port)
+        documents.append(member)
     return documents
 
 
@@ -246,8 +168,8 @@ def _document(facts: NodeFacts) -> NodeDocument:
         name=facts.name,
         address=failed_host.api_address if failed_host else facts.address,
         number=facts.number or None,
-        state=_failed_host_state(facts.state, facts.is_removed) if failed_host else facts.state,
-        stand_in=stand_in if facts.state in REACHABLE_STATES else "",
+        state=facts.state,
+        stand_in=stand_in if facts.home.is_reachable else "",
         capacity=_amounts(report.capacity),
         allocatable=_amounts(report.allocatable),
         committed=_amounts(report.committed),
@@ -280,14 +202,6 @@ def _outlook(outlook: Outlook | None) -> dict[str, Any]:
         "learns": [name for name, is_learned in learns.items() if is_learned],
         "pressure": {name: share / 100 for name, share in zip(("cpu", "memory", "io"), outlook.pressure, strict=False)},
     }
-
-
-def _state(node: NodeStatus) -> str:
-    """Return the scheduler's state for a node.
-
-    A node that has not been seen since this agent restarted counts as failed.
-    """
-    return node.state.value if node.state.value in STATES else "failed"
 
 
 def _amounts(resources: Resources) -> Amounts:

@@ -20,7 +20,6 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from cluster.hosts import Host, HostProfile
 from node.api.framework.auth import Authenticator
 from node.api.framework.job_list_cache import JobListCache
 from node.base.errors import Busy
@@ -60,6 +59,7 @@ if TYPE_CHECKING:
     from node.version.monitor import VersionMonitor
     from node.volumes.transfers import VolumeTransfers
     from node.volumes.user_volumes import UserVolumes
+from node.driver.host_views import Homes, Hosts
 from scheduler.model.spec.user import HostUser
 
 
@@ -125,21 +125,8 @@ class Services:
     services: ServiceControl
     members: Callable[[], Sequence[Mapping[str, object]]]
     remove_host: Callable[[str], Awaitable[None]]
-    member_states: Callable[[], dict[str, str]]
-    """Returns the gossip state of every node."""
-    member_state: Callable[[str], str]
-    """Returns the gossip state of one node, or "" if it is unknown."""
-    host_names: Callable[[], list[str]] = list
-    """Returns the hosts that have not been removed, including those that gossip has forgotten."""
-    is_known_host: Callable[[str], bool] = lambda name: False
-    """Returns whether a host belongs or has belonged to the cluster."""
-    host_profile: Callable[[str], HostProfile | None] = lambda name: None
-    host_id: Callable[[str], str] = lambda _name: ""
-    host_api_address: Callable[[str], str] = lambda _name: ""
-    runs_elsewhere: Callable[[str], bool] = lambda name: False
-    """Returns whether gossip shows a failover agent under a node's name."""
-    removed_hosts: Mapping[str, Host] = field(default_factory=dict)
-    is_failover_agent: bool = False
+    hosts: Hosts
+    homes: Homes
     volume_transfers: VolumeTransfers | None = None
     volume_backups: VolumeBackups | None = None
     ingress: IngressDirectory | None = None
@@ -173,8 +160,6 @@ class Services:
     """
     notify_warning: Callable[[JobSpec], str] = lambda spec: ""
     """Returns a warning if this node cannot send the job's notifications."""
-    renamed: Callable[[str], str] = lambda name: name
-    """Returns the current name of a node that has been renamed, or else the given name."""
     measures: Callable[[], Measures] = Measures
     merge_locks: WeakValueDictionary[str, trio.Lock] = field(default_factory=WeakValueDictionary)
     """By object, the locks of the requests that change some fields and keep the others."""

@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 
 from node.api.framework.forward import JOB_ID_MAX, at_home, at_node, get_from, job_id
-from node.api.framework.node_documents import states
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
@@ -80,7 +79,7 @@ async def _describe_known_tasks(context: RequestContext, error: HomeUnreachable)
     """Describe which nodes have tasks of the job, and which nodes did not respond."""
     local_node, requested_id = context.services.node, job_id(context.path("id").partition(".")[0])
     by_node = {local_node: _visible_tasks(context, requested_id)}
-    known = states(context.services)
+    known = context.services.homes.states()
     others = [name for name, state in known.items() if name not in (local_node, error.node) and state == "alive"]
     responses = await call_all(
         others, lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={requested_id}")

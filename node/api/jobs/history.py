@@ -118,7 +118,7 @@ async def _at_node_or_archive(context: RequestContext, handle_locally: LocalHand
     except (NotFound, PeerUnreachable):
         if archive is None or context.forwarded or name not in archive.catalogue.homes():
             raise
-    if name in node_documents.states(context.services):
+    if name in context.services.homes.states():
         context.missing.append(name)
     note_unread_ledgers(context, [name])
     return await handle_locally()
@@ -154,7 +154,7 @@ async def history(context: RequestContext) -> EndedPage:
     unplaced = _never_placed(jobs)
     end = None
     if (archive := services.jobs.archive) is not None:
-        former_homes |= set(archive.catalogue.homes()) - node_documents.states(services).keys()
+        former_homes |= set(archive.catalogue.homes()) - services.homes.states().keys()
         query = Query(replace(job_filter, limit=EXPORTED_JOBS), Order.ID, home=name, from_id=after[0])
         archived, end = await _archived_tasks(context, archive, query, after, count, unplaced)
     if end is not None:

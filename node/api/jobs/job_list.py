@@ -17,11 +17,11 @@ import msgspec
 import trio
 from starlette.responses import Response
 
+from cluster.host_status import REACHABLE_STATES
 from node.api.framework import node_documents
 from node.api.framework.archived_jobs import note_unread_ledgers
 from node.api.framework.forward import fan_out, from_records, issuing_home, wait_for_busy
 from node.api.framework.forwarded_requests import PREFIX
-from node.api.framework.node_documents import REACHABLE_STATES
 from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
@@ -104,7 +104,7 @@ async def list_jobs(context: RequestContext) -> Response:
     summaries = await local_jobs(services.jobs.machine, job_filter, redact)
     if context.forwarded:
         return await _response(summaries)
-    states = node_documents.states(services)
+    states = services.homes.states()
     target_homes = {issuing_home(services, each) for each in job_filter.ids} - {""} if job_filter.ids else set(states)
     if not job_filter.ids and (activity := services.jobs.activity) is not None:
         alive = {name for name, state in states.items() if state in REACHABLE_STATES}
@@ -128,7 +128,7 @@ async def list_jobs(context: RequestContext) -> Response:
                 raise
             lists |= {name: reply.body for name, reply in (await wait_for_busy(context, missing)).items()}
             silent = [name for name in missing if name not in lists]
-            missing = [name for name in silent if node_documents.is_reachable(services, name)]
+            missing = [name for name in silent if services.homes.status(name).is_reachable]
             unreachable += [name for name in silent if name not in missing]
             known, unresponsive = await _fallback_lists(context, job_filter, lists, missing, unreachable)
         lists |= known
@@ -224,7 +224,7 @@ async def jobs_from_executors(
 ) -> Sequence[JobSummaryDocument]:
     """Reconstruct the jobs of unresponsive home nodes from the nodes that run their tasks. Each job appears once."""
     services = context.services
-    others, _ = node_documents.other_nodes(services)
+    others, _ = services.homes.others()
     query = {"held": ",".join(homes), "tasks": ShownTasks.ALL.value, "ids": ",".join(map(str, job_filter.ids))}
     query |= {"owner": job_filter.owner or "", "name": job_filter.name or "", "service": job_filter.service or ""}
     responses, _ = await fan_out(

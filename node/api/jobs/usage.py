@@ -75,7 +75,7 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     if context.forwarded:
         return rows
     rows += await collect_from_all(context, UsageDocument)
-    states = node_documents.states(context.services)
+    states = context.services.homes.states()
     responded = states.keys() - context.missing
     context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
     if not by_job:

@@ -52,7 +52,7 @@ async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec
     warnings = list(services.jobs.warnings(owner, spec))
     for dependency in spec.queueing.after:
         home = issuing_home(services, dependency.job)
-        if home not in services.removed_hosts:
+        if home not in services.hosts.records.removed():
             continue
         if await get_from(context, home, f"{PREFIX}jobs/{dependency.job}?count=0") is None:
             break  # Each further request could wait for a timeout.

@@ -127,7 +127,7 @@ async def show(context: RequestContext) -> Any:
                 await operations(context).wait_for_change()
         return _document(*operations(context).view(stored.id), after=after)
 
-    if stored.is_finished or context.forwarded or context.services.member_state(stored.node) != "alive":
+    if stored.is_finished or context.forwarded or context.services.homes.status(stored.node).state != "alive":
         return await show_here()
     try:
         return await at_node(context, show_here, stored.node)  # Only that node has the output of the current step.

@@ -14,7 +14,6 @@ from functools import partial
 import msgspec
 from starlette.responses import Response, StreamingResponse
 
-from node.api.framework import node_documents
 from node.api.framework.forward import collect_from_all, fan_out
 from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.problems import from_error
@@ -219,7 +218,7 @@ async def prune(context: RequestContext) -> PruneDocument:
     copies = [_pruned(context, idle.digest, idle.size_bytes) for idle in await images.prune(unused_for_s, dry_run)]
     if context.forwarded:
         return PruneDocument(names=[], copies=copies)
-    others, unreachable = node_documents.other_hosts(context.services)
+    others, unreachable = context.services.hosts.others()
     responses, missing = await fan_out(context, others, timeout_s=PRUNE_TIMEOUT_S)
     context.missing += [*missing, *unreachable]
     for response in responses.values():

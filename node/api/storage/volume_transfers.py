@@ -9,7 +9,6 @@ import msgspec
 from starlette.responses import Response
 
 from node.api.framework.forward import at_node
-from node.api.framework.node_documents import is_taken_over
 from node.api.framework.parameters import OF_USER, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, ResponseType, route
@@ -59,7 +58,7 @@ async def start(context: RequestContext, body: TransferBody) -> Any:
         node = services.node if context.forwarded else await services.volumes.destination(owner, name, body.node)
     else:
         node = require_volume(context, owner, name).node
-        if body.kind == "import" and is_taken_over(services, node):
+        if body.kind == "import" and services.hosts.status(node).is_taken_over:
             raise Conflict(
                 f"Cannot import into the volume {name}: the host of {node} is unreachable. If it is permanently gone, "
                 f"run `fofoca volume rm --lost {name}` and repeat the import."

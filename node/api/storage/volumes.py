@@ -9,7 +9,6 @@ import msgspec
 from cluster.volume_backups import BackupState
 from node.api.framework import node_documents
 from node.api.framework.forward import at_node, collect_from_all
-from node.api.framework.node_documents import is_former_host
 from node.api.framework.parameters import CACHE, OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import AGE_HEADER
@@ -67,11 +66,13 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     collected = await collect_from_all(context, VolumeDocument, get=PATH, from_disk=True)
     reported = {f"{each.owner}/{each.name}": each for each in collected}
     # A stored response lacks the volumes that were created since.
-    responded = set(node_documents.other_hosts(context.services)[0]) - set(context.missing)
+    responded = set(context.services.hosts.others().reachable) - set(context.missing)
     stored = responded if AGE_HEADER in context.headers else set()
     recorded = {
         each.key: msgspec.structs.replace(
-            _basic_document(each), unreachable=each.node not in stored, lost=is_former_host(context.services, each.node)
+            _basic_document(each),
+            unreachable=each.node not in stored,
+            lost=context.services.hosts.status(each.node).is_removed,
         )
         for each in known
     }
@@ -101,8 +102,10 @@ async def remove(context: RequestContext) -> VolumeDocument:
     owner, lost, dry_run = context.owner_named(), context.flag("lost"), context.flag("dry_run")
     known = require_volume(context, owner, name)
     node = known.node
-    taken_over = node_documents.is_taken_over(context.services, node)
-    if lost and (taken_over or (node != context.services.node and context.services.member_state(node) != "alive")):
+    taken_over = context.services.hosts.status(node).is_taken_over
+    if lost and (
+        taken_over or (node != context.services.node and context.services.homes.status(node).state != "alive")
+    ):
         if not dry_run:
             await volumes.forget(owner, name)
         return _basic_document(known)

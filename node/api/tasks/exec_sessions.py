@@ -20,7 +20,6 @@ from starlette.responses import Response
 from node.api.framework.forward import (
     FAN_OUT_TIMEOUT_S,
     FORWARD_TIMEOUT_S,
-    GONE,
     at_home,
     chosen_task,
     get_visible_job,
@@ -262,7 +261,7 @@ async def call_node(
     services: Services, node: str, method: Method[CallRequest, CallResponse], request: CallRequest, wait_s: float = 0.0
 ) -> CallResponse:
     """Call a handler declared with `error_preserving_call` on `node`. Return its result, or re-raise its error."""
-    timeout_s = FAN_OUT_TIMEOUT_S if services.member_state(node) in GONE else FORWARD_TIMEOUT_S
+    timeout_s = FAN_OUT_TIMEOUT_S if services.homes.status(node).is_gone else FORWARD_TIMEOUT_S
     reply = await services.peers.call(node, _with_reply(method), request, timeout_s + wait_s)
     if reply.unreachable is not None:
         raise PeerUnreachable(*reply.unreachable)

@@ -148,6 +148,6 @@ async def _stamped(
 @call(METHOD)
 async def send_piece(services: Services, request: ReadLog) -> LogPiece:
     """Serve `log.read` for a container on this node."""
-    if services.is_failover_agent:
+    if services.hosts.status(services.node).is_taken_over:
         raise Conflict(f"the output is on the host of {services.node}, which is unreachable")
     return await read(services.logs, request)

@@ -58,7 +58,9 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
         by_node[each.node].append(each)
     async with trio.open_nursery() as nursery:
         for node, node_tasks in by_node.items():
-            if node not in context.services.removed_hosts:  # Old jobs have often run on hosts that were replaced.
+            if (
+                node not in context.services.hosts.records.removed()
+            ):  # Old jobs have often run on hosts that were replaced.
                 nursery.start_soon(fetch_steps, node, node_tasks)
     return sorted(documents, key=lambda each: each.task)
 

@@ -16,7 +16,6 @@ import msgspec
 import trio
 from starlette.responses import Response
 
-from node.api.framework import node_documents
 from node.api.framework.forward import FORWARD_TIMEOUT_S, at_home, chosen_task
 from node.api.framework.parameters import TASK, WAIT, YES, Parameter, whole_number
 from node.api.framework.request import RequestContext
@@ -128,10 +127,6 @@ def _attempts(task: TaskView) -> list[_Attempt]:
     return attempts
 
 
-RECOVERABLE_STATES = ("alive", "suspect", "down")
-"""The states of nodes that are responding or may respond again."""
-
-
 class _TaskLog:
     """Serves one request for a task's output, moving from one attempt to the next as needed."""
 
@@ -239,7 +234,7 @@ class _TaskLog:
         try:
             piece = await self._fetch(attempt, request)
         except (PeerUnreachable, PeerRefused):  # refused: a different node now has that address
-            if not attempt.finished or node_documents.host_state(self._services, attempt.node) in RECOVERABLE_STATES:
+            if not attempt.finished or self._services.hosts.status(attempt.node).responds:
                 raise
             self._record_gap(
                 attempt.result, f"node {attempt.node}, which stores the output, is unreachable or has left the cluster"
@@ -264,15 +259,15 @@ class _TaskLog:
 
     def _with_current_node_name(self, attempt: _Attempt) -> _Attempt:
         """Return the attempt with its node's current name, because a renamed host still has the output."""
-        if node_documents.host_state(self._services, attempt.node) in RECOVERABLE_STATES:
+        if self._services.hosts.status(attempt.node).responds:
             return attempt
-        return attempt._replace(node=self._services.renamed(attempt.node))
+        return attempt._replace(node=self._services.hosts.current_name(attempt.node))
 
     def _id(self, attempt: _Attempt) -> AllocationId:
         return msgspec.structs.replace(self._request.allocation, attempt=attempt.number)
 
     async def _fetch(self, attempt: _Attempt, request: ReadLog) -> LogPiece:
-        if node_documents.is_taken_over(self._services, attempt.node):
+        if self._services.hosts.status(attempt.node).is_taken_over:
             raise PeerUnreachable(attempt.node, "its host, which stores the output, has failed")
         timeout_s = FORWARD_TIMEOUT_S + request.wait_s
         return await self._services.peers.call(attempt.node, METHOD, request, timeout_s)

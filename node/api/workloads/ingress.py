@@ -11,7 +11,6 @@ import msgspec
 
 from cluster.ingress import EVERYONE, IngressSettings
 from node.api.framework.ingress_documents import HostNameDocument, host_names, node_problems
-from node.api.framework.node_documents import is_taken_over
 from node.api.framework.parameters import OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -141,7 +140,7 @@ def _proxy_warnings(context: RequestContext, settings: IngressSettings) -> list[
     hosts = {node: report.address for node, report in _directory(context).current_reports().items()}
     services = context.services
     for status in services.jobs.machine.nodes():
-        if is_taken_over(services, status.name):  # A failover agent has another host's address.
+        if services.hosts.status(status.name).is_taken_over:  # A failover agent has another host's address.
             continue
         is_local = status.name == services.peers.name
         address = services.address if is_local else services.peers.address_of(status.name)

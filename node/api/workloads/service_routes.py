@@ -111,7 +111,7 @@ async def documents(context: RequestContext, views: Sequence[ServiceView], owner
     services = context.services
     by_key = {view.service.key: document(context, _mark_suspect_nodes(context, view)) for view in views}
     controllers = {view.service.keeper for view in views if view.state is not ServiceState.HEALTHY} - {services.node}
-    reachable = [node for node in sorted(controllers) if services.member_state(node) == "alive"]
+    reachable = [node for node in sorted(controllers) if services.homes.status(node).state == "alive"]
     if reachable:
         responses, _ = await fan_out(context, reachable, get=API.list_services(owner=owner or None).target)
         for node, response in responses.items():
@@ -396,9 +396,11 @@ def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceVi
 
     It takes several seconds until such a node responds or is declared failed.
     """
-    state, reason = context.services.member_state, "its node is not responding"
+    status = context.services.hosts.status
+    reason = "its node is not responding"
     instances = (
-        msgspec.structs.replace(each, why=reason) if state(each.node) == "suspect" else each for each in view.instances
+        msgspec.structs.replace(each, why=reason) if status(each.node).state == "suspect" else each
+        for each in view.instances
     )
     return msgspec.structs.replace(view, instances=tuple(instances))
 

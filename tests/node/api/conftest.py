@@ -26,6 +26,8 @@ from node.base.errors import AgentUnreachable, NotFound, UnknownImage
 from node.base.security.tokens import Tokens
 from node.containers.runtime.log_times import TimeMark
 from node.containers.runtime.protocol import Usage
+from node.driver.host_list import HostList
+from node.driver.host_views import Homes, Hosts
 from node.driver.task_history import TaskHistory
 from node.driver.trends import Trend
 from node.images.build import BuildRequest
@@ -522,6 +524,12 @@ def _make_node(
     store = Store(None, peers, alive)
     tokens, suspensions = TokenRegistry(None, store), Suspensions(store)
 
+    gossip = SimpleNamespace(
+        states=states.copy, state=lambda name: states.get(name, ""), state_of=lambda _: {}, member=lambda _: None
+    )
+    records = HostList(store, gossip, set)
+    homes = Homes(name, gossip, records, jobs)
+
     async def remove_host(host: str) -> None:
         states[host] = "left"
 
@@ -539,8 +547,8 @@ def _make_node(
         peers=peers,
         members=lambda: [{"name": each, "state": state} for each, state in states.items()],
         remove_host=remove_host,
-        member_states=lambda: dict(states),
-        member_state=lambda name: states.get(name, ""),
+        homes=homes,
+        hosts=Hosts(name, homes, records, SimpleNamespace(current_name=str), jobs),
         bounds=RequestLimits(**bounds),  # type: ignore[arg-type]
         load=FakeLoad(),
         task_history=TaskHistory(lambda: usage),

@@ -19,7 +19,8 @@ from tests.node.store.nodes import lone_store
 def failed_over(cluster, tmp_path, monkeypatch):
     """Return a cluster in which a failover agent responds as n3, whose host stores the volume `data`."""
     cluster["n3"].jobs.labels = ((FAILOVER_LABEL, "n1"),)
-    object.__setattr__(cluster["n3"].services, "is_failover_agent", True)
+    for informed in ("n1", "n3"):
+        cluster[informed].services.hosts.records.holder = lambda name: "n1" if name == "n3" else name
     known = cluster["n1"].jobs.nodes()
     monkeypatch.setattr(cluster["n1"].jobs, "nodes", lambda: [*known[:2], cluster["n3"].jobs.nodes()[0]])
     for name, node in cluster.nodes.items():

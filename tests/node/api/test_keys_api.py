@@ -75,6 +75,7 @@ async def test_key_table_lists_every_node_with_reason_if_unavailable(cluster: An
         {"name": "n1", "seals": "3fa9", "ids": ["3fa9", "77c0"], "why": ""},
         {"name": "n2", "seals": None, "ids": [], "why": "no answer"},
         {"name": "n3", "seals": None, "ids": [], "why": "not contacted (state: down)"},
+        {"name": "n4", "seals": None, "ids": [], "why": "not contacted (state: left)"},
     ]
 
 

@@ -419,7 +419,7 @@ async def test_renamed_host_still_serves_its_logs(cluster):
     job_id = await submit_job(cluster)
     write(cluster, "n2", f"{job_id}.0.1", b"kept")
     cluster["n1"].jobs.move(job_id, State.SUCCEEDED, "old", 1, 0, result=Result(exit_code=0, written=(4, 0)))
-    object.__setattr__(cluster["n1"].services, "renamed", {"old": "n2", "n2": "n2"}.__getitem__)
+    cluster["n1"].services.hosts.current_name = {"old": "n2", "n2": "n2"}.__getitem__
     async with cluster["n1"].client() as client:
         response = await client.get(f"/v1/jobs/{job_id}/logs")
     assert (response.content, response.headers["x-ended"], "x-gaps" in response.headers) == (b"kept", "1", False)

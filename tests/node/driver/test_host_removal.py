@@ -36,7 +36,7 @@ class Remover:
         self.store, self.machine = lone_store(), Scheduler(SchedulerConfig(), "n2", 2, 1, 0)
         self.machine.restore(trio.current_time(), 0.0, {})
         self.driver = SchedulerDriver(self.machine, None)
-        self.hosts, usage = HostList(self.store, lambda: {"n1"}), UsageCopies(self.store, self.driver)
+        self.hosts, usage = HostList(self.store, None, lambda: {"n1"}), UsageCopies(self.store, self.driver)
         usage.follow()
         self.removal = HostRemoval(self.hosts, usage, self.driver, read)
         self.remove = self.removal.remove

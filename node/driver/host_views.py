@@ -1,0 +1,101 @@
+"""This node's views of the cluster's hosts and homes, which `cluster/host_status.py` defines.
+
+Use `Hosts` for anything on a machine, such as volumes, images, logs and keys. Use `Homes` for jobs and controllers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from cluster.copies import Goal
+from cluster.host_status import REACHABLE_STATES, STATES, HomeStatus, HostStatus, host_status
+from node.driver.host_list import HostList
+from node.driver.members import Members
+from node.peers.gossip import GossipService
+from scheduler import Scheduler
+from scheduler.views import NodeStatus
+
+
+class Others(NamedTuple):
+    """The names of all hosts or homes except this agent's own."""
+
+    reachable: list[str]
+    unreachable: list[str]
+
+
+class Homes:
+    """Which host holds each home, and whether its agent responds."""
+
+    def __init__(self, name: str, gossip: GossipService, records: HostList, machine: Scheduler) -> None:
+        self._name = name
+        self._gossip = gossip
+        self._records = records
+        self._machine = machine
+
+    def status(self, name: str) -> HomeStatus:
+        state = self._gossip.state(name)
+        if not state and (node := self._machine.node_status(name)) is not None:
+            state = _remembered_state(node)
+        return HomeStatus(state, self._records.holder(name))
+
+    def states(self) -> dict[str, str]:
+        """Return the gossip state of every home that requests must reach.
+
+        A removed host's home is omitted unless its ledger still has work or an agent holds it.
+        """
+        known = {node.name: _remembered_state(node) for node in self._machine.nodes()}
+        known.update(self._gossip.states())
+        for name, host in self._records.removed().items():
+            if host.has_work:
+                known.setdefault(name, "left")
+            elif known.get(name) not in REACHABLE_STATES:
+                known.pop(name, None)
+        return known
+
+    def others(self) -> Others:
+        return _divided(self._name, self.states().items())
+
+
+class Hosts:
+    """The status of each machine, regardless of the agent that responds under its name."""
+
+    def __init__(self, name: str, homes: Homes, records: HostList, members: Members, machine: Scheduler) -> None:
+        self._name = name
+        self._homes = homes
+        self._members = members
+        self._machine = machine
+        self.records = records
+        self.current_name = members.current_name
+
+    def status(self, name: str) -> HostStatus:
+        return host_status(name, self._homes.status(name), is_removed=name in self.records.removed())
+
+    def statuses(self) -> dict[str, HostStatus]:
+        """Return all hosts. A removed host is included only while its home exists."""
+        return {name: self.status(name) for name in self._homes.states()}
+
+    def others(self) -> Others:
+        states = ((name, host.state) for name, host in self.statuses().items() if not host.is_removed)
+        return _divided(self._name, states)
+
+    def copy_goal(self) -> Goal:
+        """Return the hosts on which copies of content count, and those of them that are being drained."""
+        agents = (self._name, *self._members.alive())
+        hosts = frozenset(name for name in agents if self.records.holder(name) == name)
+        leaving = frozenset(node.name for node in self._machine.nodes() if node.report and node.report.draining)
+        return Goal(hosts, leaving)
+
+
+def _divided(own_name: str, states: Iterable[tuple[str, str]]) -> Others:
+    others = Others([], [])
+    for name, state in states:
+        if name != own_name:
+            group = others.reachable if state in REACHABLE_STATES else others.unreachable
+            group.append(name)
+    return others
+
+
+def _remembered_state(node: NodeStatus) -> str:
+    """Return the scheduler's state for a node. One that was not seen since this agent started counts as failed."""
+    return node.state.value if node.state.value in STATES else "failed"
