@@ -762,6 +762,8 @@ class PartitionDocument(TypedDict):
     memory_per_node_bytes_max: int
     preemptible: bool
     requeue: bool
+    preempt_notice_s: float
+    propagate: str
 
 class PolicyDocument(TypedDict):
     kind: Literal["policy"]
@@ -796,6 +798,9 @@ class PreemptionDocument(TypedDict):
     patience_s: float
     times_max: int
     grace_s: float
+    freeze_timed: bool
+    warn_signal: bool
+    by_qos: bool
 
 class PreviousAttemptDocument(TypedDict):
     attempt: int
@@ -866,6 +871,7 @@ class QosDocument(TypedDict):
     account_resources_max: dict[str, float]
     account_running_jobs_max: int | None
     account_submitted_jobs_max: int | None
+    preempt_notice_s: float
     resources_max: dict[str, float]
     running_jobs_max: int | None
     submitted_jobs_max: int | None

@@ -459,6 +459,8 @@ class Preempt(Item, frozen=True, tag="preempt"):
     job: int
     tier: int
     amount: Resources
+    victims: tuple[Text, ...] = ()
+    """If set, only the tasks with one of these QOS may be preempted."""
 
 
 class PreemptResponse(Item, frozen=True, tag="preempting"):

@@ -24,6 +24,8 @@ class PreemptibleCapacity(msgspec.Struct, frozen=True, gc=False, array_like=True
 
     tier: int
     free: Resources
+    qos: tuple[str, ...] = ()
+    """If set, only the tasks with one of these QOS are counted."""
 
 
 class Outlook(msgspec.Struct, frozen=True, gc=False, array_like=True):

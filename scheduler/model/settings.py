@@ -32,6 +32,7 @@ PREEMPTIONS_MAX = 1_000_000
 LOST_GRACE_MAX_S = 86_400
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
 _RESOURCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,126}")
+_ULIMITS = re.compile(r"((ALL|NONE|AS|CORE|CPU|DATA|FSIZE|MEMLOCK|NOFILE|NPROC|RSS|STACK)(,(?=.)|$)){0,12}")
 _RESERVED = re.compile(r"(user-)?(jobs|submitted)|tasks|time|job-.*|.*-minutes")
 """Matches the names of quota dimensions that are not resources."""
 CHANGES_MAX = 100
@@ -82,6 +83,10 @@ class Partition(Setting, frozen=True, tag="partition"):
     """Whether jobs of a higher tier may preempt the jobs of this partition."""
     requeue: bool = True
     """Whether `sbatch` defaults to `--requeue`, or else to `--no-requeue`."""
+    preempt_notice_s: float = 0.0
+    """How long a preempted batch script continues after its steps have received SIGTERM, like Slurm's GraceTime."""
+    propagate: str = ""
+    """The default of `--propagate` for `sbatch`, `salloc` and `srun`."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -133,6 +138,8 @@ class Qos(Group, frozen=True, tag="qos"):
     """The total resources of each account's running jobs."""
     account_running_jobs_max: int | None = None
     account_submitted_jobs_max: int | None = None
+    preempt_notice_s: float = 0.0
+    """It replaces the partition's `preempt_notice_s` if it is longer."""
 
 
 class Association(Group, frozen=True, tag="association"):
@@ -244,6 +251,12 @@ class Preemption(Setting, frozen=True, tag="preemption"):
     """The maximum number of times that one task can be preempted."""
     grace_s: float = 0.0
     """The minimum time between the stop signal and SIGKILL for a preempted task."""
+    freeze_timed: bool = False
+    """Whether freeze mode also freezes tasks with a time limit, which stops counting meanwhile."""
+    warn_signal: bool = False
+    """Whether the notice of a preemption is the job's own warning signal (`--signal`), if it has one."""
+    by_qos: bool = False
+    """Whether a job preempts only the jobs whose QOS is in the `preempts` list of its own QOS."""
 
 
 class Safety(Setting, frozen=True, tag="safety"):
@@ -313,7 +326,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     Association: ("run_minutes_max", "shares_parent", "partitions"),
     Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
     User: ("run_minutes_max",),
-    Preemption: ("grace_s",),
+    Preemption: ("grace_s", "freeze_timed", "warn_signal", "by_qos"),
     Policy: ("batch_lost_grace_s", "schedule_lost_grace_s"),
     Safety: ("final_removal",),
 }
@@ -344,6 +357,7 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "tasks_max": LIMIT, "cpu_milli_max": LIMIT, "memory_bytes_max": LIMIT, "jobs_max": LIMIT,
     "running_jobs_max": COUNT, "submitted_jobs_max": COUNT, "user_running_jobs_max": COUNT,
     "user_submitted_jobs_max": COUNT, "job_time_max_s": TIME_LIMIT,
+    "preempt_notice_s": (0, 86_400, "Use a duration of up to one day."),
     "usage_reset_unix_s": (0, 1e11, "Use a Unix timestamp in seconds."),
     "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "Use at least 60 seconds."),
     "account_running_jobs_max": COUNT, "account_submitted_jobs_max": COUNT, "usage_factor": (0, 1e6, COUNT[2]),
@@ -407,6 +421,8 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             require(maximum_s is None or default_s <= maximum_s, "time_limit_default_s", default_s, expected)
             expected = "Services run without a time limit. Remove time_limit_max, or choose another partition."
             require(maximum_s is None or not value.default_for_services, "default_for_services", True, expected)
+            expected = "Use ALL, NONE, or names of limits, such as STACK,NOFILE."
+            require(_ULIMITS.fullmatch(value.propagate), "propagate", value.propagate, expected)
         case Reservation():
             require(1 <= len(value.nodes) <= NAMES_MAX, "nodes", len(value.nodes), f"List 1 to {NAMES_MAX} nodes.")
             require(
@@ -475,6 +491,12 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Policy, "batch_lost_grace_s"): 6,
     (Policy, "schedule_lost_grace_s"): 6,
     (Safety, "final_removal"): 6,
+    (Partition, "preempt_notice_s"): 7,
+    (Partition, "propagate"): 7,
+    (Qos, "preempt_notice_s"): 7,
+    (Preemption, "freeze_timed"): 7,
+    (Preemption, "warn_signal"): 7,
+    (Preemption, "by_qos"): 7,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

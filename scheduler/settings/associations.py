@@ -6,6 +6,8 @@ inherited from the nearest account above it that sets the field.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from scheduler.model.settings import (
     ACCOUNT_DEPTH_MAX,
     DEFAULT_QOS,
@@ -134,18 +136,33 @@ def qos_setting(settings: ClusterSettings, qos: str) -> Qos | None:
 
 @derived
 def qos_tier(settings: ClusterSettings, qos: str) -> int:
-    """Return the preemption tier that a QOS adds. One that no other QOS preempts has the highest, so it is safe."""
-    depths = _preemption_depths(settings)
+    """Return the preemption tier that a QOS adds.
+
+    If tiers alone decide, a QOS that no other QOS preempts needs the highest tier to be safe. With `by_qos`, the lists
+    protect it, and a QOS is only as high as necessary to be above those that it preempts.
+    """
+    pairs = [(name, victim) for name, value in settings.of_kind(Qos) for victim in value.preempts]
+    if settings.preemption.by_qos:
+        heights = _chain_lengths([(victim, name) for name, victim in pairs])
+        return heights.get(qos or DEFAULT_QOS, 0)
+    depths = _chain_lengths(pairs)
     return max(depths.values(), default=0) - depths.get(qos or DEFAULT_QOS, 0)
 
 
-@derived
-def _preemption_depths(settings: ClusterSettings) -> dict[str, int]:
-    """Return the longest chain of preemptors above each QOS. The members of a cycle get equal depths."""
-    pairs = [(name, victim) for name, each in settings.of_kind(Qos) for victim in each.preempts]
+def victim_sets(settings: ClusterSettings, present: Iterable[str]) -> list[tuple[str, ...]]:
+    """Return each combination of the `present` QOS that some QOS may preempt. Without `by_qos`, return [()]."""
+    if not settings.preemption.by_qos:
+        return [()]
+    names = set(present)
+    combinations = {tuple(sorted(names.intersection(value.preempts))) for _, value in settings.of_kind(Qos)}
+    return sorted(combinations - {()})
+
+
+def _chain_lengths(edges: list[tuple[str, str]]) -> dict[str, int]:
+    """Return the length of the longest chain of edges that leads to each name. A cycle's members get equal lengths."""
     depths: dict[str, int] = {}
     for depth in range(1, QOS_TIERS_MAX + 1):
-        depths |= {victim: depth for name, victim in pairs if depths.get(name, 0) >= depth - 1}
+        depths |= {target: depth for source, target in edges if depths.get(source, 0) >= depth - 1}
     return depths
 
 
