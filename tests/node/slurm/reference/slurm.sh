@@ -2,6 +2,7 @@
 # A small real Slurm with accounting, on loopback: slurm.sh up FOLDER | slurm.sh down FOLDER
 # Of the size and names of a lab (node/lab), so that both answer alike. FOLDER has to be a path that users can enter.
 # Packages (apt): slurm-wlm slurmdbd munge mariadb-server. Root; it ends what it started, by pid.
+# SITE names a slurm.conf with other nodes and rules. Clusters can run together if their PORT differs by at least 20.
 set -euo pipefail
 what=${1:?up or down}; top=$(realpath -m "${2:?a folder of your own}")
 if [ "$what" = down ]; then
@@ -14,7 +15,7 @@ if [ "$what" = down ]; then
     rm -rf "$top"
     exit
 fi
-nodes=${3:-3}; cpus=${4:-2}; host=$(hostname -s)
+nodes=${3:-3}; cpus=${4:-2}; host=$(hostname -s); port=${PORT:-16817}
 mkdir -p "$top"/{pids,state,spool,log,db,munge}
 chmod 755 "$top" "$top/munge"
 start() { # NAME COMMAND...
@@ -39,7 +40,7 @@ AuthType=auth/munge
 AuthInfo=socket=$top/munge/sock
 DbdHost=$host
 DbdAddr=127.0.0.1
-DbdPort=16819
+DbdPort=$((port + 2))
 SlurmUser=root
 StorageType=accounting_storage/mysql
 StorageHost=localhost
@@ -54,7 +55,7 @@ chmod 600 "$top/slurmdbd.conf"
 ClusterName=fofoca
 FirstJobId=1001
 SlurmctldHost=$host(127.0.0.1)
-SlurmctldPort=16817
+SlurmctldPort=$port
 SlurmUser=root
 SlurmdUser=root
 AuthType=auth/munge
@@ -73,7 +74,7 @@ JobAcctGatherType=jobacct_gather/linux
 JobAcctGatherFrequency=1
 AccountingStorageType=accounting_storage/slurmdbd
 AccountingStorageHost=127.0.0.1
-AccountingStoragePort=16819
+AccountingStoragePort=$((port + 2))
 AccountingStoragePass=$top/munge/sock
 PriorityType=priority/multifactor
 SelectType=select/cons_tres
@@ -85,8 +86,12 @@ DefMemPerCPU=512
 MpiDefault=none
 PlugStackConfig=$top/plugstack.conf
 C
-    for i in $(seq "$nodes"); do echo "NodeName=n$i NodeHostname=n$i NodeAddr=127.0.0.1 Port=$((17100 + i)) Sockets=1 CoresPerSocket=$cpus ThreadsPerCore=1 RealMemory=2048 TmpDisk=1000 State=UNKNOWN"; done
-    echo "PartitionName=all Nodes=n[1-$nodes] Default=YES MaxTime=INFINITE State=UP"
+    if [ -n "${SITE:-}" ]; then
+        cat "$SITE"
+    else
+        for i in $(seq "$nodes"); do echo "NodeName=n$i NodeHostname=n$i NodeAddr=127.0.0.1 Port=$((port + 2 + i)) Sockets=1 CoresPerSocket=$cpus ThreadsPerCore=1 RealMemory=2048 TmpDisk=1000 State=UNKNOWN"; done
+        echo "PartitionName=all Nodes=n[1-$nodes] Default=YES MaxTime=INFINITE State=UP"
+    fi
 } >"$top/slurm.conf"
 : >"$top/plugstack.conf"
 export SLURM_CONF=$top/slurm.conf
@@ -94,6 +99,7 @@ MYSQL_UNIX_PORT=$top/db/sock start 3slurmdbd env SLURM_CONF="$top/slurm.conf" sl
 wait_for sacctmgr -n list cluster
 sacctmgr -i add cluster fofoca >/dev/null
 sacctmgr -i add account users >/dev/null
+[ -z "${QOS:-}" ] || sacctmgr -i add qos "$QOS" >/dev/null # The partitions of a SITE can refer to these.
 start 4slurmctld slurmctld -D -c -f "$SLURM_CONF"
 for i in $(seq "$nodes"); do mkdir -p "$top/spool/n$i"; start "5slurmd.n$i" slurmd -D -N "n$i" -f "$SLURM_CONF"; done
 wait_for sh -c "[ \"\$(sinfo -h -N -t idle -o %N | wc -l)\" = $nodes ]"
