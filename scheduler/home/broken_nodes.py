@@ -1,7 +1,8 @@
-"""Keep a job away from nodes on which only that job's failures show a fault, such as a missing mount.
+"""Keep jobs away from nodes on which only their own failures show a fault, such as a missing mount.
 
-Bin packing favors such a node, because its tasks exit at once and leave it empty. All decisions apply to one job, so
-one user's failures never take a node away from other users. `failure_streaks.py` weighs the evidence.
+Bin packing favors such a node, because its tasks exit at once and leave it empty. All decisions apply to one cohort
+(see `cohorts.py`), so one user's failures never take a node away from other users. `failure_streaks.py` weighs the
+evidence.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from itertools import islice
 from math import inf
 
 from scheduler.core.effects import Effects
+from scheduler.home.cohorts import Cohort, CohortKey, cohort_key
 from scheduler.home.failure_streaks import FailureStreaks, Streak
 from scheduler.home.jobs import Job
 from scheduler.home.task_actions import HomeComponent, TaskActions
@@ -32,12 +34,16 @@ FAULT_RETRIES = 2
 INCONCLUSIVE_STARTS_MAX = 12
 """The number of starts after which a failing task may stop waiting for faulty or busy nodes."""
 REVIEW_S = 5.0
+REVIEWED_JOBS_MAX = 256
+"""The number of a cohort's waiting jobs that each periodic review updates. The rest follow as these jobs start."""
+FORGET_S = 3600.0
+"""The time without failures after which the streaks of separate jobs expire."""
 REPORT_S = 60.0
 PROBE_S = 600.0
 PROBE_FACTOR = 4
 """An avoided node receives one task after `PROBE_S`. Each further interval is this many times longer."""
 IDLE_PROBE_S = 30.0
-"""The interval between probes while the job runs nowhere else."""
+"""The interval between probes while the cohort runs nowhere else."""
 
 
 class BrokenNodes(HomeComponent):
@@ -45,26 +51,36 @@ class BrokenNodes(HomeComponent):
 
     def __init__(self, actions: TaskActions) -> None:
         super().__init__(actions)
+        self._cohorts: dict[CohortKey, Cohort] = {}
         self._timers.handle(broken_nodes=self._on_timer)
 
     def record(self, fx: Effects, job: Job, name: str, result: Result) -> None:
         """Count the result of an attempt on the node `name`."""
         if name in job.unfit:
             job.unfit[name].failed_start = None
+        if job.spec.kind is not JobKind.BATCH:
+            return
+        cohort = self._cohort_of(job)
         if result.success:
             if job.streaks is not None and job.streaks.succeeded(name):
                 job.unfit.pop(name, None)
                 job.resend_to_leader()
+            cohort.streaks.succeeded(name)
+            cohort.succeeded_jobs += 1
             return
         node = self._view.get(name)
-        exceeded_limit = result.timed_out or result.oom_killed
-        if node is None or job.spec.kind is not JobKind.BATCH or exceeded_limit:
+        if node is None or result.timed_out or result.oom_killed:
             return
-        job.streaks = job.streaks or FailureStreaks()
-        streak = job.streaks.failed(name, fit_count(job.spec.request, node.largest))
-        streak.reason = result.describe_cause()
-        streak.cannot_start = result.not_started
-        streak.tried_s = fx.now
+        slots = fit_count(job.spec.request, node.largest)
+        if job.streaks is None:
+            job.streaks = cohort.streaks if cohort.array is not None else FailureStreaks()
+        job.streaks.failed(name, slots).note_failure(result, fx.now)
+        # The member of a gang that fails first is often not the one on the broken node.
+        if cohort.array is None and job.spec.gang is None:
+            cohort.streaks.failed(name, slots).note_failure(result, fx.now)
+        cohort.failed_s = fx.now
+        self._judge(fx, cohort)
+        self._timers.set_if_unset(("broken_nodes", cohort.key), fx.now + REVIEW_S)
         if job.placeable:
             job.resend_to_leader()
 
@@ -103,38 +119,81 @@ class BrokenNodes(HomeComponent):
 
     def allowed_on(self, fx: Effects, job: Job, node: str, count: int) -> int:
         """Return how many of `count` tasks a node may receive. The leader's constraints for the job can be outdated."""
-        if job.streaks is None or node not in job.streaks.long:
+        cohort = self._cohorts.get(cohort_key(job))
+        if cohort is None or node not in cohort.streaks.long:
             return count
+        self._judge(fx, cohort)
         self.review(fx, job)
-        streak = job.streaks.long[node]
-        if not streak.is_probe_due:
-            return 0 if streak.is_avoided else count
+        if node in job.avoided_nodes:
+            self._task_actions.mark_changed(fx, job)
+            return 0
+        streak = cohort.streaks.long[node]
+        if not (streak.is_probe_due and self._has_alternative(fx, job)):
+            return count
         streak.tried_s = fx.now
-        if job.slots:
+        streak.is_probe_due = False
+        if cohort.running:
             streak.probes += 1
         return 1
 
-    def review(self, fx: Effects, job: Job) -> None:
-        """Decide again which nodes an array avoids, and report those against which the evidence is strong."""
-        streaks = job.streaks
-        if streaks is None or not streaks.long or job.spec.array is None:
-            return
-        suspects = dict(islice(streaks.long.items(), EXCLUDED_MAX))
-        has_alternative = self._is_feasible_without(fx, job, set(suspects))
-        healthy_tasks = job.succeeded_count + _running_on_healthy_nodes(job, streaks)
-        for node, streak in suspects.items():
-            is_suspect = has_alternative and streaks.expected_by_chance(streak, healthy_tasks) < AVOID_BELOW
-            probe_s = PROBE_S * PROBE_FACTOR**streak.probes if job.slots else IDLE_PROBE_S
-            streak.is_probe_due = is_suspect and fx.now >= streak.tried_s + probe_s
-            is_avoided = is_suspect and not streak.is_probe_due
-            if is_avoided != streak.is_avoided:
-                streak.is_avoided = is_avoided
-                job.resend_to_leader()
-            is_report_due = is_suspect and fx.now >= streak.reported_s + REPORT_S
-            if is_report_due and streaks.expected_by_chance(streak, job.succeeded_count) < REPORT_BELOW:
+    def review(self, fx: Effects, job: Job) -> bool:
+        """Apply the evidence of a job's cohort to the job, and return whether its constraints have changed.
+
+        A backlog is updated lazily, as the queue leader offers the failing node to each of its jobs.
+        """
+        if job.spec.kind is not JobKind.BATCH:
+            return False
+        cohort = self._cohort_of(job)
+        former = job.failing_nodes, list(job.avoided_nodes)
+        job.failing_nodes = tuple(islice(cohort.streaks.long, EXCLUDED_MAX))
+        cohort.track(job)
+        if cohort.array is not None:
+            self._judge(fx, cohort)
+        streaks = cohort.streaks.long
+        suspects = {node: streaks[node] for node in job.failing_nodes if streaks[node].is_suspect}
+        if suspects and not self._has_alternative(fx, job):
+            suspects = {}
+        job.avoided_nodes = {node: streak for node, streak in suspects.items() if not streak.is_probe_due}
+        # Separate jobs can run different programs, so their failures are too weak a reason to alert an operator.
+        for node, streak in suspects.items() if cohort.array is not None else ():
+            is_due = fx.now >= streak.reported_s + REPORT_S
+            if is_due and cohort.streaks.expected_by_chance(streak, cohort.successes) < REPORT_BELOW:
                 self._report(fx, job, node, streak)
-        if not job.finished:
-            self._timers.set_if_unset(("broken_nodes", job.id), fx.now + REVIEW_S)
+        self._drop_if_obsolete(cohort)
+        has_changed = not job.finished and former != (job.failing_nodes, list(job.avoided_nodes))
+        if has_changed:
+            job.resend_to_leader()
+        return has_changed
+
+    def _cohort_of(self, job: Job) -> Cohort:
+        key = cohort_key(job)
+        if key not in self._cohorts:
+            self._cohorts[key] = Cohort(key, job if job.spec.array is not None else None)
+        return self._cohorts[key]
+
+    def _drop_if_obsolete(self, cohort: Cohort) -> None:
+        if cohort.is_obsolete:
+            self._cohorts.pop(cohort.key, None)
+            self._timers.cancel(("broken_nodes", cohort.key))
+
+    @staticmethod
+    def _judge(fx: Effects, cohort: Cohort) -> None:
+        """Decide which long streaks chance does not explain, and which of their nodes are due for a probe."""
+        streaks = cohort.streaks
+        if not streaks.long:
+            return
+        running = islice(cohort.running.values(), RUNNING_SAMPLE)
+        healthy_tasks = cohort.successes + sum(_running_on_healthy_nodes(job, streaks) for job in running)
+        for streak in islice(streaks.long.values(), EXCLUDED_MAX):
+            streak.is_suspect = streaks.expected_by_chance(streak, healthy_tasks) < AVOID_BELOW
+            probe_s = PROBE_S * PROBE_FACTOR**streak.probes if cohort.running else IDLE_PROBE_S
+            streak.is_probe_due = streak.is_suspect and fx.now >= streak.tried_s + probe_s
+
+    def _has_alternative(self, fx: Effects, job: Job) -> bool:
+        excluded = set(job.failing_nodes)
+        if job.spec.array is None:
+            excluded.update(job.unfit)  # The rest of its cohort may succeed on nodes where this job cannot start.
+        return self._is_feasible_without(fx, job, excluded)
 
     def _report(self, fx: Effects, job: Job, node: str, streak: Streak) -> None:
         has_tasks = any(attempt.job == job.id for attempt in self._attempts.on_node(node))
@@ -146,10 +205,19 @@ class BrokenNodes(HomeComponent):
         streak.reported_s = fx.now
         fx.send(node, TasksFailHere(streak.length, job.succeeded_count))
 
-    def _on_timer(self, fx: Effects, job_id: int) -> None:
-        job = self._jobs.get(job_id)
-        if job is not None and not job.finished:
-            self._task_actions.mark_changed(fx, job)
+    def _on_timer(self, fx: Effects, key: CohortKey) -> None:
+        cohort = self._cohorts[key]
+        if cohort.array is None and fx.now >= cohort.failed_s + FORGET_S:
+            cohort.streaks = FailureStreaks()
+            cohort.succeeded_jobs = 0
+        if cohort.streaks.by_node or cohort.waiting:
+            self._timers.set(("broken_nodes", key), fx.now + REVIEW_S)
+        self._judge(fx, cohort)
+        jobs = [cohort.array] if cohort.array is not None else list(islice(cohort.waiting.values(), REVIEWED_JOBS_MAX))
+        for job in jobs:
+            if self.review(fx, job):
+                self._task_actions.mark_changed(fx, job)
+        self._drop_if_obsolete(cohort)
 
     def _is_feasible_without(self, fx: Effects, job: Job, excluded: set[str]) -> bool:
         elsewhere = Constraint("node", Operator.NOT_IN, tuple(sorted(excluded)))

@@ -1,4 +1,4 @@
-"""Count a job's consecutive failures on each node, and estimate whether chance explains them.
+"""Count the consecutive failures of a job or a cohort on each node, and estimate whether chance explains them.
 
 If tasks fail independently with probability p, then n tasks contain about n * p ** s streaks of s failures. A streak
 for which that number is small points to its node. The estimate of p comes from the job's other tasks, so a job that
@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import ceil, inf, log
 
+from scheduler.model.task import Result
+
 LENGTH_MIN = 2
 LENGTH_SUFFICIENT = 8
 """A streak is long once it has as many failures as the node has slots for the job, within these two bounds."""
@@ -20,24 +22,30 @@ INTERRUPTED_SHARE = 0.002
 
 @dataclass(slots=True)
 class Streak:
-    """A job's failures on one node since its last success there."""
+    """The failures on one node since the last success there."""
 
     long_from: int
     length: int = 0
     reason: str = ""
     cannot_start: bool = False
     """Whether the latest failure happened before the command started."""
-    is_avoided: bool = False
+    is_suspect: bool = False
+    """Whether chance is an unlikely explanation."""
     tried_s: float = 0.0
     """The time of the latest failure or probe."""
     probes: int = 0
     is_probe_due: bool = False
     reported_s: float = -inf
 
+    def note_failure(self, result: Result, now: float) -> None:
+        self.reason = result.describe_cause()
+        self.cannot_start = result.not_started
+        self.tried_s = now
+
 
 @dataclass(slots=True)
 class FailureStreaks:
-    """One job's streaks by node. They are not durable, so a restarted home collects the evidence again."""
+    """The streaks by node. They are not durable, so a restarted home collects the evidence again."""
 
     by_node: dict[str, Streak] = field(default_factory=dict)
     long: dict[str, Streak] = field(default_factory=dict)

@@ -12,6 +12,7 @@ from math import inf
 from scheduler.core.effects import Effects
 from scheduler.core.report_interval import busy_interval_s
 from scheduler.home.attempts import DEFAULT_OPTIONS
+from scheduler.home.broken_nodes import BrokenNodes
 from scheduler.home.gangs import Gangs
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
@@ -28,10 +29,17 @@ from scheduler.placement.reasons import chosen_by_policy
 
 class FastPath(HomeComponent):
     def __init__(
-        self, actions: TaskActions, queue_client: QueueClient, quotas: QuotaReporter, gangs: Gangs, ranges: HomeRanges
+        self,
+        actions: TaskActions,
+        queue_client: QueueClient,
+        quotas: QuotaReporter,
+        gangs: Gangs,
+        ranges: HomeRanges,
+        broken_nodes: BrokenNodes,
     ) -> None:
         super().__init__(actions)
         self._ranges = ranges
+        self._broken_nodes = broken_nodes
         self._queue_client = queue_client
         self._quotas = quotas
         self._gangs = gangs
@@ -61,6 +69,7 @@ class FastPath(HomeComponent):
             return  # The view may not show these tasks. The leader's directives are checked against the exact counts.
         if not count:
             return
+        self._broken_nodes.review(fx, job)
         if job.spec.gang is not None:
             self._gangs.place_now(fx, job)
             return

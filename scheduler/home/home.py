@@ -131,7 +131,7 @@ class Home(Component):
         self._broken_nodes = BrokenNodes(actions)
         self._restarts = RestartPolicy(actions, self.gangs, self.leases, self._unfit_nodes, self._broken_nodes)
         self.ranges = HomeRanges(actions, self._restarts, self.quotas)
-        self._fast_path = FastPath(actions, self.queue_client, self.quotas, self.gangs, self.ranges)
+        self._fast_path = FastPath(actions, self.queue_client, self.quotas, self.gangs, self.ranges, self._broken_nodes)
         self.handovers: Handovers = Handovers(actions, self._fast_path)
         self.requeues = Requeues(actions, self.handovers, replace_job)
         self.reserved_nodes = ReservedNodes(actions, self.requeues, self._review_unfinished)

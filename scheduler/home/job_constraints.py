@@ -15,13 +15,19 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
     """Return all constraints on a job's next task, given those of its spec. Earlier preferences take precedence."""
     exclusions = exclude_unfit_nodes(job)
     constraints = (*of_spec, *exclusions)
+    handled = {node for exclusion in exclusions for node in exclusion.values}
     if job.has_retries or job.streaks is not None:
-        failed = _nodes_with_failures(job).difference(*(exclusion.values for exclusion in exclusions))
-        if failed:
-            constraints = (Constraint("node", Operator.NOT_IN, tuple(sorted(failed)), soft=True), *constraints)
+        failed = _nodes_with_failures(job)
+        constraints = (*_prefer_others(failed - handled), *constraints)
+        handled |= failed
     if job.spec.placement.depends_on_siblings:
         constraints += TopologySpread(job, view).constraints()
-    return constraints
+    # The failures of other jobs do not override this job's own preferences.
+    return (*constraints, *_prefer_others(set(job.failing_nodes) - handled))
+
+
+def _prefer_others(nodes: set[str]) -> tuple[Constraint, ...]:
+    return (Constraint("node", Operator.NOT_IN, tuple(sorted(nodes)), soft=True),) if nodes else ()
 
 
 def _nodes_with_failures(job: Job) -> set[str]:

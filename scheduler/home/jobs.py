@@ -18,7 +18,7 @@ import msgspec
 
 from scheduler.core.records import JOBS, Rows, read_table, read_tasks_by_job
 from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
-from scheduler.home.failure_streaks import FailureStreaks
+from scheduler.home.failure_streaks import FailureStreaks, Streak
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
@@ -134,6 +134,10 @@ class Job:
     queue_status: QueueStatus = field(default_factory=QueueStatus)
     unfit: dict[str, UnfitNode] = field(default_factory=dict)
     streaks: FailureStreaks | None = None
+    failing_nodes: tuple[str, ...] = ()
+    """The nodes on which the job's cohort fails repeatedly. The job prefers other nodes."""
+    avoided_nodes: dict[str, Streak] = field(default_factory=dict)
+    """The `failing_nodes` that the job does not use at all (see `broken_nodes.py`)."""
     gang_barrier: GangBarrier = GangBarrier.UNKNOWN
     refusals: int = 0
     exclusive_demand: ExclusiveDemand = AS_REQUESTED

@@ -11,7 +11,6 @@ from itertools import islice
 
 from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
-from scheduler.home.failure_streaks import Streak
 from scheduler.home.jobs import Job, UnfitNode
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.formatting import abbreviate_list
@@ -66,18 +65,11 @@ def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
     It also excludes the nodes that are too large for the limits of an exclusive job.
     """
     oversized = job.exclusive_demand.oversized_nodes
-    if not job.unfit and not oversized and job.streaks is None:
+    if not job.unfit and not oversized and not job.avoided_nodes:
         return ()
     unfit = (name for name, node in job.unfit.items() if node.excluded)
-    excluded = tuple(sorted({*oversized, *unfit, *_avoided(job)}))
+    excluded = tuple(sorted({*oversized, *unfit, *job.avoided_nodes}))
     return (Constraint("node", Operator.NOT_IN, excluded),) if excluded else ()
-
-
-def _avoided(job: Job) -> dict[str, Streak]:
-    """Return the nodes that an array avoids (see `broken_nodes.py`)."""
-    if job.streaks is None:
-        return {}
-    return {name: streak for name, streak in job.streaks.long.items() if streak.is_avoided}
 
 
 def describe_failed_start(job: Job) -> str:
@@ -100,7 +92,7 @@ def describe_unfit(job: Job, now: float) -> list[str]:
         if each.excluded:
             by_reason.setdefault(each.why, []).append(name)
     descriptions, more = [], sum(map(len, by_reason.values()))
-    for name, streak in islice(_avoided(job).items(), DESCRIBED_MAX):
+    for name, streak in islice(job.avoided_nodes.items(), DESCRIBED_MAX):
         descriptions.append(f"{name} is avoided after {streak.length} failures in a row: {streak.reason}")
     for reason, names in islice(by_reason.items(), DESCRIBED_MAX):
         until_s = min(job.unfit[name].until_s for name in names)

@@ -187,3 +187,56 @@ def test_job_waits_for_busy_nodes_unless_it_cannot_start_on_most_nodes(nodes, st
         assert (await run_job(cluster, "exit", "0"))["state"] == state
 
     simulate(1, scenario)
+
+
+async def submit_separately(cluster, count, *argv, pause_s=0.1):
+    for _ in range(count):
+        body = {"argv": argv, "image": IMAGE, "cpu_milli": 1000}
+        response = await cluster.request("n1", "POST", "/v1/jobs", user="ana", json=body)
+        assert response.is_success, response.text
+        await trio.sleep(pause_s)
+
+
+@pytest.mark.usefixtures("sleep_fails_on_n2")
+@pytest.mark.parametrize(("run_s", "pause_s"), [("10", 0.1), ("1", 2)], ids=["backlog", "one at a time"])
+def test_separate_jobs_avoid_node_where_they_fail_unless_they_need_it(run_s, pause_s):
+    async def scenario(cluster):
+        await cluster.start([HostSpec(cpus=6), HostSpec(cpus=SLOTS), HostSpec(cpus=8)], ha=True)
+        await trio.sleep(5)
+        await submit_separately(cluster, 40, "sleep", run_s, pause_s=pause_s)
+        await trio.sleep(40)
+        assert len(cluster.runs()) == 40
+        assert 0 < sum(run.host == "n2" for run in cluster.runs()) <= SLOTS + 1
+        other = await run_job(cluster, "exit", "0", user="bob", within_s=5)
+        assert other["tasks"][0]["node"] == "n2"
+        pinned = await run_job(cluster, "exit", "0", constraints=[ON_N2], within_s=5)
+        assert pinned["state"] == "succeeded"
+        assert not cluster.errors()
+
+    simulate(1, scenario)
+
+
+def test_waiting_jobs_return_to_a_repaired_node(monkeypatch, sleep_fails_on_n2):
+    async def scenario(cluster):
+        await start(cluster, 2)
+        await submit_separately(cluster, 20, "sleep", "3000")
+        monkeypatch.undo()
+        await trio.sleep(10)
+        assert not [run for run in cluster.runs() if run.host == "n2" and run.exit is None]
+        await run_job(cluster, "exit", "0", constraints=[ON_N2], within_s=5)
+        await trio.sleep(10)
+        assert len([run for run in cluster.runs() if run.host == "n2" and run.exit is None]) >= SLOTS - 1
+
+    simulate(1, scenario)
+
+
+def test_separate_jobs_that_fail_everywhere_are_not_delayed():
+    async def scenario(cluster):
+        await start(cluster, 3)
+        await submit_separately(cluster, 5, "sleep", "2")
+        await submit_separately(cluster, 40, "exit", "1")
+        await trio.sleep(3)
+        assert len(cluster.runs()) == 45
+        assert await suspects(cluster) == []
+
+    simulate(1, scenario)
