@@ -30,9 +30,10 @@ chmod 400 "$top/munge/key"
 start 1munged munged -F --force --key-file="$top/munge/key" --socket="$top/munge/sock" --pid-file="$top/munge/pid" --log-file="$top/log/munge" --seed-file="$top/munge/seed"
 wait_for test -S "$top/munge/sock"
 
-mariadb-install-db --no-defaults --datadir="$top/db" --auth-root-authentication-method=normal >"$top/log/install-db" 2>&1
+# A starting MariaDB deletes the temporary tables of other servers that share its directory.
+TMPDIR=$top/db mariadb-install-db --no-defaults --datadir="$top/db" --auth-root-authentication-method=normal >"$top/log/install-db" 2>&1
 chown -R mysql "$top/db"
-start 2mariadbd mariadbd --no-defaults --user=mysql --datadir="$top/db" --socket="$top/db/sock" --skip-networking --innodb-buffer-pool-size=64M --innodb-lock-wait-timeout=900
+start 2mariadbd mariadbd --no-defaults --user=mysql --tmpdir="$top/db" --datadir="$top/db" --socket="$top/db/sock" --skip-networking --innodb-buffer-pool-size=64M --innodb-lock-wait-timeout=900
 wait_for mysqladmin --no-defaults --socket="$top/db/sock" -uroot ping
 
 cat >"$top/slurmdbd.conf" <<C
@@ -102,5 +103,5 @@ sacctmgr -i add account users >/dev/null
 [ -z "${QOS:-}" ] || sacctmgr -i add qos "$QOS" >/dev/null # The partitions of a SITE can refer to these.
 start 4slurmctld slurmctld -D -c -f "$SLURM_CONF"
 for i in $(seq "$nodes"); do mkdir -p "$top/spool/n$i"; start "5slurmd.n$i" slurmd -D -N "n$i" -f "$SLURM_CONF"; done
-wait_for sh -c "[ \"\$(sinfo -h -N -t idle -o %N | wc -l)\" = $nodes ]"
+wait_for sh -c "[ \"\$(sinfo -h -N -t idle -o %N | sort -u | wc -l)\" = $nodes ]"
 echo "export SLURM_CONF=$SLURM_CONF"
