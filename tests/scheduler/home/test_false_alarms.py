@@ -38,8 +38,7 @@ def test_random_failures_raise_no_alarm(rate):
     cluster, job = start_array(10, 1000, lambda _node: rng.random() < rate)
     while not job.finished:
         cluster.run(0.25)
-        streaks = job.streaks.long.values() if job.streaks else ()
-        avoided.append(sum(streak.is_avoided for streak in streaks) / 10)
+        avoided.append(len(job.avoided_nodes) / 10)
     cluster.run(3)
     assert not any(node.report.failing for node in cluster.agent("n1").nodes())
     share = sum(avoided) / len(avoided)
