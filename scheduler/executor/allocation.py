@@ -45,6 +45,8 @@ class LocalAllocation:
     """The number and total duration of the task's completed freezes."""
     stopping: bool = False
     is_preempted: bool = False
+    has_notice: bool = False
+    """Whether the task continued after its preemption (see `preemption_notices.py`)."""
     eviction_reason: str = ""
     """The reason why this node is evicting the task, if the node has run out of resources that it committed."""
     update_revision: int = 0

@@ -34,6 +34,7 @@ from scheduler.executor.orphans import Orphans
 from scheduler.executor.part import NodeShared
 from scheduler.executor.pool_workers import NodePoolWorkers
 from scheduler.executor.preemption import NodePreemption
+from scheduler.executor.preemption_notices import PreemptionNotices
 from scheduler.executor.reporting import NodeReporter, ReporterHooks
 from scheduler.executor.sleeping_sites import SleepingSites
 from scheduler.executor.task_health import restarts_when_unhealthy
@@ -134,6 +135,7 @@ class Executor(Component):
             node, self.updates.is_updating, lambda now, id_: self.preemption.on_task_thawed(now, id_)
         )
         self.preemption: NodePreemption = NodePreemption(node, self.freezer)
+        self._notices = PreemptionNotices(node, self._stop)
         self.pool_workers = NodePoolWorkers(node)
         self.sleeping_sites = SleepingSites(node, self._evict)
         self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites)
@@ -239,8 +241,9 @@ class Executor(Component):
             return
         elif local.result is not None:
             self._results.send(home, request.id)
+        elif request.is_preempted:
+            self._preempt(fx, local, request.reason)
         else:
-            local.is_preempted |= request.is_preempted  # The exit of another member of its gang repeats the request.
             self._stop(fx, local, request.reason)
 
     def on_start_command(self, fx: Effects, home: str, request: StartCommand) -> None:
@@ -590,13 +593,24 @@ class Executor(Component):
                 fx, request.epoch, request.directive_id, len(request.tasks)
             )
 
+    def _preempt(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
+        """Stop a preempted allocation, unless it gets a notice first. Its home node repeats the request meanwhile."""
+        id_ = local.allocation.id
+        if not local.is_preempted and self._notices.begin(fx, local):
+            local.has_notice = True
+            self.preemption.allocation_ended(local.allocation.home, id_)
+            self.capacity.limit_end(id_, fx.now + self.preemption.exit_within_s(local) + STOP_S)
+        local.is_preempted = True
+        if local.stopping or not local.has_notice:
+            self._stop(fx, local, reason)
+
     def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
         """Stop a live allocation. This is idempotent, because the request is repeated after an agent crash."""
         id_, linger_s = local.allocation.id, self.instances.linger_s(local)
         lingers = self._timers.due_s(("instance_stop", id_)) is not None
         local.stopping = True
         self._withdraw_requests(local.allocation)
-        grace_s = self.freezer.grace_s(local, self.preemption.grace_s if local.is_preempted else 0.0)
+        grace_s = self.preemption.grace_s(local) if local.is_preempted else self.freezer.grace_s(local)
         if linger_s:
             self._timers.set(("instance_stop", id_), fx.now + linger_s)
             self.instances.on_leaving(local, fx.now)
@@ -629,6 +643,7 @@ class Executor(Component):
     def _withdraw_requests(self, allocation: Allocation) -> None:
         """Withdraw the lease, eviction and preemption requests of an allocation that is stopping or has finished."""
         self.leases.release(allocation.id)
+        self._notices.allocation_ended(allocation.id)
         self.drain_state.allocation_ended(allocation.home, allocation.id)
         self.preemption.allocation_ended(allocation.home, allocation.id)
 

@@ -15,11 +15,11 @@ An overcommitted node also freezes tasks to relieve its own resource pressure. S
 It thaws after a limited time even if the pressure persists, because by then other tasks have either been evicted or
 cannot be.
 
-An operator can suspend any task. It retains its CPU reservation too, and its time limit stops counting.
+An operator can suspend any task. It retains its CPU reservation too. Otherwise, only standalone batch tasks are frozen.
+A task's time limit stops counting during any of these freezes.
 
-Otherwise, only batch tasks without a time limit are frozen. This resembles Slurm's suspension by partition
-priority, except that Slurm never sets CPU aside for suspended jobs. `preemption.py` decides which task is frozen for
-which job.
+This resembles Slurm's suspension by partition priority, except that Slurm never sets CPU aside for suspended jobs.
+`preemption.py` decides which task is frozen for which job.
 """
 
 from __future__ import annotations
@@ -102,11 +102,12 @@ class PreemptionFreezer(NodePart):
 
     # --- Queries
 
-    def can_freeze(self, local: LocalAllocation) -> bool:
-        """Return whether a task can be frozen now. Only standalone batch tasks without a time limit qualify."""
+    def can_freeze(self, local: LocalAllocation, *, timed: bool = False) -> bool:
+        """Return whether a task can be frozen now. One with a time limit qualifies only if `timed` is true."""
         spec = local.allocation.spec
         return (
             _may_freeze(spec)
+            and (timed or spec.time_limit_s is None)
             and not local.allocation.single
             and local.frozen_for is None
             and not local.condition.frozen
@@ -345,7 +346,7 @@ class PreemptionFreezer(NodePart):
     def _thaw(self, fx: Effects, task: _FrozenTask) -> None:
         task.stage = FreezeStage.THAWING
         self._capacity.set_end(task.local.allocation.id, fx.now + task.remaining_s)
-        suspended_s = self._totals(fx, task.local).sum_s if task.is_suspended else 0.0
+        suspended_s = self._totals(fx, task.local).sum_s
         fx.act(ThawContainer(task.local.allocation.id, suspended_s))
 
     def _add_to_totals(self, fx: Effects, local: LocalAllocation) -> None:
@@ -368,8 +369,8 @@ class PreemptionFreezer(NodePart):
 def _may_freeze(spec: JobSpec) -> bool:
     """Return whether a job's tasks may be frozen.
 
-    Only batch jobs that request CPU qualify, and not those with a time limit, a gang or a whole node. A time limit
-    would keep counting, and the other tasks of a gang would occupy their CPUs while they wait.
+    Only batch jobs that request CPU qualify, and not those with a gang or a whole node. The other tasks of a gang
+    would occupy their CPUs while they wait.
     """
     standalone = spec.gang is None and not spec.request.get(WHOLE_NODE)
-    return standalone and spec.kind is JobKind.BATCH and spec.time_limit_s is None and spec.request.cpu_milli > 0
+    return standalone and spec.kind is JobKind.BATCH and spec.request.cpu_milli > 0

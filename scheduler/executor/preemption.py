@@ -22,10 +22,12 @@ from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.messages import BATCH_MAX, Preempt, PreemptDeclined, PreemptResponse, PreemptTasks
 from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.resources import Resources
-from scheduler.model.settings import PreemptMode
+from scheduler.model.settings import DEFAULT_QOS, PreemptMode
 from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
 from scheduler.placement.victims import minimal_subset
+from scheduler.settings.associations import victim_sets
+from scheduler.settings.preemption_notice import notice_s
 
 TIERS_REPORTED_MAX = 8
 SCAN_INTERVAL_S = 0.1
@@ -67,10 +69,19 @@ class NodePreemption(NodePart):
     def is_enabled(self) -> bool:
         return self._job_policy.settings.preemption.mode is not PreemptMode.OFF
 
-    @property
-    def grace_s(self) -> float:
-        """The minimum grace period of a preempted task."""
-        return self._job_policy.settings.preemption.grace_s
+    def grace_s(self, local: LocalAllocation) -> float:
+        """Return the time between a preempted task's stop signal and SIGKILL.
+
+        A command that is not a batch script has no steps, so its stop signal serves as its notice.
+        """
+        spec = local.allocation.spec
+        min_s = 0.0 if spec.is_batch_script else notice_s(self._settings, spec)
+        return self._freezer.grace_s(local, max(min_s, self._settings.preemption.grace_s))
+
+    def exit_within_s(self, local: LocalAllocation) -> float:
+        """Return the longest time from a task's preemption to SIGKILL."""
+        spec = local.allocation.spec
+        return self.grace_s(local) + (notice_s(self._settings, spec) if spec.is_batch_script else 0.0)
 
     @property
     def _freezes(self) -> bool:
@@ -106,9 +117,7 @@ class NodePreemption(NodePart):
             return
         victims = self._choose_victims(fx.now, item)
         if victims is None:
-            fx.send(
-                leader, PreemptResponse(item.epoch, item.directive_id, item.job, False, self._wait_s(fx.now, item.tier))
-            )
+            fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, False, self._wait_s(fx.now, item)))
             return
         if self._freezes:
             self._freezer.freeze(fx, victims, leader, item)
@@ -116,7 +125,7 @@ class NodePreemption(NodePart):
             self._request(fx, victims, item)
         self.refresh()
         stopping = (self._allocations[id_] for id_ in self._stopping_ids())
-        grace_s = max((self._freezer.grace_s(each, self.grace_s) for each in stopping), default=0.0)
+        grace_s = max(map(self.exit_within_s, stopping), default=0.0)
         fx.send(leader, PreemptResponse(item.epoch, item.directive_id, item.job, True, grace_s))
 
     def on_preempt_declined(self, fx: Effects, home: str, item: PreemptDeclined) -> None:
@@ -177,7 +186,7 @@ class NodePreemption(NodePart):
         return [
             id_
             for id_, local in self._allocations.items()
-            if local.result is None and (local.stopping or id_ in self._requested)
+            if local.result is None and (local.stopping or local.has_notice or id_ in self._requested)
         ]
 
     def _preemptible(self, now: float) -> list[_Preemptible]:
@@ -185,7 +194,7 @@ class NodePreemption(NodePart):
         preemptible = []
         run_min_s = self._job_policy.settings.preemption.run_min_s
         for id_, local in self._allocations.items():
-            eligible = local.running and local.live and id_ not in self._requested
+            eligible = local.running and local.live and not local.has_notice and id_ not in self._requested
             if eligible and self._declined.get(id_, now) <= now and self._may_preempt(local):
                 from_s = self._since.get(id_, now) + run_min_s
                 preemptible.append(_Preemptible(self._job_policy.tier(local.allocation.spec), -from_s, id_))
@@ -199,12 +208,24 @@ class NodePreemption(NodePart):
         if not self._job_policy.is_preemptible(local.allocation.spec):
             return False
         if self._freezes:
-            return self._freezer.can_freeze(local)
+            return self._freezer.can_freeze(local, timed=self._settings.preemption.freeze_timed)
         return local.frozen_for is None and self._view.alive(local.allocation.home)
 
-    def _wait_s(self, now: float, tier: int) -> float:
-        """Return the seconds until the next task below `tier` reaches its minimum run time."""
-        times = [each.from_s for each in self._preemptible(now) if each.tier < tier and each.from_s > now]
+    def _qos(self, id_: AllocationId) -> str:
+        return self._allocations[id_].allocation.spec.queueing.qos or DEFAULT_QOS
+
+    def _has_qos(self, id_: AllocationId, names: tuple[str, ...]) -> bool:
+        """Return whether a task has one of these QOS. An empty list stands for all of them."""
+        return not names or self._qos(id_) in names
+
+    def _candidates(self, now: float, item: Preempt) -> list[_Preemptible]:
+        """Return the tasks that a job may preempt, now or after their minimum run time."""
+        lower = (task for task in self._preemptible(now) if task.tier < item.tier)
+        return [task for task in lower if self._has_qos(task.id, item.victims)]
+
+    def _wait_s(self, now: float, item: Preempt) -> float:
+        """Return the seconds until the next task that a job may preempt reaches its minimum run time."""
+        times = [task.from_s for task in self._candidates(now, item) if task.from_s > now]
         return min(times, default=now) - now
 
     def _next_s(self, now: float) -> float:
@@ -214,7 +235,7 @@ class NodePreemption(NodePart):
 
     def _choose_victims(self, now: float, item: Preempt) -> list[AllocationId] | None:
         """Return the tasks to preempt in addition to those already stopping, or None if all of them are not enough."""
-        ready = [each for each in self._preemptible(now) if each.tier < item.tier and each.from_s <= now]
+        ready = [task for task in self._candidates(now, item) if task.from_s <= now]
         return minimal_subset([id_ for _, _, id_ in sorted(ready)], lambda chosen: self._fits(item, chosen))
 
     def _fits(self, item: Preempt, chosen: Sequence[AllocationId]) -> bool:
@@ -232,15 +253,18 @@ class NodePreemption(NodePart):
     def _tiers(self, now: float) -> tuple[PreemptibleCapacity, ...]:
         """Return, for each preemption tier, the capacity that would be free if all tasks up to it were preempted.
 
-        Tasks that are already stopping count as having exited.
+        Tasks that are already stopping count as having exited. With `by_qos`, the tiers are repeated for each
+        combination of QOS that some job may preempt.
         """
         ready = [each for each in self._preemptible(now) if each.from_s <= now]
-        tiers = []
-        for tier in sorted({each.tier for each in ready} | self._freezer.tiers())[:TIERS_REPORTED_MAX]:
-            tiers.append(
-                PreemptibleCapacity(tier, self._free(tier + 1, [each.id for each in ready if each.tier <= tier]))
-            )
-        return tuple(tiers)
+        present = {self._qos(id_) for id_, local in self._allocations.items() if local.live}
+        entries = []
+        for names in victim_sets(self._settings, present)[:TIERS_REPORTED_MAX]:
+            tasks = [task for task in ready if self._has_qos(task.id, names)]
+            for tier in sorted({task.tier for task in tasks} | self._freezer.tiers())[:TIERS_REPORTED_MAX]:
+                free = self._free(tier + 1, [task.id for task in tasks if task.tier <= tier])
+                entries.append(PreemptibleCapacity(tier, free, names))
+        return tuple(sorted(entries, key=lambda entry: entry.tier))
 
     def _send_pending(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
         groups: dict[tuple[int, int], list[AllocationId]] = {}

@@ -27,6 +27,7 @@ from scheduler.model.notice import NoticeKind
 from scheduler.model.reasons import for_job
 from scheduler.model.task import AllocationId
 from scheduler.settings.job_policy import OWNER_SUSPENDED
+from scheduler.settings.preemption_notice import notice_s
 
 
 class Requeues(HomeComponent):
@@ -134,3 +135,6 @@ class Requeues(HomeComponent):
             unix_s = self._wall.unix_s(fx.now)
             job.put(index, msgspec.structs.replace(record, preempted=record.preempted + 1, preempted_unix_s=unix_s))
             self.requeue(fx, job, index, reason, again=job.spec.on_lost is not OnLost.FAIL)
+            if job.spec.has_leader and notice_s(self._settings, job.spec):
+                # The other members only signal their steps. They are stopped when the script has exited.
+                self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -114,7 +114,7 @@ class ThawContainer(Action, frozen=True, gc=False):
 
     id: AllocationId
     suspended_s: float = 0.0
-    """The total time for which the container was suspended, which extends its time limit."""
+    """The total time for which the container was frozen by its node, which extends its time limit."""
 
 
 class CapMemory(Action, frozen=True, gc=False):
@@ -137,6 +137,14 @@ class SetCpuWeight(Action, frozen=True, gc=False):
 
     id: AllocationId
     permille: int
+
+
+class SignalContainer(Action, frozen=True, gc=False):
+    """Send signals, in this order, to a container's main process or to its job steps."""
+
+    id: AllocationId
+    signals: tuple[str, ...]
+    target: Literal["command", "steps"]
 
 
 class StopContainer(Action, frozen=True, gc=False):

@@ -63,7 +63,7 @@ class Freezer:
         self._suspended_s = dict(suspended_s)
 
     def time_limit_s(self, allocation: Allocation) -> float | None:
-        """Return a container's time limit from its start, which suspensions extend. It has none while suspended."""
+        """Return a container's time limit from its start. Only a freeze by its owner counts towards the limit."""
         limit_s = (allocation.spec.time_limit_s or inf) + self._suspended_s.get(allocation.id, 0.0)
         return limit_s if limit_s < inf else None
 
@@ -120,8 +120,7 @@ class Freezer:
         except _FREEZE_ERRORS as error:
             del self._preempted[action.id]
             return str(error)
-        if action.job == SUSPENDED:
-            await self._extend_time_limit(action.id, inf)
+        await self._extend_time_limit(action.id, inf)
         return ""
 
     async def _extend_time_limit(self, id: AllocationId, suspended_s: float) -> None:
@@ -140,7 +139,7 @@ class Freezer:
                 except _FREEZE_ERRORS as error:
                     log.warning("cannot thaw a container, retrying", container=name, why=str(error))
                     await trio.sleep(THAW_RETRY_S)
-            if self._preempted.pop(id, None) == SUSPENDED:
+            if self._preempted.pop(id, None) is not None:
                 await self._extend_time_limit(id, suspended_s)
             self._on_frozen(name, False)
         log.info("container resumed after preemption", container=name)

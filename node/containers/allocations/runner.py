@@ -39,7 +39,7 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.last_lines import last_lines, with_last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.errors import ContainerError, StartError, UnknownContainerError
-from node.containers.runtime.protocol import Exit, RecoveredContainer
+from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget
 from node.containers.runtime.spec import ContainerSpec, without_unsupported
 from node.images.errors import ImageUnreachable
 from node.images.reference import split_stack
@@ -205,13 +205,18 @@ class AllocationRunner:
 
     def request_yield(self, id: AllocationId) -> None:
         """Send SIGWINCH to a pool worker. A program ignores that signal until it is ready to handle it."""
-        self._nursery.start_soon(self._signal_yield, str(id))
+        self.signal(id, ("WINCH",), "command")
 
-    async def _signal_yield(self, name: str) -> None:
+    def signal(self, id: AllocationId, signals: tuple[str, ...], target: SignalTarget) -> None:
+        """Send signals to a container in the background, if it is running."""
+        self._nursery.start_soon(self._signal, str(id), signals, target)
+
+    async def _signal(self, name: str, signals: tuple[str, ...], target: SignalTarget) -> None:
         try:
-            await self._services.runtime.signal(name, "WINCH", "command")
-        except (ContainerError, OSError) as error:  # The request is repeated while it applies.
-            log.debug("cannot signal a pool worker", container=name, why=str(error))
+            for signal_name in signals:
+                await self._services.runtime.signal(name, signal_name, target)
+        except (ContainerError, OSError) as error:
+            log.info("cannot signal a container", container=name, why=str(error))
 
     def _ensure_live(self, allocation: Allocation) -> _LiveContainer | None:
         live = self._live.get(allocation.id)

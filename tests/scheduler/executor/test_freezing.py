@@ -10,7 +10,7 @@ import pytest
 from scheduler.core.records import ALLOCATIONS, AllocationRecord
 from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.updates import FROZEN_NOW
-from scheduler.model.actions import FreezeContainer, StopContainer, ThawContainer
+from scheduler.model.actions import FreezeContainer, SignalContainer, StopContainer, ThawContainer
 from scheduler.model.condition import Condition, FreezeTotals
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import CancelJob, ContainerCondition, ContainerFrozen, SetSetting, UpdateJob
@@ -35,7 +35,7 @@ WHOLE = Resources(1000, 64 * MIB)
 class FreezingCluster(Cluster):
     """A cluster with priority tiers whose preemption policy freezes lower tiers.
 
-    `container_actions` records every freeze, thaw and stop that the hosts perform.
+    `container_actions` records every freeze, thaw, stop and signal that the hosts perform.
     """
 
     def __init__(self, nodes: int = 1, labels: tuple[tuple[str, str], ...] = ((LIMITS, FREEZE),), **policy: object):
@@ -52,7 +52,7 @@ class FreezingCluster(Cluster):
 
     def _recording(self, original):
         def carry_out(action: object) -> None:
-            if isinstance(action, FreezeContainer | ThawContainer | StopContainer):
+            if isinstance(action, FreezeContainer | ThawContainer | StopContainer | SignalContainer):
                 self.container_actions.append(action)
             original(action)
 
@@ -405,7 +405,7 @@ def test_cancelled_frozen_task_gets_no_grace_period() -> None:
 
 
 def test_checker_detects_grace_period_for_cancelled_frozen_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PreemptionFreezer, "grace_s", lambda _, held, _grace_s: held.allocation.spec.stop_grace_s)
+    monkeypatch.setattr(PreemptionFreezer, "grace_s", lambda _, held, _min_s=0.0: held.allocation.spec.stop_grace_s)
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
     cluster.submit("n1", spec("high"))
