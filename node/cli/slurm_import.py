@@ -86,7 +86,9 @@ def remove_inactive_fields(settings: Settings, cluster_version: int) -> list[Haz
     for (kind, name), fields in settings.items():
         for field in list(fields):
             if FIELD_VERSIONS.get((KINDS[kind], field), 0) > cluster_version:
-                del fields[field]
+                value = fields.pop(field)
+                if value == getattr(KINDS[kind](), field):
+                    continue
                 hazards.append(Hazard(f"{field} of {kind}/{name} (finish the upgrade, and repeat the import)"))
     return hazards
 
@@ -131,6 +133,8 @@ def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountT
 
 def _merged(kind: str, existing: dict[str, Any], imported: dict[str, Any]) -> dict[str, Any]:
     """Return a setting with the imported fields. Rules that an operator has added remain."""
+    if kind == "preemption" and existing.get("by_qos"):  # It would disable preemption by partition.
+        return existing | {"by_qos": False} | imported
     if kind != "partition" or not existing:
         return existing | imported
     if imported.keys() & DEFAULT_MEMORY_FIELDS:  # A partition can have only one kind of default.

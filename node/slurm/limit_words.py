@@ -24,8 +24,8 @@ _NATIVE_TOTALS = {"cpu": ("cpu_milli_max", 1000), "memory": ("memory_bytes_max",
 
 
 class Word(NamedTuple):
-    """A word that can be set. `syntax` is count, number, time, tres, text, qos, flags, reset, or a TRES name for a
-    shorthand."""
+    """A word that can be set. `syntax` is count, number, time, seconds, tres, text, qos, flags, reset, or a TRES name
+    for a shorthand."""
 
     names: str
     field: str
@@ -75,6 +75,7 @@ WORDS = (
     Word("MinCPUs", "job_resources_min", "cpu", ("qos",)),
     Word("UsageFactor", "usage_factor", "number", ("qos",)),
     Word("Preempt", "preempts", "qos", ("qos",)),
+    Word("GraceTime", "preempt_notice_s", "seconds", ("qos",)),
     Word("Priority", "priority", "count", ("qos",)),
     Word("Flags", "", "flags", ("qos",)),
     Word("RawUsage", "usage_reset_unix_s", "reset"),
@@ -93,7 +94,6 @@ UNSUPPORTED = {
         "All pending jobs gain priority with age.": "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePerAccount "
         "MaxJobsAccruePerUser MinPrioThreshold",
         "The setting preemption/default applies to every QOS.": "PreemptMode PreemptExemptTime",
-        "Run `fofoca settings set preemption/default grace=2m`.": "GraceTime",
         "Use billing weights.": "UsageThreshold UsageThres LimitFactor",
         "Only `sacctmgr add user` takes it.": "Partition Partitions",
         "Use `sacctmgr add coordinator`.": "Coordinator",
@@ -150,8 +150,9 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
             fields.pop(field, None)
         case "count":
             fields[field] = _count(name, text)
-        case "time":
-            fields[field] = parse_time(text, name)
+        case "time" | "seconds":
+            is_seconds = word.syntax == "seconds" and text.isdigit()
+            fields[field] = parse_time(f"0:{text}" if is_seconds else text, name) or 0.0
         case "text":
             fields[field] = "" if (field, text) == ("parent", "root") else text
         case _:
@@ -281,7 +282,7 @@ def format_word(word: Word, fields: Mapping[str, Any]) -> str:
         return f"{value:f}"
     if value is None or word.syntax == "reset":
         return ""
-    if word.syntax == "time":
+    if word.syntax in ("time", "seconds"):
         days, rest = divmod(int(value), 86_400)
         return format_time(value) if days else time.strftime("%H:%M:%S", time.gmtime(rest))
     if not isinstance(value, dict):

@@ -26,15 +26,21 @@ def current_limits() -> dict[str, int]:
     return {name: resource.getrlimit(getattr(resource, f"RLIMIT_{name}"))[0] for name in NAMES}
 
 
+def parse_names(text: str, option: str) -> list[str]:
+    """Return the limits that a list such as `STACK,CPU`, ALL or NONE selects. Raises InvalidValue."""
+    words = [word.strip().removeprefix("RLIMIT_") for word in text.upper().split(",")]
+    if not {*NAMES, "ALL", "NONE"}.issuperset(words):
+        raise InvalidValue(option, text, f"Use ALL, NONE, or some of {', '.join(NAMES)}.")
+    return [name for name in NAMES if name in words or "ALL" in words]
+
+
 def encode_limits(limits: Mapping[str, int], propagate: str | None) -> str:
     """Encode the limits that the value of --propagate selects. Raises InvalidValue for an unknown name."""
     if propagate is None:
         names = [name for name, defaults in _LOGIN_DEFAULTS.items() if limits.get(name) not in defaults]
     else:
-        names = [word.removeprefix("RLIMIT_") for word in (propagate or "ALL").upper().split(",")]
-        if not {*NAMES, "ALL", "NONE"}.issuperset(names):
-            raise InvalidValue("propagate", propagate, f"Use ALL, NONE, or some of {', '.join(NAMES)}.")
-    selected = (name for name in limits if name in names or "ALL" in names)
+        names = parse_names(propagate or "ALL", "propagate")
+    selected = (name for name in limits if name in names)
     return ",".join(f"{getattr(resource, f'RLIMIT_{name}')}:{limits[name]}" for name in selected)
 
 

@@ -88,6 +88,7 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
             each["time_limit_default_s"],
             tuple(each.get("accounts", ())),
             each.get("tier", 0),
+            grace_s=each.get("preempt_notice_s", 0.0),
         )
         for each in settings
         if each["kind"] == "partition"
@@ -96,7 +97,7 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
         declared.insert(0, Partition(DEFAULT_PARTITION, tuple(nodes), default=True))
     rules = next((each for each in settings if each["kind"] == "preemption"), None)
     if rules is None:
-        return [partition._replace(preempt_mode="OFF", grace_s=0.0) for partition in declared]
+        return declared
     mode = rules.get("mode", "off").upper().replace("FREEZE", "SUSPEND")
     protected = {
         setting["name"]
@@ -105,7 +106,9 @@ def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument
     }
     grace_s = rules.get("grace_s", 0.0)
     return [
-        partition._replace(preempt_mode="OFF" if partition.name in protected else mode, grace_s=grace_s)
+        partition._replace(
+            preempt_mode="OFF" if partition.name in protected else mode, grace_s=partition.grace_s or grace_s
+        )
         for partition in declared
     ]
 

@@ -223,7 +223,9 @@ def _user_lines(tree: AccountTree, account: str, user: str, default_account: str
 def _line(label: str, name: str, kind: str, fields: Mapping[str, Any]) -> str:
     written: dict[str, str] = {}
     for word in (each for each in WORDS if kind in each.kinds and each.field not in written):
-        if text := format_word(word, fields):
+        if word.syntax == "seconds":
+            written[word.field] = f":{word.dump_name}={fields[word.field]:.0f}" if fields.get(word.field) else ""
+        elif text := format_word(word, fields):
             quote = '"' if "'" in text else "'"
             written[word.field] = f":{word.dump_name}=" + (f"{quote}{text}{quote}" if word.is_quoted else text)
     return f"{label} - '{name}'{''.join(written.values())}"

@@ -16,8 +16,8 @@ ASSOCIATION_MAY_HAVE = ("Cluster", "Partition", "Par Name", "ParentName", "MaxJo
                         *_LIMITS)  # fmt: skip
 QOS_NEEDS = ("Name",)
 QOS_MAY_HAVE = ("Flags", "Preempt", "UsageFactor", "UsageThres", "MaxTRESPU", "MaxJobsPU", "MaxSubmitPU", "MaxTRESPA",
-                "MaxJobsPA", "MaxSubmitPA", "MinTRES", *_LIMITS)  # fmt: skip
-_DEFAULTS = (("UsageFactor", "1.000000"), ("PreemptMode", "cluster"))
+                "MaxJobsPA", "MaxSubmitPA", "MinTRES", "GraceTime", *_LIMITS)  # fmt: skip
+_DEFAULTS = (("UsageFactor", "1.000000"), ("PreemptMode", "cluster"), ("GraceTime", "00:00:00"))
 _IDENTITY = ("Account", "User", "Cluster", "Partition", "Name")
 
 

@@ -11,16 +11,20 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from node.slurm.associations import ROOT
+from node.slurm.options import ulimits
+from node.slurm.options.request import KILL_WAIT_S
 from node.slurm.site_import.account_dump import Settings
 from node.slurm.site_import.association_import import close_qos
+from node.slurm.site_import.conf_defaults import UNLIMITED, has_effect
 from node.slurm.site_import.conf_keys import IMPORTED
 from node.slurm.site_import.hazard import Hazard
-from node.slurm.site_import.slurm_conf import SlurmSite, has_effect, is_true, parse_number
-from node.slurm.syntax import parse_time
+from node.slurm.site_import.slurm_conf import SlurmSite, is_true, parse_number
 from scheduler.model.settings import LOST_GRACE_MAX_S
 
 MIB = 1 << 20
 SLURMD_TIMEOUT_S = 300
+UNLIMITED_S = 65_535
+"""The number that Slurm stores for an unlimited timeout."""
 _LISTS = {
     "allowgroups": "groups",
     "allowqos": "allowed_qos",
@@ -30,7 +34,16 @@ _LISTS = {
 _MEMORY = ("defmempercpu", "defmempernode", "maxmempercpu", "maxmempernode")
 _IMPORTED_LIVE = {
     "partitionname": {*_LISTS, *_MEMORY, "qos", "maxnodes", "minnodes", "rootonly", "gracetime"},
-    "": {*_MEMORY, "accountingstorageenforce", "killwait", "slurmdtimeout", "jobrequeue", "returntoservice"},
+    "": {
+        *_MEMORY,
+        "accountingstorageenforce",
+        "killwait",
+        "slurmdtimeout",
+        "jobrequeue",
+        "returntoservice",
+        "propagateresourcelimits",
+        "propagateresourcelimitsexcept",
+    },
 }
 _RESTRICTIONS = "reqresv|allocnodes|allow.*|deny.*"
 _OF_DAEMONS = re.compile(
@@ -67,6 +80,10 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     for pairs in site.partitions:
         name = pairs["partitionname"]
         _restrict(settings["partition", name], {key: site.rules[key] for key in _MEMORY if key in site.rules} | pairs)
+        if "gracetime" in pairs:
+            settings["partition", name]["preempt_notice_s"] = _seconds(pairs, "gracetime", 0)
+        if (limits := _propagated_limits(site.rules)) is not None:
+            settings["partition", name]["propagate"] = limits
         zeros = [f"{key}=0" for key in ("MaxNodes", "MaxTime") if re.fullmatch("[0:-]+", pairs.get(key.lower(), ""))]
         zeros += ["an empty AllowGroups="] * (pairs.get("allowgroups") == "")
         for reason in ["a missing Nodes="] * ("nodes" not in pairs) + zeros:
@@ -80,16 +97,14 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     yield from _unused("", "", site.rules)
     yield from site.not_taken_live
     yield from (Hazard(close_qos(name, settings["qos", name])) for name in site.reservation_qos)
-    if grace_s := max((parse_number(each, "gracetime", 0) for each in site.partitions), default=0):
-        settings.setdefault(("preemption", "default"), {})["grace_s"] = grace_s
-        shorter = [each["partitionname"] for each in site.partitions if parse_number(each, "gracetime", 0) < grace_s]
-        if shorter:
-            yield f"the shorter GraceTime of {', '.join(shorter)} (the longest applies to all partitions)"
+    kill_wait_s = _seconds(site.rules, "killwait", KILL_WAIT_S)
+    if kill_wait_s > KILL_WAIT_S:
+        yield Hazard(f"KillWait={site.rules['killwait']} (sbatch jobs are killed {KILL_WAIT_S} seconds after SIGTERM)")
     enforced = {each.strip() for each in site.rules.get("accountingstorageenforce", "").lower().split(",")}
     enforced -= {"", "0", "none"}
     policy = settings["policy", "default"] = {
         "require_association": bool(enforced - {"nojobs", "nosteps"}),
-        "stop_grace_max_s": parse_time(f"0:{parse_number(site.rules, 'killwait', 30)}") or 0,
+        "stop_grace_max_s": kill_wait_s,
     }
     if enforced & {"limits", "safe", "all", "2"}:
         policy |= {"services": "unlimited", "freeze": "operators", "resize": "operators", "bursting": False}
@@ -99,8 +114,26 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     yield from _add_node_failure_rules(site, settings)
 
 
+def _seconds(pairs: Mapping[str, str], key: str, default_s: int) -> int:
+    return UNLIMITED_S if pairs.get(key, "").lower() in UNLIMITED else parse_number(pairs, key, default_s)
+
+
+def _propagated_limits(rules: Mapping[str, str]) -> str | None:
+    """Return a partition's `propagate`, or None if the site does not choose. Raises InvalidValue."""
+    is_exception = bool(rules.get("propagateresourcelimitsexcept"))
+    key = "PropagateResourceLimitsExcept" if is_exception else "PropagateResourceLimits"
+    text = rules.get(key.lower())
+    if not text:
+        return None
+    listed = ulimits.parse_names(text, key)
+    names = [name for name in ulimits.NAMES if (name in listed) != is_exception]
+    if len(names) == len(ulimits.NAMES):
+        return ""
+    return ",".join(names) or "NONE"
+
+
 def _add_node_failure_rules(site: SlurmSite, settings: Settings) -> Iterator[Hazard]:
-    timeout_s = parse_number(site.rules, "slurmdtimeout", SLURMD_TIMEOUT_S)
+    timeout_s = _seconds(site.rules, "slurmdtimeout", SLURMD_TIMEOUT_S)
     if not 0 < timeout_s <= LOST_GRACE_MAX_S:
         yield Hazard(f"SlurmdTimeout={timeout_s} (jobs wait at most one day for an unreachable node)")
         timeout_s = LOST_GRACE_MAX_S
@@ -144,7 +177,7 @@ def _restrict(partition: dict[str, Any], pairs: Mapping[str, str]) -> None:
 def _is_unknown_restriction(key: str, value: str) -> bool:
     """Return whether a parameter may restrict a partition in a way that Fofoca cannot enforce, or is misspelled."""
     is_rule = bool(re.fullmatch(_RESTRICTIONS, key)) and not _is_imported("partitionname", key)
-    return is_rule and has_effect(key, value) and value.lower() != "false"
+    return is_rule and has_effect(key, value)
 
 
 def _is_imported(kind: str, key: str) -> bool:
@@ -152,13 +185,14 @@ def _is_imported(kind: str, key: str) -> bool:
 
 
 def _is_set(pairs: Mapping[str, str], key: str) -> bool:
-    return pairs.get(key, "").lower() not in ("", "0", "unlimited", "infinite")
+    return pairs.get(key, "").lower() not in ("", "0", *UNLIMITED)
 
 
 def _unused(where: str, kind: str, pairs: Mapping[str, str]) -> Iterator[str]:
     for key, value in pairs.items():
         is_known = _is_imported(kind, key) or (not kind and _OF_DAEMONS.fullmatch(key))
-        if not is_known and has_effect(key, value) and not value.lower().endswith("/none"):
+        is_known = is_known or (key, value.lower()) == ("preemptparameters", "send_user_signal")
+        if not is_known and has_effect(key, value):
             if advice := _advice(_HAZARDS, key):
                 yield Hazard(f"{where}{key}={value}{advice}")
             else:

@@ -53,14 +53,31 @@ def import_preemption(
             partition["requeue"] = False
             effect = "sbatch defaults to --no-requeue instead, and other jobs run again after a preemption"
             hazards.append(Hazard(f"{where} ({effect})"))
-    setting = {
+    if freezes:
+        hazards.append(Hazard("the preemption of exclusive and multi-node jobs (higher tiers wait for them)"))
+    return _setting(rules, freezes=freezes), hazards
+
+
+def _setting(rules: Mapping[str, str], *, freezes: bool) -> dict[str, Any]:
+    parameters = f"{rules.get('preemptparameters', '')},{rules.get('slurmctldparameters', '')}"
+    switches = {
+        "freeze_timed": freezes,
+        "by_qos": rules["preempttype"].lower() == "preempt/qos",
+        "warn_signal": "send_user_signal" in parameters.lower(),
+    }
+    return {
         "kind": "preemption",
         "name": "default",
         "mode": "freeze" if freezes else "requeue",
-        "run_min_s": parse_time(rules.get("preemptexempttime", "0"), "PreemptExemptTime") or 0.0,
+        "run_min_s": _exempt_s(rules.get("preemptexempttime", "0")),
         "times_max": PREEMPTIONS_MAX,  # Slurm preempts a job any number of times.
+        **{name: True for name, is_on in switches.items() if is_on},
     }
-    return setting, hazards
+
+
+def _exempt_s(text: str) -> float:
+    """Parse PreemptExemptTime. In Slurm, an unlimited time disables the exemption."""
+    return 0.0 if text.lower() == "none" else parse_time(text, "PreemptExemptTime") or 0.0
 
 
 def _mode(text: str) -> str:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.slurm.limit_words import resource_name
+from node.slurm.site_import.conf_defaults import SELECT_TYPE, has_effect
 from node.slurm.site_import.conf_keys import is_accounted_for
 from node.slurm.site_import.hazard import Hazard
 from node.slurm.site_import.preemption_import import import_preemption
@@ -34,9 +35,6 @@ _SELECT_OPTIONS = re.compile("(cr_(cpu|core)(_memory)?|cr_memory|cr_core_default
 DEFAULT_MEMORY = {"defmempercpu": "memory_per_cpu_bytes", "defmempernode": "memory_per_node_bytes"}
 NO_DECAY_S = 1e9
 """The longest half-life, about 32 years. It replaces Slurm's 0, which turns decay off."""
-NEUTRAL_VALUES = ("none", "no", "all", "preempt/none", "0", "unlimited")
-NEUTRAL_AT_ONE = ("weight", "priorityjobfactor", "minnodes", "jobrequeue", "fairsharedampeningfactor", "fastschedule")
-"""The keys whose default in Slurm is 1. For other keys, such as MaxNodes, 1 changes the schedule."""
 NOT_IMPORTED = {
     "nodename": {"weight": "node ordering", "corespeccount": "cores reserved for the system",
                  "memspeclimit": "memory reserved for the system"},
@@ -140,7 +138,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     partitions[:] = _merge_repeated(site)
     site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
-    site.counts_memory = _counts_memory(rules)
+    site.counts_memory = _counts_memory(rules, site.nodes)
     _note(site, "", "", rules)
     _note_algorithms(site, rules)
     site.settings += _rank_tiers([_partition(site, each, members, defined) for each in partitions])
@@ -188,9 +186,13 @@ def is_true(pairs: Mapping[str, str], key: str) -> bool:
     return text in ("yes", "up", "true", "1")
 
 
-def _counts_memory(rules: Mapping[str, str]) -> bool:
+def _counts_memory(rules: Mapping[str, str], nodes: Iterable[SlurmNodes]) -> bool:
     """Return whether Slurm allocates memory. The default of select/cons_res and select/cons_tres is CR_Core_Memory."""
-    default = "CR_Core_Memory" if rules.get("selecttype", "").lower().startswith("select/cons_") else ""
+    select_type = rules.get("selecttype", "").lower()
+    # A file without RealMemory was written for the former default, because its nodes have only 1 MiB.
+    if not select_type and any(group.memory_mib > 1 for group in nodes):
+        select_type = SELECT_TYPE
+    default = "CR_Core_Memory" if select_type.startswith("select/cons_") else ""
     return "memory" in (rules.get("selecttypeparameters") or default).lower()
 
 
@@ -233,11 +235,6 @@ def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
     if rest := " ".join(_PAIR.sub("", line).split()):
         site.skip(f"{rest[:60]!r} in the line {line[:40]!r} (not in the form KEY=VALUE)")
     return {name.lower(): value.strip('"') for name, value in _PAIR.findall(line)}
-
-
-def has_effect(name: str, value: str) -> bool:
-    """Return whether a parameter's value differs from leaving it out."""
-    return value.lower() not in ("", *(("1",) if name in NEUTRAL_AT_ONE else NEUTRAL_VALUES))
 
 
 def _note(site: SlurmSite, where: str, kind: str, pairs: Mapping[str, str]) -> None:
@@ -336,7 +333,7 @@ def _partition(
     elif "nodes" in pairs and not nodes:
         partition["constraints"] = ["node in (no-nodes)"]
     for field_name, name in (("time_limit_max_s", "maxtime"), ("time_limit_default_s", "defaulttime")):
-        if name in pairs and (limit_s := parse_time(pairs[name], name)):
+        if pairs.get(name, "none").lower() != "none" and (limit_s := parse_time(pairs[name], name)):
             partition[field_name] = limit_s
     if partition.get("time_limit_default_s", 0) > partition.get("time_limit_max_s", inf):
         partition["time_limit_default_s"] = partition["time_limit_max_s"]

@@ -130,6 +130,7 @@ def test_every_directive_is_imported_or_listed(tmp_path: Path):
         "partition",
         "prolog=/x",
         "novel=1",
+        "KillWait=60",
         "the",
         "scheduling",
         "the",
@@ -162,7 +163,7 @@ def test_node_rules_and_rules_that_apply_differently_are_listed(tmp_path: Path):
     )
     tree = AccountTree([{"kind": "qos", "name": "q", "minutes_max": {"cpu": 1}}])
     listed = "\n".join(site_settings(str(conf), None, None, tree)[1])
-    for expected in ("corespeccount=2", "nodes n1", "a@server", "GraceTime of r", "budget of its QOS q"):
+    for expected in ("corespeccount=2", "nodes n1", "a@server", "budget of its QOS q"):
         assert expected in listed
 
 
@@ -235,6 +236,7 @@ def test_each_partition_keeps_its_preempt_mode(tmp_path: Path, default, own, mod
     rules = "PreemptType=preempt/partition_prio", f"PreemptMode={default}"
     partitions = f"PartitionName=a Nodes=n1 PreemptMode={own}", "PartitionName=b Nodes=n1 PriorityTier=2"
     settings, _ = imported(tmp_path, *rules, *partitions)
+    assert settings["preemption", "default"].pop("freeze_timed", False) == (mode == "freeze")
     assert settings["preemption", "default"] == {"mode": mode, "run_min_s": 0, "times_max": 1_000_000}
     assert [settings["partition", name].get("preemptible", True) for name in "ab"] == preemptible
     assert settings["partition", "a"].get("requeue", True) == requeue

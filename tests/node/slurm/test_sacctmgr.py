@@ -21,7 +21,14 @@ from scheduler.model.settings import AnySetting
 from scheduler.settings.associations import check_references
 from scheduler.settings.store import ClusterSettings
 
-VALUES = {"tres": "cpu=2,gres/gpu:a100=1,mem=2G", "mem": "2G", "time": "01:30:00", "qos": "short", "flags": "NoDecay"}
+VALUES = {
+    "seconds": "00:02:00",
+    "tres": "cpu=2,gres/gpu:a100=1,mem=2G",
+    "mem": "2G",
+    "time": "01:30:00",
+    "qos": "short",
+    "flags": "NoDecay",
+}
 TEXTS = {"default_qos": "short", "parent": "top"}
 TARGETS = {"account": "account lab", "association": "user ana", "qos": "qos short"}
 
