@@ -112,7 +112,9 @@ def _run_workload(slurm: Slurm, jobs: list[Job]) -> list[Job]:
 
 
 def _add_outcomes(slurm: Slurm, by_id: dict[str, Job], origin_s: int) -> None:
-    records = slurm.run("sacct", "-anPXD", f"--jobs={','.join(by_id)}", "--format=jobid,submit,start,end,nodelist,state")
+    records = slurm.run(
+        "sacct", "-anPXD", f"--jobs={','.join(by_id)}", "--format=jobid,submit,start,end,nodelist,state"
+    )
     for record in sorted(records.splitlines()):
         job_id, submit, start, end, nodes, state = record.split("|")
         job = by_id[job_id]
