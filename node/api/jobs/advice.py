@@ -1,7 +1,7 @@
 """Recommend resource requests for running jobs from their measured usage.
 
 Each node has data only for its own tasks, so the node that receives the request queries all others. A job's need is the
-highest need of any of its tasks.
+highest need of any of its tasks. The instances of a service share one request, so the busiest instance decides it.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ def merge_and_advise(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
                 needs_memory_bytes=max(previous.needs_memory_bytes, row.needs_memory_bytes),
             )
         jobs[row.job] = row
-    return [_with_advice(jobs[job]) for job in sorted(jobs)]
+    groups: dict[object, list[AdviceDocument]] = {}
+    for row in jobs.values():
+        groups.setdefault((row.owner, row.service) if row.service else row.job, []).append(row)
+    return sorted((row for group in groups.values() for row in _with_advice(group)), key=lambda row: row.job)
 
 
 def _task_row(need: TaskNeed) -> AdviceDocument:
@@ -94,12 +97,13 @@ def _task_row(need: TaskNeed) -> AdviceDocument:
     )
 
 
-def _with_advice(row: AdviceDocument) -> AdviceDocument:
-    if row.known_s < OBSERVED_S_MIN:
-        return row
-    cpu = _rounded_up(row.needs_cpu_milli * HEADROOM, CPU_STEP_MILLI)
-    memory = _rounded_up(row.needs_memory_bytes * HEADROOM, MEMORY_STEP_BYTES)
-    return msgspec.structs.replace(row, ask_cpu_milli=cpu, ask_memory_bytes=memory)
+def _with_advice(rows: list[AdviceDocument]) -> list[AdviceDocument]:
+    """Add one recommendation that covers all of `rows`."""
+    if max(row.known_s for row in rows) < OBSERVED_S_MIN:
+        return rows
+    cpu = _rounded_up(max(row.needs_cpu_milli for row in rows) * HEADROOM, CPU_STEP_MILLI)
+    memory = _rounded_up(max(row.needs_memory_bytes for row in rows) * HEADROOM, MEMORY_STEP_BYTES)
+    return [msgspec.structs.replace(row, ask_cpu_milli=cpu, ask_memory_bytes=memory) for row in rows]
 
 
 def _rounded_up(amount: float, step: int) -> int:

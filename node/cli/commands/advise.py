@@ -13,6 +13,7 @@ from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
+from node.command_support.task_pages import fetch_full_job
 
 MIN_RELATIVE_CHANGE = 0.1
 """The fraction of the current request that a change must exceed to be recommended."""
@@ -39,7 +40,27 @@ def advise(apply: bool, as_json: bool) -> None:
     else:
         _print(rows, advised)
     if apply:
-        _apply(agents, [row for row in advised if row["kind"] == "service"], sys.stderr if as_json else sys.stdout)
+        services = [row for row in advised if row["kind"] == "service"]
+        if missing:
+            services = _fully_measured(agents, services, set(missing.split(",")))
+        _apply(agents, services, sys.stderr if as_json else sys.stdout)
+
+
+def _fully_measured(agents: Agents, rows: list[AdviceDocument], missing: set[str]) -> list[AdviceDocument]:
+    """Omit and report the services with a task on a `missing` node, because that task may be the busiest."""
+    measured = []
+    for row in {(row["owner"], row["service"] or row["job"]): row for row in rows}.values():
+        if row["service"]:
+            service = agents.get_service(row["service"], owner=row["owner"]).json()
+            nodes = {instance["node"] for instance in service["instances"]}
+        else:
+            nodes = {task["node"] for task in fetch_full_job(agents, row["job"])["tasks"]}
+        if unknown := ", ".join(sorted(nodes & missing)):
+            name = row["service"] or row["job"]
+            print(f"fofoca: {name} was not updated: its usage on {unknown} is unknown. Try again.", file=sys.stderr)
+        else:
+            measured.append(row)
+    return measured
 
 
 def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:

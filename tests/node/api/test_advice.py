@@ -32,3 +32,12 @@ async def test_advice_is_empty_for_user_without_jobs(cluster) -> None:  # type: 
     async with cluster["n1"].client() as client:
         response = await client.get("/v1/advice")
     assert (response.status_code, response.json()) == (200, [])
+
+
+def test_busiest_instance_decides_each_resource_of_a_service() -> None:
+    busy_cpu = row(service="db", needs_cpu_milli=1000, needs_memory_bytes=MIB)
+    young_and_large = row(job=2001, service="db", needs_cpu_milli=1, needs_memory_bytes=400 * MIB, known_s=60.0)
+    foreign = row(job=3001, service="db", owner="ben", needs_cpu_milli=1, needs_memory_bytes=MIB)
+    rows = merge_and_advise([busy_cpu, young_and_large, foreign])
+    requests = [(advice.ask_cpu_milli, advice.ask_memory_bytes) for advice in rows]
+    assert requests == [(1200, 480 * MIB), (1200, 480 * MIB), (50, 16 * MIB)]

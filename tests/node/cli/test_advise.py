@@ -49,3 +49,10 @@ def test_empty_advice_is_explained(fofoca: Callable[..., Any], agent: Any) -> No
     )
     assert "No response from n3" in done.err
     assert fofoca("advise").out == "No recommendations: 1 of 1 jobs have run for less than an hour\n"
+
+
+def test_service_with_an_instance_on_a_missing_node_is_not_resized(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare("GET", "/v1/advice", ApiResponse(200, {"x-fofoca-missing": "n3"}, json.dumps([ROW]).encode()))
+    agent.prepare("GET", "/v1/services/api", {"instances": [{"node": "n1"}, {"node": "n3"}]})
+    assert "api was not updated: its usage on n3 is unknown" in fofoca("advise", "--apply").err
+    assert {method for method, _, _ in agent.requests} == {"GET"}
