@@ -123,6 +123,7 @@ class AskedDocument(TypedDict):
     on_lost: NotRequired[str]
     project: NotRequired[str]
     workflow: NotRequired[str]
+    original_job: NotRequired[int]
 
 class AssociationDocument(TypedDict):
     kind: Literal["association"]
@@ -535,6 +536,7 @@ class JobSummaryDocument(TypedDict):
     cancelled_by: NotRequired[str]
     nodes: NotRequired[list[str]]
     operator_holds: NotRequired[str]
+    imposed_constraints: NotRequired[list[int]]
 
 class KeysDocument(TypedDict):
     id: str
@@ -712,6 +714,7 @@ class PartialResultDocument(TypedDict, total=False):
 class PartialTaskDocument(TypedDict, total=False):
     index: ReadOnly[int]
     job_id: ReadOnly[int]
+    original_job_id: ReadOnly[int]
     state: ReadOnly[str]
     node: ReadOnly[str]
     attempt: ReadOnly[int]
@@ -943,6 +946,7 @@ class RerunBody(TypedDict):
     failed: NotRequired[bool]
     key: NotRequired[str]
     tasks: NotRequired[str]
+    requeue: NotRequired[bool]
 
 class ReservationDocument(TypedDict):
     kind: Literal["reservation"]
@@ -1191,6 +1195,7 @@ class SubmittedListDocument(TypedDict):
 class TaskDocument(TypedDict):
     index: int
     job_id: NotRequired[int]
+    original_job_id: NotRequired[int]
     state: str
     node: str
     attempt: int

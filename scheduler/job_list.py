@@ -6,8 +6,10 @@ Jobs are listed oldest first unless `newest_first` is set. The last job of a pag
 from __future__ import annotations
 
 import enum
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import chain, islice
+from operator import attrgetter
 
 import msgspec
 
@@ -18,6 +20,10 @@ from scheduler.model.job import State
 TASKS_LISTED_MAX = 10_000
 """The maximum number of tasks that a job list shows for one job."""
 SCAN_BATCH_SIZE = 200
+BATCH_TASKS = 1_000
+"""A batch of jobs ends once it has this many tasks to describe."""
+
+_position = attrgetter("record.submitted_unix_s", "record.id")
 
 
 class ShownTasks(enum.StrEnum):
@@ -37,6 +43,8 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
     service: str | None = None
     ids: frozenset[int] = frozenset()
     """The job IDs to list. The ID of an array element selects the whole array."""
+    reruns: bool = False
+    """Whether `ids` also selects the reruns that continue those jobs."""
     since_unix_s: float = 0.0
     """Selects the jobs that were submitted at or after this time."""
     until_unix_s: float = 0.0
@@ -83,15 +91,7 @@ def select_in_batches(jobs: JobTable, job_filter: JobFilter) -> Iterator[list[Jo
 
     A home can have 100,000 jobs, so the caller must be able to do other work between batches.
     """
-    if job_filter.ids:
-        named = filter(None, map(jobs.resolve, job_filter.ids))
-        candidates = sorted(
-            {job.id: job for job, _ in named}.values(), key=lambda job: job.id, reverse=job_filter.newest_first
-        )
-    else:
-        candidates = list((jobs if job_filter.owner is None else jobs.by_owner.get(job_filter.owner, {})).values())
-        if job_filter.newest_first:
-            candidates.reverse()
+    candidates = _candidates(jobs, job_filter)
     remaining = len(candidates) if job_filter.limit is None else job_filter.limit
     for first in range(0, len(candidates), SCAN_BATCH_SIZE):
         if remaining <= 0:
@@ -100,4 +100,33 @@ def select_in_batches(jobs: JobTable, job_filter: JobFilter) -> Iterator[list[Jo
             islice((job for job in candidates[first : first + SCAN_BATCH_SIZE] if job_filter.matches(job)), remaining)
         )
         remaining -= len(batch)
-        yield batch
+        yield from [batch] if job_filter.tasks is ShownTasks.NONE else _split_by_tasks(batch)
+
+
+def _candidates(jobs: JobTable, job_filter: JobFilter) -> list[Job]:
+    """Return the jobs after the cursor that may match, in the order of the list."""
+    if job_filter.ids:
+        selected = {job.id: job for job, _ in filter(None, map(jobs.resolve, job_filter.ids))}
+        if job_filter.reruns:
+            selected |= {rerun.id: rerun for job_id in job_filter.ids for rerun in jobs.continuations_of(job_id)}
+    else:
+        selected = jobs if job_filter.owner is None else jobs.by_owner.get(job_filter.owner, {})
+    # Concurrent submissions and clock changes give the table another order, in which pages would skip jobs.
+    ordered = sorted(selected.values(), key=_position)
+    after = job_filter.after
+    if job_filter.newest_first:
+        end = len(ordered) if after is None else bisect_left(ordered, after, key=_position)
+        return ordered[:end][::-1]
+    return ordered if after is None else ordered[bisect_right(ordered, after, key=_position) :]
+
+
+def _split_by_tasks(jobs: list[Job]) -> Iterator[list[Job]]:
+    batch: list[Job] = []
+    tasks = 0
+    for job in jobs:
+        if tasks >= BATCH_TASKS:
+            yield batch
+            batch, tasks = [], 0
+        batch.append(job)
+        tasks += len(job.tasks)
+    yield batch

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from math import inf
@@ -39,6 +40,7 @@ from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
+from scheduler.settings.imposed_constraints import imposed_constraints
 from scheduler.settings.quotas import describe_exceeded_quotas, describe_whole_budget, quota_demands, units_within
 from scheduler.settings.store import ClusterSettings
 from scheduler.settings.user_bounds import check_new_work
@@ -58,6 +60,7 @@ from scheduler.views import (
     job_view,
     queue_view,
     startable_wait_s,
+    task_states,
     with_running,
 )
 from scheduler.workload_queries import WorkloadQueries
@@ -129,6 +132,15 @@ class Queries(LedgerQueries, WorkloadQueries):
         view = job_view(job, self.parts.node, reason, chosen_tasks(job, tasks, states), first, count)
         return with_running(view, self.parts.home.batch_grace.presumed_running(job))
 
+    def task_states(self, job_id: int, tasks: Ranges) -> Counter[State]:
+        """Count the selected tasks of a job by state. Raises UnknownJob."""
+        return task_states(self.parts.home.job(job_id), tasks)
+
+    def latest_attempts(self, job_id: int) -> list[tuple[str, AllocationId]]:
+        """Return the node and the latest attempt of each placed task, in index order. Raises UnknownJob."""
+        tasks = sorted(self.parts.home.job(job_id).tasks.items())
+        return [(task.node, AllocationId(job_id, index, task.attempt)) for index, task in tasks if task.node]
+
     def element(self, id_: int) -> tuple[int, int] | None:
         """Return the (job ID, task index) for the ID of an array element, or None for any other ID."""
         named = self.parts.home.jobs.resolve(id_)
@@ -163,6 +175,8 @@ class Queries(LedgerQueries, WorkloadQueries):
                 weights = billing_weights(policy.settings, spec.queueing.partition)
                 if qos_priority or weights:
                     summary = replace(summary, qos_priority=qos_priority, billing_weights=dict(weights))
+                if imposed := imposed_constraints(policy.settings, spec):
+                    summary = replace(summary, imposed_constraints=imposed)
                 if former := {each.partition for each in job.record.former_terms} - {spec.queueing.partition}:
                     by_partition = {each: dict(billing_weights(policy.settings, each)) for each in former}
                     summary = replace(summary, former_billing_weights=by_partition)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from itertools import chain, islice
 from typing import NamedTuple, TypeVar
@@ -102,6 +103,8 @@ class JobSummary(JobFacts, frozen=True):
     """The array tasks that an operator has held individually, as a list such as `0-24,30`."""
     nodes: tuple[str, ...] = ()
     """The nodes that run the job's tasks, or the node on which its only task has finished."""
+    imposed_constraints: tuple[int, ...] = ()
+    """The positions of the spec's constraints that the job's partition or reservation has added."""
 
 
 class JobView(JobFacts, frozen=True):
@@ -201,6 +204,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     may_retry = not job.finished and waiting.kind in ("", "pause", "priority", "resources")
     if may_retry and (cause := describe_failed_start(job)):
         waiting = PendingReason(waiting.kind, cause, "failed-start")
+    free, held = job.unattempted_ranges
     return JobSummary(
         *_facts(job, home),
         frozen,
@@ -215,8 +219,8 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
             _task_view(job, index, job.task(index), "")
             for index in islice(_listed_indices(job, tasks), TASKS_LISTED_MAX)
         ),
-        _unattempted_bounds(job),
-        _unattempted_by_state(job),
+        _unattempted_bounds(job, free, held),
+        _unattempted_by_state(job, free, held),
         parse_run_key(record.key)[0],
         task_time_limits=job.task_time_limits,
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
@@ -266,18 +270,16 @@ def _listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:
             return sorted(job.tasks)
 
 
-def _unattempted_bounds(job: Job) -> tuple[int, int] | None:
+def _unattempted_bounds(job: Job, free: Ranges, held: Ranges) -> tuple[int, int] | None:
     """Return the first and last index among the tasks that were never attempted, or None if there are none."""
     if not job.untouched:
         return None
-    free, held = job.unattempted_ranges
     untouched = union_ranges(free, held)
     return (job.indices[untouched[0][0]], job.indices[untouched[-1][1]]) if untouched else None
 
 
-def _unattempted_by_state(job: Job) -> dict[str, str]:
+def _unattempted_by_state(job: Job, free: Ranges, held: Ranges) -> dict[str, str]:
     """Return the tasks that were never attempted as index lists, keyed by "waiting", "held" and "cancelled"."""
-    free, held = job.unattempted_ranges
     if job.record.cancelled:
         by_state = {"cancelled": union_ranges(free, held, job.record.cancelled_tasks)}
     else:
@@ -330,6 +332,11 @@ def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable
         else job.indices
     )
     return (index for index in chosen if _state(job, index) in states) if states else chosen
+
+
+def task_states(job: Job, tasks: Ranges) -> Counter[State]:
+    """Count the selected tasks by state."""
+    return Counter(_state(job, index) for index in chosen_tasks(job, tasks, ()) or ())
 
 
 def _state(job: Job, index: int) -> State:

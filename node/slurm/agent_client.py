@@ -17,7 +17,7 @@ from time import monotonic, sleep, time
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from fofoca.api import JobSelector, QueryValue, Request, target
-from fofoca.documents import JobDocument, TaskDocument
+from fofoca.documents import EventDocument, JobDocument, TaskDocument, WaitingDocument
 from fofoca.routes import API, DocumentApi
 from fofoca.transport.http_connection import BadResponse, Connection
 from fofoca.transport.json_body import encode_body
@@ -40,6 +40,8 @@ HISTORY = "x-fofoca-history"
 TRUNCATED = "x-fofoca-truncated"
 NEXT_AFTER = "x-next-after"
 JOBS_PER_PAGE = 2_000
+EVENTS_PER_PAGE = 1_000
+QUEUED_PER_PAGE = 10_000
 REPEATABLE = ("GET", "DELETE")
 RESPONSE_BYTES_MAX = 256 << 20
 IDS_PER_REQUEST = 300
@@ -99,7 +101,7 @@ def _position(job: ListedJob) -> tuple[float, int]:
     return job["submitted_unix_s"], job["id"]
 
 
-def _warn(text: str) -> None:
+def warn(text: str) -> None:
     print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
 
 
@@ -159,17 +161,51 @@ class AgentClient(DocumentApi):
             if not query["after"]:
                 return
 
+    def events(self, kind: str) -> list[EventDocument]:
+        """Return all stored events of a kind, oldest first."""
+        events: list[EventDocument] = []
+        after = None
+        missing = ""
+        while True:
+            page = self.list_events(kind=kind, since=1, after=after, limit=EVENTS_PER_PAGE)
+            events += page
+            missing = self.missing or missing
+            if len(page) < EVENTS_PER_PAGE:
+                break
+            after = self._headers[NEXT_AFTER]
+        if missing:
+            warn(f"no response from {missing}: events recorded there may be missing")
+        return events
+
+    def queued_jobs(self) -> dict[int, WaitingDocument]:
+        """Return the whole queue of the leader by job ID."""
+        queue: dict[int, WaitingDocument] = {}
+        first = 0
+        while True:
+            page = self.get_queue(count=QUEUED_PER_PAGE, first=first or None)["jobs"]
+            known = len(queue)
+            queue |= {row["job"]: row for row in page}
+            if len(page) < QUEUED_PER_PAGE:
+                return queue
+            if len(queue) == known:  # Releases before 0.7 ignore `first`.
+                warn(f"the queue leader reports only its first {known:,} jobs")
+                return queue
+            first += QUEUED_PER_PAGE * 9 // 10  # Pages overlap, because jobs leave the queue between requests.
+
     def warn_about_history(self) -> None:
         """Print which expired or unreachable jobs the responses so far have lacked."""
         for note in self._notes:
-            _warn(f"warning: {note}")
+            warn(f"warning: {note}")
 
     def _with_all_tasks(self, listed: list[ListedJob], query: Mapping[str, QueryValue]) -> list[ListedJob]:
         missing = self.missing
         if missing:
-            _warn(missing_jobs_warning(missing))
+            warn(missing_jobs_warning(missing))
         if any(job["asked"].get("whole_node") for job in listed):
             self._add_node_sizes(listed)
+        for job in listed:
+            if any(indices.endswith(",...") for indices in job.get("untried", {}).values()):
+                warn(f"job {job['id']} has too many ranges of elements that have not run: only the first are listed")
         failed: set[str] = set()  # each of them has already cost all retries
         for job in (each for each in listed if len(each["listed"]) >= TASKS_PER_PAGE):
             try:
@@ -180,7 +216,7 @@ class AgentClient(DocumentApi):
                 if "ids" in query:
                     raise
                 failed.add(job["home"])
-            _warn(f"no response from {job['home']}: only {TASKS_PER_PAGE:,} tasks of job {job['id']} are listed")
+            warn(f"no response from {job['home']}: only {TASKS_PER_PAGE:,} tasks of job {job['id']} are listed")
         self.missing = ",".join(sorted({*filter(None, missing.split(",")), *failed}))
         return listed
 

@@ -338,12 +338,12 @@ def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Calla
     """Describe where the tasks of a fully placed job are, and which of those nodes are not responding."""
     if job.finished:
         return f"the job has finished: {job.state.value}{_describe_first_failure(job)}"
-    live = list(islice(job.live, TASKS_SHOWN))
-    nodes = sorted({job.tasks[index].node for index in live})
+    live = [job.tasks[index] for index in job.live]
+    nodes = sorted({task.node for task in live})
     if not nodes:
         return "all tasks have finished"
     unavailable = [f"{node} {reason}" for node in nodes if (reason := describe_unavailable(node))]
-    requested = sorted({job.tasks[index].node for index in live if phase_of(job.tasks[index]) is Phase.REQUESTED})
+    requested = sorted({task.node for task in live if phase_of(task) is Phase.REQUESTED})
     silent = [
         f"{node} has not responded yet{_fault_suffix(view, node)}"
         for node in requested

@@ -21,6 +21,8 @@ class JobTable(dict[int, Job]):
         self.by_owner: dict[str, dict[int, Job]] = {}
         self._reruns: dict[int, list[int]] = {}
         """The sorted IDs of the reruns of each first run."""
+        self._continuations: dict[int, dict[int, Job]] = {}
+        """The reruns by their `JobSpec.original_job` and their own ID."""
         self.archived: Spans = {}
         self.generation = 0
         """Increases whenever the recalled jobs are discarded, which outdates a search of the archive."""
@@ -29,6 +31,8 @@ class JobTable(dict[int, Job]):
         self._searched: set[int] = set()
 
     def add(self, job: Job) -> None:
+        if job.spec.original_job:
+            self._continuations.setdefault(job.spec.original_job, {})[job.id] = job
         if job.record.rerun_of:
             insort(self._reruns.setdefault(job.record.first_run, []), job.id)
         if _has_elements(job):
@@ -47,7 +51,15 @@ class JobTable(dict[int, Job]):
             self._reruns[job.record.first_run].remove(job_id)
             if not self._reruns[job.record.first_run]:
                 del self._reruns[job.record.first_run]
+        if original := job.spec.original_job:
+            del self._continuations[original][job_id]
+            if not self._continuations[original]:
+                del self._continuations[original]
         return job
+
+    def continuations_of(self, job_id: int) -> Iterable[Job]:
+        """Return the reruns in the table that have a job's ID in Slurm's variables."""
+        return self._continuations.get(job_id, {}).values()
 
     def reruns_of(self, job: Job) -> list[Job]:
         """Return the later jobs that repeat tasks of an unsuccessful job, oldest first."""

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from scheduler.home.archived import lacks_secrets
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
+from scheduler.home.origins import with_origin
 from scheduler.home.reruns import cancelled_dependents, successes
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec, State
@@ -39,23 +40,29 @@ def with_needs(spec: JobSpec, needed: Sequence[tuple[int, JobSpec]]) -> JobSpec:
     return replace(spec, queueing=replace(spec.queueing, after=after), files=replace(spec.files, inputs=inputs))
 
 
-def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str, tasks: Ranges = ()) -> list[Step]:
+def plan_rerun(
+    jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str, tasks: Ranges = (), requeue: bool = False
+) -> list[Step]:
     """Return the jobs that repeat `job`, or the workflow that it belongs to, in dependency order.
 
     With `failed_only`, tasks that succeeded are not repeated. Otherwise a workflow is repeated as `new_workflow`.
     `tasks` selects the elements to repeat from an array outside a workflow, whether or not they succeeded.
     Both also repeat the jobs that were cancelled because `job` failed.
+    These reruns continue their jobs (see `origins.py`). With `requeue`, so does a full rerun outside a workflow.
     Raises OperationNotAllowed if there is nothing to repeat, or if a job to repeat has not finished.
     """
     if job.spec.kind is not JobKind.BATCH or job.spec.service is not None:
         raise OperationNotAllowed(f"Cannot rerun job {job.id}, because it is not a batch job.")
     if tasks:
-        steps = [Step(_selected_tasks(jobs, job, tasks), (), _rerun_of(job))]
+        spec = with_origin(jobs, job, _selected_tasks(jobs, job, tasks), continues=True)
+        steps = [Step(spec, (), _rerun_of(job))]
     else:
-        steps = _plan_steps(jobs, job, failed_only, new_workflow)
+        continues = failed_only or (requeue and not job.spec.workflow)
+        steps = _plan_steps(jobs, job, failed_only, new_workflow, continues)
     if (failed_only or tasks) and not job.spec.workflow:
         for dependent in cancelled_dependents(jobs, job):
-            steps.append(Step(_repetition(jobs, dependent, set(), True), (), _rerun_of(dependent)))
+            spec = with_origin(jobs, dependent, _repetition(jobs, dependent, set(), True), continues=True)
+            steps.append(Step(spec, (), _rerun_of(dependent)))
     return steps
 
 
@@ -63,7 +70,7 @@ def _rerun_of(job: Job) -> int:
     return 0 if job.state is State.SUCCEEDED else job.record.first_run
 
 
-def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str) -> list[Step]:
+def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, continues: bool) -> list[Step]:
     workflow, owner = job.spec.workflow, job.record.owner
     members = [each for each in jobs.values() if each.spec.workflow == workflow] if workflow else [job]
     members = sorted((each for each in members if each.record.owner == owner), key=lambda each: each.id)
@@ -87,6 +94,7 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str) 
         spec = _repetition(jobs, templates[name], stale, failed_only)
         if failed_only and not repeated:
             spec = _without_succeeded_tasks(jobs, spec, step)
+        spec = with_origin(jobs, templates[name], spec, continues=continues)
         positions[name] = len(steps)
         spec = replace(spec, workflow=new_workflow) if workflow and not failed_only else spec
         rerun_of = _rerun_of(step) if spec.workflow == workflow else 0

@@ -10,7 +10,9 @@ exempts them from cycle detection, which takes most of a second with 100,000 job
 from __future__ import annotations
 
 import enum
+from bisect import bisect_right
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
@@ -156,6 +158,21 @@ class ArrayRange(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return RangeSequence(self.listed) if self.listed else range(self.first, self.last + 1, self.step)
 
 
+class Origin(msgspec.Struct, frozen=True, gc=False):
+    """The job that a rerun continues. Scripts derive their share of the input and their file names from it."""
+
+    job: int
+    """The ID of the first job, or 0 if the rerun inherits only the shape of its array."""
+    array: ArrayRange | None = None
+    """The complete array of the first job."""
+    runs: tuple[tuple[int, int], ...] = ()
+    """Ascending (index, number of earlier runs) pairs. Each number applies up to the next pair's index."""
+
+    def earlier_runs(self, index: int) -> int:
+        position = bisect_right(self.runs, index, key=itemgetter(0))
+        return self.runs[position - 1][1] if position else 0
+
+
 class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_only=True):
     """The job fields that are stored in the same form in which users submit them."""
 
@@ -218,6 +235,13 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """The arguments for the image's entrypoint, used if `argv` is empty."""
     workflow: str = ""
     """An identifier that the jobs of one workflow share, or "". Users cannot set this field."""
+    origin: Origin | None = None
+    """The job that this rerun of a script continues. Users cannot set this field."""
+
+    @property
+    def original_job(self) -> int:
+        """The ID that this rerun has in Slurm's variables and file names, or 0 if it has its own."""
+        return self.origin.job if self.origin is not None else 0
 
     @property
     def words(self) -> tuple[str, ...]:

@@ -17,6 +17,8 @@ _SET_BY_THE_AGENT = (
     Option("", "request", API_ONLY, "The requested resources.", fast=TEMPLATE),
     Option("", "image_digest", API_ONLY, "The resolved image.", fast=TEMPLATE),
     Option("", "workflow", API_ONLY, "The job's workflow.", fast=TEMPLATE, since=4),
+    # Earlier releases ignore this field, so reruns remain possible during an upgrade.
+    Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=RANGE),
     Option("", "user", API_ONLY, "The host account.", fast=RANGE, since=2),
     Option("", "attached", API_ONLY, "A client that reads the output.", since=2),
     Option("", "service", API_ONLY, "The service of an instance.", since=2),

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 
 import msgspec
+import trio
 
 RESPONSES_BYTES_MAX = 32 << 20
 QUERIES_BYTES_MAX = 8 << 20
@@ -26,6 +27,8 @@ class JobListCache:
     """
 
     def __init__(self, bytes_max: int = RESPONSES_BYTES_MAX, queries_bytes_max: int = QUERIES_BYTES_MAX) -> None:
+        self.building = trio.Lock()
+        """Held while a batch of a list is built, so that all readers together delay the scheduler by one batch."""
         self._bytes_max = bytes_max
         self._queries_bytes_max = queries_bytes_max
         self._responses: dict[str, OrderedDict[bytes, bytes]] = {}

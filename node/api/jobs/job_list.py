@@ -7,10 +7,9 @@ cursor for the next page.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 import msgspec
@@ -20,13 +19,14 @@ from starlette.responses import Response
 from cluster.host_status import REACHABLE_STATES
 from node.api.framework import node_documents
 from node.api.framework.archived_jobs import note_unread_ledgers
-from node.api.framework.forward import fan_out, from_records, issuing_home, wait_for_busy
+from node.api.framework.forward import fan_out, from_records, issuing_home
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, ResponseType, route
 from node.api.jobs.history import UNPAGED_JOBS, archived_summaries
+from node.api.jobs.home_lists import PAGE_BYTES, HomeLists, Pages
 from node.api.schema import render
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import HomeUnreachable, InvalidValue, PeerUnreachable
@@ -34,14 +34,13 @@ from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.job import State
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
-if TYPE_CHECKING:
-    from scheduler import Scheduler
-
 NEXT_HEADER = "x-next-after"
 UNFINISHED_STATES = ("pending", "running")
 LIMIT_MAX = 100_000
 IDS_MAX = 1_000
 ENCODE_BATCH_SIZE = 2_000
+
+Batches = Iterator[list[JobSummaryDocument]]
 
 _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
 
@@ -52,6 +51,7 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
     Parameter("name", "string", "only jobs with this name"),
     Parameter("service", "string", "only instances of services with this name"),
     Parameter("ids", "string", "only these job IDs, such as `1001,2004`"),
+    Parameter("reruns", YES, "with `ids`, also list the reruns whose `asked.original_job` is one of them"),
     Parameter("state", "string", "only jobs in these states, such as `pending,running`"),
     Parameter("since", "timestamp", "only jobs submitted at or after this time", UNIX_MAX_S),
     Parameter("until", "timestamp", "only jobs submitted at or before this time", UNIX_MAX_S),
@@ -76,7 +76,8 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
     Parameter(
         "whole",
         YES,
-        "include the jobs of unreachable home nodes, from a cached response or from the executing nodes. "
+        "wait for slow home nodes, and include the jobs of failed ones from a cached response or from the executing "
+        "nodes. "
         "Fail if the list may lack one of `ids`, or the jobs of a home node that should be reachable",
     ),
     Parameter(
@@ -84,6 +85,7 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
         "string",
         "instead list the jobs of these home nodes that have tasks on this node, from this node's data",
     ),
+    Parameter("page_bytes", "integer", "only between nodes: end the list once it has this size", PAGE_BYTES),
     CACHE,
     responses=(ResponseType(list[JobSummaryDocument]),),
     headers=(*HISTORY, "X-Next-After"),
@@ -101,39 +103,22 @@ async def list_jobs(context: RequestContext) -> Response:
     if homes := context.text("held"):
         held = services.jobs.machine.held_jobs(homes.split(","), job_filter)
         return await _response([redact(render.summary(job)) for job in held])
-    summaries = await local_jobs(services.jobs.machine, job_filter, redact)
-    if context.forwarded:
-        return await _response(summaries)
-    states = services.homes.states()
-    target_homes = {issuing_home(services, each) for each in job_filter.ids} - {""} if job_filter.ids else set(states)
-    if not job_filter.ids and (activity := services.jobs.activity) is not None:
-        alive = {name for name, state in states.items() if state in REACHABLE_STATES}
-        target_homes = activity.homes_for(job_filter, target_homes, alive)
-    archived = node_documents.archived_homes(services, target_homes if job_filter.ids else None)
-    others = {name: states.get(name, "") for name in target_homes if name != services.node and name not in archived}
-    responses, missing = await fan_out(context, [name for name, state in others.items() if state in REACHABLE_STATES])
-    unreachable = [name for name, state in others.items() if state not in REACHABLE_STATES]
-    responses |= await from_records(context, [*unreachable, *archived])
-    note_unread_ledgers(context, set(archived) - responses.keys())
-    lists, unreachable = (
-        {name: reply.body for name, reply in responses.items()},
-        [each for each in unreachable if each not in responses],
+    batches = (
+        [redact(render.summary(job)) for job in batch] for batch in services.jobs.machine.jobs_in_batches(job_filter)
     )
-    unresponsive = [*missing, *unreachable]
-    if context.text("whole") == "1":
-        try:
-            known, unresponsive = await _fallback_lists(context, job_filter, lists, missing, unreachable)
-        except PeerUnreachable:
-            if not missing:
-                raise
-            lists |= {name: reply.body for name, reply in (await wait_for_busy(context, missing)).items()}
-            silent = [name for name in missing if name not in lists]
-            missing = [name for name in silent if services.homes.status(name).is_reachable]
-            unreachable += [name for name in silent if name not in missing]
-            known, unresponsive = await _fallback_lists(context, job_filter, lists, missing, unreachable)
-        lists |= known
-    for body in lists.values():
-        summaries += (job for job in _decode_summaries(body) if _matches(job, job_filter))
+    if context.forwarded:
+        page = await encode_page(batches, services.job_list_cache.building, context.integer("page_bytes"))
+        return Response(page, media_type="application/json")
+    context.refuse("page_bytes", because="clients select pages with `limit`")
+    if context.flag("whole") and (job_filter.limit is not None or job_filter.after is not None):
+        raise InvalidValue("whole", "1", "Do not combine `whole` with `limit` or `after`.")
+    summaries: list[JobSummaryDocument] = []
+    while (documents := await _next_batch(batches, services.job_list_cache.building)) is not None:
+        summaries += documents
+    lists, unresponsive = await _other_lists(context, job_filter)
+    for page in chain.from_iterable(lists.values()):
+        summaries += (job for job in _decode_summaries(page) if _matches(job, job_filter))
+        await trio.lowlevel.checkpoint()
     jobs = sorted(summaries, key=_sort_key, reverse=job_filter.newest_first)
     jobs += await archived_summaries(context, job_filter, jobs, context.integer("archived"))
     jobs.sort(key=_sort_key, reverse=job_filter.newest_first)
@@ -144,17 +129,48 @@ async def list_jobs(context: RequestContext) -> Response:
     return response
 
 
-async def local_jobs(
-    machine: Scheduler,
-    job_filter: JobFilter,
-    transform: Callable[[JobSummaryDocument], JobSummaryDocument] = lambda document: document,
-) -> list[JobSummaryDocument]:
-    """Return this home node's jobs, each passed through `transform`. Yields to other trio tasks between batches."""
-    summaries: list[JobSummaryDocument] = []
-    for part in machine.jobs_in_batches(job_filter):
-        summaries += (transform(render.summary(job)) for job in part)
-        await trio.lowlevel.checkpoint()
-    return summaries
+async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[dict[str, Pages], list[str]]:
+    """Return the lists of the other home nodes, and the home nodes whose jobs may be missing."""
+    services = context.services
+    states = services.homes.states()
+    homes = {issuing_home(services, job_id) for job_id in job_filter.ids} - {""} if job_filter.ids else set(states)
+    alive = {name for name, state in states.items() if state in REACHABLE_STATES}
+    if not job_filter.ids and (activity := services.jobs.activity) is not None:
+        homes = activity.homes_for(job_filter, homes, alive)
+    archived = node_documents.archived_homes(services, homes if job_filter.ids else None)
+    others = homes - {services.node, *archived}
+    lists = await HomeLists(context, job_filter).fetch(sorted(others & alive))
+    records = await from_records(context, [*sorted(others - alive), *archived])
+    lists |= {name: [response.body] for name, response in records.items()}
+    note_unread_ledgers(context, set(archived) - lists.keys())
+    unresponsive = sorted(others - lists.keys())
+    if not context.flag("whole"):
+        return lists, unresponsive
+    lists |= await _fallback_lists(context, job_filter, lists, unresponsive)
+    return lists, [] if job_filter.ids else unresponsive
+
+
+async def _next_batch(batches: Batches, building: trio.Lock) -> list[JobSummaryDocument] | None:
+    """Build the next batch. Other trio tasks run before any reader builds another."""
+    async with building:
+        return next(batches, None)
+
+
+async def encode_page(batches: Batches, building: trio.Lock, page_bytes: int) -> bytes:
+    """Encode jobs as a JSON array until it has at least `page_bytes`. With 0, encode all of them."""
+    rows: list[bytes] = []
+    size_bytes = 0
+    while (batch := await _next_batch(batches, building)) is not None:
+        for job in batch:
+            rows.append(msgspec.json.encode(job))
+            size_bytes += len(rows[-1])
+            if 0 < page_bytes <= size_bytes:
+                return _json_array(rows)
+    return _json_array(rows)
+
+
+def _json_array(items: Sequence[bytes]) -> bytes:
+    return b"[" + b",".join(items) + b"]"
 
 
 async def _response(jobs: Sequence[JobSummaryDocument]) -> Response:
@@ -163,53 +179,42 @@ async def _response(jobs: Sequence[JobSummaryDocument]) -> Response:
     for first in range(0, len(jobs), ENCODE_BATCH_SIZE):
         parts.append(msgspec.json.encode(jobs[first : first + ENCODE_BATCH_SIZE])[1:-1])
         await trio.lowlevel.checkpoint()
-    return Response(b"[" + b",".join(parts) + b"]", media_type="application/json")
+    return Response(_json_array(parts), media_type="application/json")
 
 
 async def _fallback_lists(
-    context: RequestContext,
-    job_filter: JobFilter,
-    lists: Mapping[str, bytes],
-    missing: Sequence[str],
-    unreachable: Sequence[str],
-) -> tuple[dict[str, bytes], list[str]]:
-    """Return the best available job lists for unresponsive home nodes, and the home nodes whose lists may be
-    incomplete.
+    context: RequestContext, job_filter: JobFilter, lists: Mapping[str, Pages], unresponsive: Sequence[str]
+) -> dict[str, Pages]:
+    """Cache `lists`, and return the best available lists of the unresponsive home nodes.
 
     A home node's cached response is used if there is one, although it lacks jobs submitted since. Otherwise the jobs
     are reconstructed from the nodes that run their tasks.
 
-    Raises HomeUnreachable if a requested job may exist but is missing. Raises PeerUnreachable if a home node that
-    should be reachable does not respond.
+    Raises HomeUnreachable if a requested job may exist but is missing. Raises PeerUnreachable if a home node has not
+    failed, because it may still be accepting jobs.
     """
-    if job_filter.limit is not None or job_filter.after is not None:
-        raise InvalidValue("whole", "1", "Do not combine `whole` with `limit` or `after`.")
     user = "" if context.principal.operator else context.principal.name
     cache_key = msgspec.structs.replace(job_filter, since_unix_s=0.0, active_since_unix_s=0.0)
-    known = context.services.job_list_cache
-    for name, body in lists.items():
-        known.store(name, cache_key, body, user)
-    cached = {name: known.lookup(name, cache_key, user) for name in (*missing, *unreachable)}
-    bodies = {name: body for name, body in cached.items() if body is not None}
-    if unknown := [name for name, body in cached.items() if body is None]:
+    cache = context.services.job_list_cache
+    for name, pages in lists.items():
+        cache.store(name, cache_key, msgspec.msgpack.encode(pages), user)
+    fallbacks: dict[str, Pages] = {}
+    for name in unresponsive:
+        if not job_filter.ids and context.services.homes.status(name).is_reachable:
+            raise PeerUnreachable(name, "it did not list its jobs in time")
+        if (cached := cache.lookup(name, cache_key, user)) is not None:
+            fallbacks[name] = msgspec.msgpack.decode(cached, type=Pages)
+    if unknown := [name for name in unresponsive if name not in fallbacks]:
         seen = await jobs_from_executors(context, unknown, job_filter)
-        await _check_complete(context, job_filter, unknown, missing, seen)
-        bodies[""] = msgspec.json.encode(seen)
-    return bodies, [] if job_filter.ids else list(cached)
+        await _check_complete(context, job_filter, unknown, seen)
+        fallbacks[""] = [msgspec.json.encode(seen)]
+    return fallbacks
 
 
 async def _check_complete(
-    context: RequestContext,
-    job_filter: JobFilter,
-    unknown: Sequence[str],
-    missing: Sequence[str],
-    seen: Sequence[JobSummaryDocument],
+    context: RequestContext, job_filter: JobFilter, unknown: Sequence[str], seen: Sequence[JobSummaryDocument]
 ) -> None:
-    """Raise PeerUnreachable or HomeUnreachable if `seen` may lack jobs of the `unknown` home nodes."""
-    if not job_filter.ids:
-        if unresponsive := [name for name in unknown if name in missing]:
-            raise PeerUnreachable(unresponsive[0], "it did not list its jobs in time")
-        return
+    """Raise HomeUnreachable if `seen` lacks a requested job of the `unknown` home nodes."""
     seen_ids = {job.id for job in seen} | {task.job_id for job in seen for task in job.listed}
     for id_ in sorted(job_filter.ids - seen_ids):
         if (home := issuing_home(context.services, id_)) not in unknown:
@@ -256,18 +261,22 @@ def _merge_views(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSumma
 
 
 async def fetch_summaries(context: RequestContext, homes: Mapping[int, str]) -> dict[int, JobSummaryDocument]:
-    """Return the summaries of the first `IDS_MAX` jobs in `homes`, which maps job IDs to home nodes.
+    """Return the summaries of the jobs in `homes`, which maps job IDs to home nodes.
 
     Jobs whose home node does not respond are omitted. The caller must be allowed to see all of the jobs.
     """
-    ids, services = list(homes)[:IDS_MAX], context.services
-    summaries = (
-        [render.summary(job) for job in services.jobs.machine.jobs(JobFilter(ids=frozenset(ids)))] if ids else []
-    )
-    others = sorted({homes[job_id] for job_id in ids} - {services.node})
-    responses, _ = await fan_out(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
-    for reply in responses.values():
-        summaries += _decode_summaries(reply.body)
+    services = context.services
+    all_ids = list(homes)
+    skipped = {services.node}
+    summaries: list[JobSummaryDocument] = []
+    for first in range(0, len(all_ids), IDS_MAX):
+        ids = all_ids[first : first + IDS_MAX]
+        summaries += map(render.summary, services.jobs.machine.jobs(JobFilter(ids=frozenset(ids))))
+        others = sorted({homes[job_id] for job_id in ids} - skipped)
+        responses, missing = await fan_out(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
+        skipped.update(missing)
+        for reply in responses.values():
+            summaries += _decode_summaries(reply.body)
     return {job.id: job for job in summaries}
 
 
@@ -288,8 +297,11 @@ def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
         job_filter.name in (None, job.name)
         and (not job_filter.states or job.state in job_filter.states)
         and (
-            not job_filter.ids or job.id in job_filter.ids or job.asked.elements_have_ids
-        )  # only its home node can resolve element IDs
+            not job_filter.ids
+            or job.id in job_filter.ids
+            or (job_filter.reruns and job.asked.original_job in job_filter.ids)
+            or job.asked.elements_have_ids  # only its home node can resolve element IDs
+        )
         and job.submitted_unix_s >= job_filter.since_unix_s
         and (not job_filter.until_unix_s or job.submitted_unix_s <= job_filter.until_unix_s)
         and (job.state in UNFINISHED_STATES or not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s)
@@ -304,6 +316,7 @@ def _filter(context: RequestContext, owner: str | None) -> JobFilter:
         name=context.text("name") or None,
         service=context.text("service") or None,
         ids=frozenset(_ids(context.text("ids"))),
+        reruns=context.flag("reruns"),
         since_unix_s=context.seconds("since") or 0.0,
         until_unix_s=context.seconds("until") or 0.0,
         active_since_unix_s=context.seconds("active_since") or 0.0,

@@ -7,6 +7,7 @@ is indistinguishable from a missing one, so that IDs reveal nothing.
 from __future__ import annotations
 
 import time
+from collections import Counter
 
 from msgspec.structs import replace
 from starlette.responses import Response
@@ -162,7 +163,11 @@ async def explain(context: RequestContext) -> ExplanationDocument:
     jobs, job_id = context.services.jobs, context.job.id
     document = render.explanation(jobs.explain(job_id))
     if context.tasks:
-        document = render.explained_tasks(document, jobs.machine.job(job_id, 0, TASKS_EXPLAINED_MAX, context.tasks))
+        view = jobs.machine.job(job_id, 0, TASKS_EXPLAINED_MAX, context.tasks)
+        states = Counter(task.state for task in view.tasks)
+        if len(view.tasks) == TASKS_EXPLAINED_MAX:
+            states = jobs.machine.task_states(job_id, context.tasks)
+        document = render.explained_tasks(document, view, context.tasks, states)
     return redact_for_caller(context, document)
 
 

@@ -21,21 +21,25 @@ from scheduler.shares_view import SharesView
 from scheduler.views import WaitingView
 
 DEFAULT_COUNT, SHOWN_MAX = 1_000, 10_000
+SKIPPED_MAX = 10_000_000
 
 
 @route(
     "GET /v1/queue",
     Parameter("count", "integer", "maximum number of jobs", SHOWN_MAX, 0, DEFAULT_COUNT),
+    Parameter("first", "integer", "number of jobs to skip", SKIPPED_MAX),
     Parameter("asked", YES, "include each job's submitted specification"),
     responses=(ResponseType(QueueDocument),),
 )
 async def show(context: RequestContext) -> Any:
     """Show the queue leader's queue. Users see only their own jobs."""
+    first = context.integer("first")
     count = context.integer("count")
 
     async def handle_locally() -> QueueDocument:
         principal, machine, now = context.principal, context.services.jobs.machine, trio.current_time()
-        shown = [_row(each) for each in machine.waiting(now, None if principal.operator else principal.name, count)]
+        owner = None if principal.operator else principal.name
+        shown = [_row(job) for job in machine.waiting(now, owner, first + count)[first:]]
         length, node = machine.queue_length(now), context.services.node
         return QueueDocument(leader=node, waiting=length.known, waiting_for_capacity=length.waiting, jobs=shown)
 

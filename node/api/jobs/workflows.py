@@ -50,11 +50,13 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`failed` repeats only what did not succeed. `key` is an idempotency key, which makes the request repeatable.
 
     `tasks` repeats only these finished tasks of an array, such as `3` or `0-9,20`.
+    `requeue` gives a full rerun of a script the first job's IDs in Slurm's variables and file names.
     """
 
     failed: bool = False
     key: str = ""
     tasks: str = ""
+    requeue: bool = False
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -168,7 +170,14 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
 
         def plan() -> list[Step]:
             table = related()
-            return plan_rerun(table, table[context.job.id], failed_only=body.failed, new_workflow=workflow, tasks=tasks)
+            return plan_rerun(
+                table,
+                table[context.job.id],
+                failed_only=body.failed,
+                new_workflow=workflow,
+                tasks=tasks,
+                requeue=body.requeue,
+            )
 
         async def commit(specs: list[JobSpec]) -> list[int]:
             if not services.jobs.has_rerun(owner, body.key) and plan() != steps:

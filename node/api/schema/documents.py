@@ -198,6 +198,7 @@ class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):
 class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A task of a job. If `attempt` is 0 and `node` is empty, the task has had no attempt yet.
 
+    - `original_job_id`: in a rerun, the ID that the element had in the first job. It remains its `SLURM_JOB_ID`.
     - `job_id`: the ID of an array element that has had an attempt, as in its `SLURM_JOB_ID`. Job endpoints accept this
       ID to select the task.
     - `health`: starting, healthy or unhealthy, if the task has a health check.
@@ -215,6 +216,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     index: int
     job_id: int | msgspec.UnsetType = msgspec.UNSET
+    original_job_id: int | msgspec.UnsetType = msgspec.UNSET
     state: str
     node: str = ""
     attempt: int = 0
@@ -251,6 +253,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `after`: the dependencies, such as afterok:1001.
     - `after_any`: whether one satisfied dependency is sufficient.
     - `workflow`: an identifier that the steps of one workflow share.
+    - `original_job`: the job whose ID this rerun has in Slurm's variables and file names.
     - `tasks` to `gid`: the properties of a batch script and its user.
     - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
       memory per core) or `cores-only`.
@@ -294,6 +297,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     on_lost: str = "requeue"
     project: str = ""
     workflow: str = ""
+    original_job: int = 0
 
 
 class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -375,6 +379,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `nodes` lists the nodes that run its tasks, or the node on which its only task has finished.
     `cancelled_by` names the user who cancelled the job, unless that was its owner.
     `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
+    `imposed_constraints` has the positions in `asked.constraints` that the partition or reservation has added.
     """
 
     id: int
@@ -406,6 +411,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     cancelled_by: str | msgspec.UnsetType = msgspec.UNSET
     nodes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     operator_holds: str | msgspec.UnsetType = msgspec.UNSET
+    imposed_constraints: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -28,7 +28,8 @@ from node.base.notation.task_ranges import id_of_element
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
 from scheduler.model.allocated import whole_node
-from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
+from scheduler.model.job import FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
+from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
@@ -78,7 +79,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         why_code=job.why_code or msgspec.UNSET,
         why_limit=job.why_limit or msgspec.UNSET,
         asked=request_summary(job.spec) if job.spec is not None else AskedDocument(),
-        listed=tuple(_task(task, job.id, job.spec.array if job.spec is not None else None) for task in job.tasks),
+        listed=tuple(_task(task, job.id, job.spec) for task in job.tasks),
         untouched=job.untouched,
         untried=job.untried,
         schedule=job.schedule,
@@ -91,6 +92,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         nodes=job.nodes or msgspec.UNSET,
         cancelled_by=job.cancelled_by or msgspec.UNSET,
         operator_holds=job.operator_holds or msgspec.UNSET,
+        imposed_constraints=job.imposed_constraints or msgspec.UNSET,
     )
 
 
@@ -134,6 +136,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         submit_line=next((line for name, line in spec.env if name == SUBMIT_LINE), "") if spec.script else "",
         workflow=spec.workflow,
         project=spec.project,
+        original_job=spec.original_job,
     )
 
 
@@ -143,7 +146,7 @@ def job(view: JobView, warnings: list[str]) -> JobDocument:
         JobDocument,
         view,
         counts={state.value: count for state, count in view.counts.items() if count},
-        tasks=[_task(task, view.id, view.spec.array) for task in view.tasks],
+        tasks=[_task(task, view.id, view.spec) for task in view.tasks],
         priority=view.spec.priority,
         asked=asked,
         full_command=msgspec.UNSET if asked.command == words else words,
@@ -160,12 +163,16 @@ def _failure(failure: Failure | None) -> FailureDocument | None:
     return to_document(FailureDocument, failure, task=failure.index, **ended)
 
 
-def _task(task: TaskView, job: int, array: ArrayRange | None) -> TaskDocument:
+def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
+    array = spec.array if spec is not None else None
+    origin = spec.origin if spec is not None else None
+    original_id = id_of_element(origin.job, task.index, origin.array) if origin and origin.job and origin.array else 0
     terms = terms_at(task.former_terms, task.started_unix_s)
     return to_document(
         TaskDocument,
         task,
         job_id=msgspec.UNSET if array is None or not task.attempt else id_of_element(job, task.index, array),
+        original_job_id=original_id or msgspec.UNSET,
         addresses=task.reach.addresses,
         ports=tuple(PortDocument(protocol=p, host_port=at, port=port) for p, at, port in task.reach.ports),
         health=task.condition.health,
@@ -230,11 +237,12 @@ def explanation(explained: Explanation) -> ExplanationDocument:
     )
 
 
-def explained_tasks(document: ExplanationDocument, view: JobView) -> ExplanationDocument:
-    """Restrict an explanation to the tasks in `view`."""
-    pending = sum(task.state is State.PENDING for task in view.tasks)
-    states = Counter(task.state.value for task in view.tasks)
-    description = ", ".join(f"{count} {state}" for state, count in states.items())
+def explained_tasks(
+    document: ExplanationDocument, view: JobView, tasks: Ranges, states: Counter[State]
+) -> ExplanationDocument:
+    """Restrict an explanation to `tasks`. `view` has the first of them, and `states` counts all of them."""
+    pending = states[State.PENDING]
+    description = ", ".join(f"{count} {state.value}" for state, count in states.items())
     single_task = view.tasks[0] if len(view.tasks) == 1 else None
     failure = document.last_failure
     return msgspec.structs.replace(
@@ -246,7 +254,7 @@ def explained_tasks(document: ExplanationDocument, view: JobView) -> Explanation
         reasons=document.reasons if pending else [],
         pending_tasks=pending,
         unschedulable=document.unschedulable if pending else "",
-        last_failure=failure if failure and any(task.index == failure.task for task in view.tasks) else None,
+        last_failure=failure if failure and ranges_contain(tasks, failure.task) else None,
         tasks=[
             {"index": task.index, "node": task.node, "state": task.state, "reason": task.reason or task.state.value}
             for task in view.tasks

@@ -16,12 +16,11 @@ from node.api.schema.render import to_document
 from node.base.errors import Busy, PeerError
 from node.containers.runtime.steps import JobStep, TaskSteps
 from node.peers.method import Method, msgpack
-from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.ranges import ranges_contain
 from scheduler.model.task import AllocationId
-from scheduler.views import TaskView
 
 METHOD = Method("steps.read", msgpack(tuple[AllocationId, ...]), msgpack(list[TaskSteps]))
+TASKS_PER_CALL = 500
 NO_STEPS = TaskSteps()
 
 
@@ -32,30 +31,31 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
     The X-Fofoca-Missing header lists the nodes that did not respond.
     """
     tasks, job_id, in_gang = context.tasks, context.job.id, context.job.spec.gang is not None
-    (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.ALL))
-    tried = [each for each in job.tasks if each.node and (not tasks or ranges_contain(tasks, each.index))]
-    nodes = list(dict.fromkeys(each.node for each in job.tasks if each.node)) if in_gang else []
+    attempts = context.services.jobs.machine.latest_attempts(job_id)
+    tried = [(node, id_) for node, id_ in attempts if not tasks or ranges_contain(tasks, id_.index)]
+    nodes = list(dict.fromkeys(node for node, _ in attempts)) if in_gang else []
     documents: list[TaskStepsDocument] = []
 
-    async def fetch_steps(node: str, node_tasks: list[TaskView]) -> None:
-        ids = tuple(AllocationId(job_id, each.index, each.attempt) for each in node_tasks)
+    async def fetch_steps(node: str, ids: list[AllocationId]) -> None:
+        lists: list[TaskSteps] = []
         try:
-            lists = await context.services.peers.call(node, METHOD, ids, FORWARD_TIMEOUT_S)
+            for first in range(0, len(ids), TASKS_PER_CALL):
+                page = tuple(ids[first : first + TASKS_PER_CALL])
+                lists += await context.services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
         except (PeerError, Busy):
             context.missing.append(node)
-            return
-        for each, task_steps in zip(node_tasks, lists, strict=False):
+        for id_, task_steps in zip(ids, lists, strict=False):
             if task_steps != NO_STEPS:
                 steps = [_step(step, nodes or [node]) for step in task_steps.steps]
                 documents.append(
                     TaskStepsDocument(
-                        task=each.index, steps=steps, cpu_s=task_steps.cpu_s, memory_bytes=task_steps.memory_bytes
+                        task=id_.index, steps=steps, cpu_s=task_steps.cpu_s, memory_bytes=task_steps.memory_bytes
                     )
                 )
 
-    by_node: dict[str, list[TaskView]] = defaultdict(list)
-    for each in tried[:1] if in_gang else tried:  # a gang's script runs in its first task
-        by_node[each.node].append(each)
+    by_node: dict[str, list[AllocationId]] = defaultdict(list)
+    for node, id_ in tried[:1] if in_gang else tried:  # a gang's script runs in its first task
+        by_node[node].append(id_)
     async with trio.open_nursery() as nursery:
         for node, node_tasks in by_node.items():
             if (

@@ -18,6 +18,8 @@ from scheduler.model.ranges import Ranges, union_ranges
 if TYPE_CHECKING:
     from scheduler.model.job import ArrayRange
 
+ORIGINAL_JOB = "FOFOCA_ORIGINAL_JOB_ID"
+"""The variable of a rerun that has the ID of the job which its Slurm variables describe."""
 TASKS_MAX = 1_000_000
 """The maximum number of tasks in a job."""
 PARTS_MAX = 5_000

@@ -160,9 +160,12 @@ def _measured_task_row(task: HeldTaskDocument) -> list[str]:
 
 def print_tasks(agents: Agents, node: str, width: int | None) -> None:
     """Print the tasks on a node that the caller is allowed to see."""
+    response = agents.list_jobs(state="running", tasks="live")
+    if missing := response.missing:
+        print(f"fofoca: No response from {missing}. Tasks submitted there may be missing.", file=sys.stderr)
     rows = [
         [f"{job['id']}.{task['index']}", job["name"], job["owner"], *request_cells(job["asked"])]
-        for job in agents.list_jobs(state="running", tasks="live").json()
+        for job in response.json()
         for task in job["listed"]
         if (task["node"], task["state"]) == (node, "running")
     ]

@@ -63,6 +63,8 @@ def _print_unqueued(agents: Agents, queued: set[int]) -> None:
         if ids := [str(job["id"]) for job in jobs if job.get("waits_for") == code and job["id"] not in queued]:
             more = " and others" if len(ids) > UNQUEUED_SHOWN else ""
             print(f"Not in the queue ({reason}): {', '.join(ids[:UNQUEUED_SHOWN])}{more}", file=sys.stderr)
+    if len(jobs) == UNQUEUED_SEARCHED:
+        print("Older jobs may be waiting outside the queue. `fofoca job ls` lists them.", file=sys.stderr)
 
 
 def print_queue(response: QueueDocument, count: int, width: int | None) -> None:

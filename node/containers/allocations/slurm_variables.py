@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
-from node.base.notation.task_ranges import id_of_element
+from node.base.notation.task_ranges import ORIGINAL_JOB, id_of_element
 from scheduler.model.allocated import GPU, whole_node
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.task import Allocation
@@ -66,7 +66,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "TOPOLOGY_ADDR": node,
         "TOPOLOGY_ADDR_PATTERN": "node",
         **({} if has_client_variables else _inferred_variables(allocation, members_here, len(nodes))),
-        "RESTART_COUNT": (allocation.id.attempt - 1 if allocation.restarts is None else allocation.restarts) or None,
+        "RESTART_COUNT": restart_count(allocation) or None,
         **_user_variables(allocation),
         **_array_variables(allocation),
     }
@@ -76,6 +76,8 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         if available < _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")):
             values["CPUS_PER_TASK"] = available
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
+    if spec.original_job:
+        variables[ORIGINAL_JOB] = str(spec.original_job)
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(number))
         if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
@@ -111,7 +113,7 @@ def _positive_int_or_one(text: str) -> int:
 
 def file_values(allocation: Allocation, node: str) -> dict[str, str]:
     """Return the values of the file name placeholders for a task (see `script.PLACEHOLDERS`)."""
-    job, index = str(allocation.id.job), str(allocation.id.index)
+    job, index = str(allocation.spec.original_job or allocation.id.job), str(allocation.id.index)
     in_array = allocation.spec.array is not None
     rank = index if allocation.spec.gang is not None else "0"
     nodes = _nodes(allocation, node)
@@ -137,9 +139,19 @@ def default_output(allocation: Allocation) -> str:
 
 
 def slurm_job_id(allocation: Allocation) -> int:
-    """Return the job's id, or the unique id of the array element."""
+    """Return the job's id, or the unique id of the array element. A rerun has that of the job it continues."""
     job, array = allocation.id.job, allocation.spec.array
+    origin = allocation.spec.origin
+    if origin is not None and origin.job:
+        job, array = origin.job, origin.array
     return id_of_element(job, allocation.id.index, array) if array is not None else job
+
+
+def restart_count(allocation: Allocation) -> int:
+    """Return the number of a task's earlier runs, including those in the jobs that a rerun continues."""
+    restarts = allocation.id.attempt - 1 if allocation.restarts is None else allocation.restarts
+    origin = allocation.spec.origin
+    return restarts + (origin.earlier_runs(allocation.id.index) if origin is not None else 0)
 
 
 def _nodes(allocation: Allocation, node: str) -> list[str]:
@@ -152,11 +164,12 @@ def _user_variables(allocation: Allocation) -> dict[str, int]:
 
 
 def _array_variables(allocation: Allocation) -> dict[str, int]:
-    array = allocation.spec.array
+    spec = allocation.spec
+    array = spec.array if spec.origin is None else spec.origin.array
     if array is None:
         return {}
     return {
-        "ARRAY_JOB_ID": allocation.id.job,
+        "ARRAY_JOB_ID": spec.original_job or allocation.id.job,
         "ARRAY_TASK_ID": allocation.id.index,
         "ARRAY_TASK_MIN": array.first,
         "ARRAY_TASK_MAX": array.indices()[-1],

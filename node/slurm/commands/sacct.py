@@ -12,14 +12,11 @@ from itertools import chain, islice
 from math import inf
 
 from fofoca.api import QueryValue
-from fofoca.documents import TaskStepsDocument
-from fofoca.routes import API
-from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.task_ranges import parse_job
+from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
 from node.base.terminal.streams import print_file, verbatim
 from node.slurm.agent_client import AgentClient, current_user
-from node.slurm.jobs import JobRow, ListedJob, read_states
+from node.slurm.jobs import JobRow, read_states
 from node.slurm.options.job_selection import (
     by_job,
     filters,
@@ -27,12 +24,15 @@ from node.slurm.options.job_selection import (
     matches_selector,
     narrowed,
     one_row_per_element,
+    only_owner,
     resolve_element_ids,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
-from node.slurm.output.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, Steps, fields, records
+from node.slurm.output.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, fields, records
 from node.slurm.output.columns import record_table
 from node.slurm.output.job_columns import group_name
+from node.slurm.own_job import parse_current_job
+from node.slurm.step_fetcher import StepFetcher
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges
 
@@ -48,8 +48,6 @@ OPTIONS = table_of(
 IGNORED = frozenset({"flags", "file", "completion", "env-vars"})
 NOT_ELIGIBLE = ("JobHeld", "BeginTime", "Dependency")
 """The reasons for which a pending job is not eligible to start."""
-STEP_QUERIES_MAX = 200
-"""The maximum number of jobs whose steps one command fetches."""
 _STEP = re.compile(r"(.*?)(?:\.(\w+))?")
 
 
@@ -114,15 +112,13 @@ def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
         query["active_since"] = int(since_s)
     agent = AgentClient()
     needs_steps = "allocations" not in parsed or "derived" in ",".join(parsed.lists.get("format", ())).lower()
-    steps_of = step_fetcher(agent) if needs_steps else None
+    steps_of = StepFetcher(agent) if needs_steps else None
     if 0 < until_s < now_s:
         query["until"] = int(until_s) + 1
     given = filters(parsed)
     if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
         given["user uid"] = [current_user()]
-    users = given.get("user uid", ())
-    if len(users) == 1 and not users[0].isdecimal():
-        query["owner"] = users[0]
+    query |= only_owner(given.get("user uid", ()))
     pages = agent.job_pages(**query)
     jobs = next(pages)  # Jobs that are selected by ID are all on this page.
     named = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
@@ -178,37 +174,12 @@ def _timestamp_option(parsed: ParsedOptions, option: str, default: float) -> flo
     return parse_timestamp(parsed.get(option), option, time.time(), past=True)
 
 
-def step_fetcher(agent: AgentClient) -> Steps:
-    """Return a function that fetches a job's steps, for at most `STEP_QUERIES_MAX` jobs."""
-    remaining = STEP_QUERIES_MAX
-
-    def steps_of(job: ListedJob) -> Sequence[TaskStepsDocument]:
-        nonlocal remaining
-        if not remaining or not job["asked"].get("directory") or not job.get("started_unix_s"):
-            return ()
-        remaining -= 1
-        try:
-            steps: Sequence[TaskStepsDocument] = agent.get_once(API.list_job_steps(job["id"]))
-        except ApiProblem as problem:
-            if problem.status != 404:
-                print(f"sacct: cannot fetch the steps of job {job['id']}: {problem}", file=sys.stderr)
-            return ()
-        if agent.missing:
-            print(
-                f"sacct: no response from {agent.missing}: some steps of job {job['id']} may be missing",
-                file=sys.stderr,
-            )
-        return steps
-
-    return steps_of
-
-
 def _parse_selector(word: str) -> tuple[int, Ranges, str]:
     """Parse `7`, `7_3`, `7_3.batch` or `7.0` into the job, its elements and the step."""
     match = _STEP.fullmatch(word)
     job, step = (match[1], match[2] or "") if match else (word, "")
     try:
-        return *parse_job(job), step
+        return *parse_current_job(job), step
     except InvalidValue:
         raise OptionError(f"fatal: Bad job/step specified: {word}") from None
 

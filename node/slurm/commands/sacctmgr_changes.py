@@ -331,7 +331,7 @@ def _delete_users(command: Command) -> Iterator[Change]:
 def _require_no_jobs(agent: AgentClient, command: Command) -> None:
     """Raise OptionError if an account or user to delete has unfinished jobs, which would lose their limits."""
     users, accounts = (command.names, command.accounts) if command.kind == "user" else ([], command.names)
-    for job in agent.list_jobs(state="pending,running", tasks="live"):
+    for job in agent.jobs(state="pending,running", tasks="none"):
         account = job["asked"].get("account", "")
         if job["owner"] in (users or (job["owner"],)) and account in (accounts or (account,)):
             raise OptionError(f"error: Job(s) active, cancel job(s) before remove. JobID = {job['id']}")

@@ -9,12 +9,10 @@ from node.slurm.cluster_name import cluster_name
 from node.slurm.output.job_columns import format_timestamp
 from node.slurm.output.node_outages import outages
 
-EVENTS_MAX = 1000
-
 
 def event_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
     """Yield one row for each period in which a node was unavailable."""
-    for outage in outages(agent.list_events(kind="node", limit=EVENTS_MAX)):
+    for outage in outages(agent.events("node")):
         yield {
             "cluster": cluster_name(),
             "nodename": outage.node,
@@ -27,7 +25,7 @@ def event_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
 
 
 def transaction_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
-    for event in agent.list_events(kind="setting", limit=EVENTS_MAX):
+    for event in agent.events("setting"):
         name, _, info = event["text"].partition(" ")
         action = "Remove" if event["kind"] == "setting.removed" else "Modify"
         when = format_timestamp(event["unix_s"])

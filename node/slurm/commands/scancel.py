@@ -10,12 +10,20 @@ from collections.abc import Sequence
 
 from fofoca.documents import SignalBody
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.task_ranges import format_ranges, parse_job
+from node.base.notation.task_ranges import format_ranges
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.jobs import UNFINISHED, lines, read_states
-from node.slurm.options.job_selection import by_job, filters, is_selected, resolve_element_ids
+from node.slurm.options.job_selection import (
+    by_job,
+    filters,
+    is_selected,
+    only_owner,
+    resolve_element_ids,
+    unfinished_reruns,
+)
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.options.steps import PROGRAM
+from node.slurm.own_job import parse_current_job
 from node.slurm.syntax import parse_signal
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 
@@ -44,16 +52,20 @@ def main(arguments: Sequence[str]) -> int:
         for word in parsed.words:
             step = _STEP.fullmatch(word)
             code |= _cancel_step(parsed, step) if step is not None else _cancel(agent, parsed, *_job(word))
-        return code
+        wanted = [_job(word) for word in parsed.words if not _STEP.fullmatch(word)]
+        return code or _cancel_reruns(agent, parsed, wanted)
     ids = [_job(word) for word in parsed.words]
     query = {"state": "pending,running", "tasks": "live"}
     if ids:
         query["ids"] = ",".join(str(job) for job, _ in ids)
+        query["reruns"] = "1"
+    query |= only_owner([current_user()] if "me" in parsed else parsed.each("user"))
     jobs = agent.jobs(**query, whole=0)
     code = int(bool(agent.missing))  # jobs on unreachable nodes were not cancelled
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
-    selectors = by_job(resolve_element_ids(jobs, ids))
+    ids = resolve_element_ids(jobs, ids)
+    selectors = by_job([*ids, *unfinished_reruns(jobs, ids)])
     given, in_states = filters(parsed, empty_counts=True), _states(parsed)
     if "me" in parsed:
         given["user uid"] = [current_user()]
@@ -67,6 +79,15 @@ def main(arguments: Sequence[str]) -> int:
                 agent, parsed, job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named
             )
     return code
+
+
+def _cancel_reruns(agent: AgentClient, parsed: ParsedOptions, named: Sequence[tuple[int, Ranges]]) -> int:
+    """Cancel or signal the reruns of the named jobs, which are the same jobs in Slurm."""
+    if not named:
+        return 0
+    ids = ",".join(str(job) for job, _ in named)
+    jobs = agent.jobs(ids=ids, reruns=1, state="pending,running", tasks="live")
+    return max((_cancel(agent, parsed, *rerun) for rerun in unfinished_reruns(jobs, named)), default=0)
 
 
 def _is_signal(name: str) -> bool:
@@ -83,7 +104,7 @@ def _cancel_step(parsed: ParsedOptions, step: re.Match[str]) -> int:
     from node.command_support.exec_session import ExecSession
 
     words = [PROGRAM, "--signal", step[3], str(parse_signal(parsed.get("signal", "TERM")))]
-    job, tasks = parse_job(step[0].rpartition(".")[0])
+    job, tasks = parse_current_job(step[0].rpartition(".")[0])
     try:
         session = ExecSession(agents(), job, {"argv": words, "task": tasks[0][0] if tasks else 0})
         session.end_input()
@@ -98,7 +119,7 @@ def _cancel_step(parsed: ParsedOptions, step: re.Match[str]) -> int:
 def _job(word: str) -> tuple[int, Ranges]:
     """Parse a job ID into the job and the selected elements, or () for all elements."""
     try:
-        return parse_job(word)
+        return parse_current_job(word)
     except InvalidValue:
         raise OptionError(f"error: Invalid job id {word}") from None
 

@@ -7,10 +7,10 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 
-from fofoca.documents import JobAction, NodeAction
+from fofoca.documents import JobAction, NamedJobsDocument, NodeAction
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
-from node.base.notation.task_ranges import format_ranges, parse_job
+from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands import scontrol_reservations
@@ -18,11 +18,12 @@ from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
 from node.slurm.jobs import lines
 from node.slurm.options import job_changes
-from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.job_selection import matches_selector, resolve_element_ids, unfinished_reruns
 from node.slurm.options.option_parser import OptionError, table_of
+from node.slurm.own_job import parse_current_job
 from node.slurm.syntax import parse_time
 from scheduler.model import released_reasons
-from scheduler.model.ranges import Ranges, ranges_contain
+from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
 from scheduler.model.reasons import SET_DOWN
 
 OPTIONS = table_of(
@@ -105,7 +106,7 @@ def _each_job(words: Sequence[str], action: JobAction) -> int:
     code = 0
     for word in _split_job_list(words):
         try:
-            job, ranges = parse_job(word.partition("=")[2] or word)
+            job, ranges = parse_current_job(word.partition("=")[2] or word)
         except InvalidValue:
             print(f"{INVALID_JOB} for job {word}", file=sys.stderr)
             return 1
@@ -135,16 +136,33 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
     try:
         agent.control_job(f"{job}.{format_ranges(ranges)}" if ranges else job, "requeue")
     except ApiProblem as problem:
-        jobs = agent.jobs(ids=job, tasks="all") if problem.status == 409 else []
+        jobs = agent.jobs(ids=job, tasks="all", reruns=1) if problem.status == 409 else []
         ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
         selected = [line for each in jobs for line in lines(each) if matches_selector(line, job, ranges)]
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
-        created = agent.rerun_job(job, {"tasks": format_ranges(ranges)})
+        for rerun, elements in unfinished_reruns(jobs, [(job, ranges)]):
+            agent.control_job(f"{rerun}.{format_ranges(elements)}" if elements else rerun, "requeue")
+            ranges = ranges or union_ranges(*(line.elements for line in selected))
+            ranges = subtract_ranges(ranges, elements)
+            if not ranges:
+                return
+        created = _rerun(agent, job, ranges)
         ids = ", ".join(map(str, created["jobs"].values()))
         print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
         for dependent in created.get("dependents", ()):
             print(f"scontrol: A cancelled dependent job was submitted again as job {dependent}", file=sys.stderr)
+
+
+def _rerun(agent: AgentClient, job: int, ranges: Ranges) -> NamedJobsDocument:
+    if ranges:
+        return agent.rerun_job(job, {"tasks": format_ranges(ranges)})
+    try:
+        return agent.rerun_job(job, {"requeue": True})
+    except ApiProblem as problem:
+        if problem.status != 400:
+            raise
+        return agent.rerun_job(job, {})  # Releases before 0.7 reject `requeue`.
 
 
 def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:
@@ -166,7 +184,7 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction)
 
 def _selector(word: str) -> str:
     """Return a job or array elements in the API's notation."""
-    job, ranges = parse_job(word)
+    job, ranges = parse_current_job(word)
     return str(job) + (f".{format_ranges(ranges)}" if ranges else "")
 
 
@@ -227,11 +245,11 @@ def _update_jobs(jobs: str, given: dict[str, str]) -> int:
 
 
 def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
-    listed = agent.jobs(tasks="live", ids=parse_job(job)[0])
+    listed = agent.jobs(tasks="live", ids=parse_current_job(job)[0])
     if not listed:
         print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
         return 1
-    (named,) = resolve_element_ids(listed, [parse_job(job)])
+    (named,) = resolve_element_ids(listed, [parse_current_job(job)])
     selected = [line for line in lines(listed[0]) if matches_selector(line, *named)]
     spec, start_unix_s = (
         (selected[0].asked, selected[0].start_unix_s) if len(selected) == 1 else (listed[0]["asked"], 0.0)
@@ -321,7 +339,7 @@ def _write(words: Sequence[str]) -> int:
     """Run `write batch_script JOB [FILE|-]`."""
     if len(words) < 2 or words[0] != "batch_script":
         raise OptionError("error: use `write batch_script JOB [FILE]`")
-    text = AgentClient().script(parse_job(words[1])[0])
+    text = AgentClient().script(parse_current_job(words[1])[0])
     target = words[2] if len(words) > 2 else f"slurm-{words[1]}.sh"
     if target == "-":
         print_file(text)

@@ -13,7 +13,6 @@ from fofoca.api import QueryValue
 from fofoca.documents import LicenceDocument
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
-from node.base.notation.task_ranges import parse_job
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import JobRow, lines
@@ -22,6 +21,8 @@ from node.slurm.options.request import KILL_WAIT_S
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
 from node.slurm.output import show as entries
 from node.slurm.output.nodes import partitions
+from node.slurm.own_job import parse_current_job
+from node.slurm.step_fetcher import StepFetcher
 
 KINDS = {
     "hostnames hostname": "hostnames", "hostlist": "hostlist", "hostlistsorted": "hostlistsorted",
@@ -165,7 +166,7 @@ def _print(shown: Sequence[entries.Entry], one_line: bool, kind: str, value: str
 def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bool) -> int:
     name, _, step = value.partition(".") if kind == "step" else (value, "", "")
     try:
-        job, ranges = parse_job(name) if name else (0, ())
+        job, ranges = parse_current_job(name) if name else (0, ())
     except InvalidValue:
         print("scontrol_print_job error: Invalid job id specified", file=sys.stderr)
         return 1
@@ -191,10 +192,9 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
 
 
 def _steps(agent: AgentClient, running: Sequence[JobRow]) -> Iterator[JobRow]:
-    from node.slurm.commands.sacct import step_fetcher
     from node.slurm.output.accounting import running_steps
 
-    steps_of = step_fetcher(agent)
+    steps_of = StepFetcher(agent)
     for line in running:
         if line.state == "RUNNING":
             yield from running_steps(line, steps_of)

@@ -11,8 +11,6 @@ from node.slurm.associations import AccountTree
 from node.slurm.jobs import ListedJob
 from node.slurm.options.option_parser import OptionError
 
-QUEUED_MAX = 10_000
-
 
 def top(words: Sequence[str]) -> int:
     """Put the listed jobs first, in the given order, among the jobs with the same owner, account, partition and QOS.
@@ -26,7 +24,7 @@ def top(words: Sequence[str]) -> int:
     point_s = AccountTree(agent.list_settings()).fields("ranking", "default").get("priority_s", 3600.0)
     if not point_s:
         raise OptionError("error: Cannot reorder jobs: the cluster's ranking ignores priorities.")
-    queue = {each["job"]: each for each in agent.get_queue(count=QUEUED_MAX)["jobs"]}
+    queue = agent.queued_jobs()
     jobs = {job["id"]: job for job in agent.jobs(state="pending,running", tasks="live") if job["id"] in queue}
     if missing := [job for job in wanted if job not in jobs]:
         print(f"Job is no longer pending execution, or is not eligible yet, for job {missing[0]}", file=sys.stderr)

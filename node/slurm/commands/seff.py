@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from node.agent.notify.advice import JobUsage, advice, summarize_usage
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import format_elapsed
-from node.base.notation.task_ranges import parse_job
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
 from node.slurm.options.job_selection import matches_selector, resolve_element_ids
 from node.slurm.options.option_parser import OptionError, table_of
+from node.slurm.own_job import parse_current_job
 from scheduler.model.ranges import Ranges, ranges_contain
 
 OPTIONS = table_of(
@@ -33,7 +33,7 @@ def main(arguments: Sequence[str]) -> int:
     code = 0
     for word in parsed.words:
         try:
-            job, ranges = parse_job(word)
+            job, ranges = parse_current_job(word)
         except InvalidValue:
             raise OptionError(f"error: {word!r} is not a valid job ID.") from None
         agent = AgentClient()

@@ -118,7 +118,7 @@ def main(arguments: Sequence[str]) -> int:
     if wanted and not waiting:  # as in Slurm, this is not an error
         print("Unable to find jobs matching user/id(s) specified")
         return 0
-    queue = {each["job"]: each for each in agent.get_queue(count=10_000)["jobs"]} if waiting else {}
+    queue = agent.queued_jobs() if waiting else {}
     rows = [_factors(line, queue.get(line.job["id"]), tree, weights) for line in waiting]
     tiers = {job: queued.get("tier", 0) for job, queued in queue.items()}
     rows.sort(key=lambda row: (-tiers.get(row.line.job["id"], 0), -row.value("Y")))

@@ -10,7 +10,6 @@ from typing import Any
 
 from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
-from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.commands.heading import print_date
@@ -22,11 +21,15 @@ from node.slurm.options.job_selection import (
     is_selected,
     narrowed,
     one_row_per_element,
+    only_owner,
     resolve_element_ids,
+    unfinished_reruns,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import by_letters, by_names, sort_items, table
 from node.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
+from node.slurm.own_job import parse_current_job
+from node.slurm.step_fetcher import StepFetcher
 
 MIN_JOB_AGE_S = 300.0
 """Slurm's MinJobAge: how long finished jobs are still listed when their states are requested."""
@@ -78,8 +81,10 @@ def _show(parsed: ParsedOptions) -> int:
         print(f"squeue: error: Invalid user: {name}\n", file=sys.stderr)
     if as_json or "S" in parsed.get("sort") or any(field.column.header in ESTIMATE_COLUMNS for field in fields):
         agent.add_expected_starts(jobs)
+    named = resolve_element_ids(jobs, wanted)
+    named += unfinished_reruns(jobs, named)
     shown = sorted(
-        _select_rows(parsed, resolve_element_ids(jobs, wanted), (line for job in jobs for line in lines(job))),
+        _select_rows(parsed, named, (line for job in jobs for line in lines(job))),
         key=_order,
     )
     if order := parsed.get("sort"):
@@ -101,17 +106,16 @@ def _show(parsed: ParsedOptions) -> int:
 
 def _job(word: str) -> tuple[int, Any]:
     try:
-        return parse_job(word)
+        return parse_current_job(word)
     except InvalidValue:
         raise OptionError(f"error: Invalid job id: {word}") from None
 
 
 def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -> Iterator[JobRow]:
     """Yield the running steps, optionally only those selected by step ID or job ID."""
-    from node.slurm.commands.sacct import step_fetcher
     from node.slurm.output.accounting import running_steps
 
-    named, steps_of = parsed.each("steps"), step_fetcher(agent)
+    named, steps_of = parsed.each("steps"), StepFetcher(agent)
     for line in shown:
         for each in running_steps(line, steps_of):
             if not named or each.id in named or line.id in named:
@@ -149,6 +153,9 @@ def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, Qu
         query["active_since"] = int(time.time() - MIN_JOB_AGE_S)
     if wanted:
         query["ids"] = ",".join(str(job) for job, _ in wanted)
+        query["reruns"] = 1
+    else:
+        query |= only_owner([current_user()] if "me" in parsed else parsed.each("user"))
     return query
 
 

@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from fofoca.documents import UsageDocument
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
-from node.slurm.agent_client import AgentClient
+from node.slurm.agent_client import AgentClient, warn
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.limit_words import resource_name, tres_name
@@ -113,6 +113,8 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
     agent = AgentClient()
     usage = agent.list_usage(first=_day(start_s), last=_day(end_s - 1))
+    if agent.missing:
+        warn(f"no response from {agent.missing}: recent usage of jobs submitted there may be missing")
     agent.warn_about_history()
     tree = AccountTree([*_former_accounts(usage), *agent.list_settings()])
     used = {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents, parse_address
-from node.base.notation.task_ranges import parse_job
 from node.slurm.commands.components import run_on_components, split_commands
 from node.slurm.commands.step import print_messages, run_step
 from node.slurm.commands.submission import print_warnings
@@ -21,6 +20,7 @@ from node.slurm.options.programs import command as programs
 from node.slurm.options.programs import with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN, from_environment
 from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
+from node.slurm.own_job import parse_current_job
 
 JOB_VARIABLES = ("SLURM_", "FOFOCA_NODES", "FOFOCA_COMPONENT")
 """The prefixes of the variables that a step outside a job needs."""
@@ -65,7 +65,7 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
     else:
         from node.slurm.commands.allocation import read_allocation
 
-        number, tasks = parse_job(job)
+        number, tasks = parse_current_job(job)
         allocation = read_allocation(agents, number, tasks[0][0] if tasks else 0)
     if "test-only" in parsed:
         step_request(parsed, allocation)

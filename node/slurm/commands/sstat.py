@@ -5,14 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient
-from node.slurm.commands.sacct import print_fields, step_fetcher
+from node.slurm.commands.sacct import print_fields
 from node.slurm.options.job_selection import matches_selector, resolve_element_ids
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.output.accounting import fields, records
 from node.slurm.output.columns import record_table
+from node.slurm.own_job import parse_current_job
+from node.slurm.step_fetcher import StepFetcher
 
 OPTIONS = table_of(
     values="format/o jobs/j fields delimiter",
@@ -27,7 +28,7 @@ def main(arguments: Sequence[str]) -> int:
         return print_fields()
     words = parsed.each("jobs") + parsed.words
     named = {step for word in words if (step := word.partition(".")[2])}
-    wanted = [parse_job(word.partition(".")[0]) for word in words]
+    wanted = [parse_current_job(word.partition(".")[0]) for word in words]
     if not wanted:
         raise OptionError("error: No job/step specified: use -j")
     columns = fields(parsed.get("format") or parsed.get("fields") or DEFAULT)
@@ -39,7 +40,7 @@ def main(arguments: Sequence[str]) -> int:
     wanted = resolve_element_ids(jobs, wanted)
     steps = (
         record
-        for record in records(jobs, step_fetcher(agent))
+        for record in records(jobs, StepFetcher(agent))
         if record.step
         and (record.step in named if named else "allsteps" in parsed or record.step != "batch")
         and any(matches_selector(record.line, job, ranges) for job, ranges in wanted)

@@ -14,6 +14,7 @@ from node.slurm.limit_reasons import refusal_reason
 from node.slurm.options.option_parser import OptionError
 from node.slurm.options.sizes import LIMIT_BYTES_MIN
 from node.slurm.options.submission_messages import MESSAGES_BY_FIELD, NEVER_MET, VIOLATES_POLICY
+from node.slurm.own_job import current_dependencies
 from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (
@@ -52,7 +53,7 @@ def change_body(
             case "QOS" | "Account":
                 body["queueing"][name.lower()] = value
             case "Dependency":
-                body["queueing"] |= parse_dependencies(value, unit="m")
+                body["queueing"] |= parse_dependencies(current_dependencies(value), unit="m")
             case "Comment":
                 body["script"]["comment"] = value
             case "Name" | "JobName":

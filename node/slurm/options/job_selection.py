@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
-from node.slurm.jobs import JobRow, ListedJob
+from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
 from node.slurm.options.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 
 JobSelector = tuple[int, Ranges]
 """A job ID and the selected array elements, or () for all elements."""
 Selector = TypeVar("Selector", JobSelector, tuple[int, Ranges, str])
+_USER_NAME = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,31}")
 
 FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "user uid": lambda line, users: line.job["owner"] in users or str(line.asked.get("uid")) in users,
@@ -83,6 +85,26 @@ def resolve_element_ids(jobs: Iterable[ListedJob], named: Sequence[JobSelector])
         task["job_id"]: (job, ((task["index"],) * 2,)) for job, task in listed if task.get("job_id") in unresolved
     }
     return [elements.get(job, (job, ranges)) for job, ranges in named]
+
+
+def unfinished_reruns(jobs: Iterable[ListedJob], named: Sequence[JobSelector]) -> list[JobSelector]:
+    """Return the unfinished parts of reruns that continue the named jobs or elements."""
+    selectors = by_job(named)
+    reruns: list[JobSelector] = []
+    for job in jobs:
+        for _, wanted in selectors.get(job["asked"].get("original_job", 0), ()):
+            rows = [line for line in lines(job) if line.state in UNFINISHED]
+            elements = union_ranges(*(line.elements for line in rows))
+            if wanted:
+                elements = intersect_ranges(elements, wanted)
+            if rows and (elements or not wanted):
+                reruns.append((job["id"], elements))
+    return reruns
+
+
+def only_owner(users: Sequence[str]) -> dict[str, str]:
+    """Return the query with which the server applies a filter by users. It accepts one name, and no numeric ID."""
+    return {"owner": users[0]} if len(users) == 1 and _USER_NAME.fullmatch(users[0]) else {}
 
 
 def one_row_per_element(line: JobRow) -> Iterable[JobRow]:

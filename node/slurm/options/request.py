@@ -25,6 +25,7 @@ from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options import ulimits
 from node.slurm.options.option_warnings import NETWORKS
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
+from node.slurm.own_job import current_dependencies
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 
@@ -309,7 +310,7 @@ def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
     if queueing.get("partition") == DEFAULT_PARTITION:
         del queueing["partition"]  # the implicit partition of all nodes
     if options.get("dependency"):
-        queueing |= parse_dependencies(options["dependency"], unit="m")
+        queueing |= parse_dependencies(current_dependencies(options["dependency"]), unit="m")
     if "begin" in options:
         from node.base.notation.timestamps import parse_timestamp
 

@@ -18,6 +18,7 @@ from node.base.notation.task_ranges import format_ranges, parse_job
 from node.command_support.umask import current_umask
 from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
 from node.slurm.options.option_warnings import value_warnings
+from node.slurm.own_job import current_id
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import union_ranges
 
@@ -62,7 +63,7 @@ class SlurmAllocation(NamedTuple):
         nodes = tuple(filter(None, variables.get("FOFOCA_NODES", "").split(","))) or tuple(listed)
         usable_nodes = tuple(node for node in nodes if node in listed)
         job = variables.get("SLURM_ARRAY_JOB_ID") or str(parse_job(variables["SLURM_JOB_ID"])[0])
-        return cls(job, nodes, usable_nodes, int(variables.get("SLURM_NTASKS", 0)), variables)
+        return cls(current_id(job, variables), nodes, usable_nodes, int(variables.get("SLURM_NTASKS", 0)), variables)
 
 
 class StepRequest(NamedTuple):

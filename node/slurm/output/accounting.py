@@ -51,16 +51,16 @@ def records(
     With `duplicates`, the job's earlier attempts come first.
     """
     for job in jobs:
-        task_reports = steps_of(job) if steps_of is not None else ()
+        by_task = {report["task"]: report for report in steps_of(job)} if steps_of is not None else {}
         for line in lines(job):
             for attempt in earlier_attempts(line) if duplicates else ():
                 yield AccountingRecord(attempt)
                 yield from _steps(attempt, ()) if steps_of is not None else ()
-            task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), None)
+            task_report = by_task.get(line.index or 0)
             steps = task_report["steps"] if task_report else []
             yield AccountingRecord(line, worst_code=max((step["code"] for step in steps), default=0))
             if steps_of is not None:
-                yield from _steps(line, task_reports)
+                yield from _steps(line, [task_report] if task_report else [])
 
 
 def running_steps(line: JobRow, steps_of: Steps) -> Iterator[JobRow]:

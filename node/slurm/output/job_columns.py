@@ -69,7 +69,9 @@ def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
     if not pattern or not spec.get("directory"):
         return "/dev/null"
     name = line.job["name"] if "/" in line.name else line.name
-    values = {"A": str(line.job["id"]), "j": str(line.number), "J": str(line.number), "u": line.job["owner"], "x": name}
+    job = spec.get("original_job") or line.job["id"]
+    number = line.task.get("original_job_id") or spec.get("original_job") or line.number
+    values = {"A": str(job), "j": str(number), "J": str(number), "u": line.job["owner"], "x": name}
     path = named(pattern, values | {"s": "batch", "t": "0", "n": "0"} | ({"a": index} if index else {}))
     return path if path.startswith("/") else f"{spec['directory']}/{path}"
 

@@ -288,6 +288,9 @@ class FakeJobs:
         shown = tuple(wanted[first : None if count is None else first + count])
         return JobView(job_id, spec.name, self.name, tasks[0].state, owner, NOW, dict(counts), spec, shown)
 
+    def latest_attempts(self, job_id: int) -> list[tuple[str, AllocationId]]:
+        return [(task.node, AllocationId(job_id, task.index, task.attempt)) for task in self.tasks[job_id] if task.node]
+
     def element(self, id_: int) -> tuple[int, int] | None:
         return self.elements.get(id_)
 

@@ -218,7 +218,7 @@ async def test_list_merges_all_homes_and_names_missing_ones(cluster):
         assert response.headers["x-fofoca-missing"] == "n2,n3"
 
 
-async def test_complete_job_list_uses_cached_jobs_of_unreachable_home_or_fails(cluster):
+async def test_complete_job_list_uses_cached_jobs_of_unreachable_home_or_fails(cluster, autojump_clock):
     """Slurm clients assume that a job that is not listed has finished."""
     for node in ("n1", "n2", "n3"):
         async with cluster[node].client() as client:
@@ -237,10 +237,10 @@ async def test_complete_job_list_uses_cached_jobs_of_unreachable_home_or_fails(c
         assert await homes(tasks="live") == ["n1", "n2", "n3"]
         cluster.wire.cut.add("n2:8642")
         cluster["n1"].states["n3"] = "failed"
-        assert await homes(tasks="live", active_since=1) == ["n1", "n2", "n3"]
-        other = await client.get("/v1/jobs", params={"whole": 1, "tasks": "all"})
-        assert problem(other, 503, "node-unreachable")["node"] == "n2"
+        stale = await client.get("/v1/jobs?whole=1&state=pending,running&tasks=live")
+        assert problem(stale, 503, "node-unreachable")["node"] == "n2"
         cluster["n1"].states["n2"] = "failed"
+        assert await homes(tasks="live", active_since=1) == ["n1", "n2", "n3"]
         assert await homes(tasks="all") == ["n1"], "what is lost and was never heard of keeps nobody from the others"
         assert [job["home"] for job in (await client.get("/v1/jobs")).json()] == ["n1"]
         problem(await client.get("/v1/jobs?whole=1&limit=5"), 400, "invalid-value")
@@ -282,6 +282,8 @@ async def test_whole_list_waits_for_busy_home_until_it_fails(cluster, autojump_c
                 await trio.sleep_forever()
         return await post(address, *rest)
 
+    async with cluster["n1"].client() as client:
+        assert (await client.get("/v1/jobs?whole=1")).json() == [], "this response is cached"
     async with cluster["n2"].client() as client:
         await client.post("/v1/jobs", json=JOB)
     monkeypatch.setattr(cluster.wire, "post", slow_post)
@@ -597,9 +599,7 @@ async def test_exec_and_freeze_on_unreachable_node_are_retryable(cluster):
 async def test_step_list_names_missing_nodes(cluster):
     async with cluster["n1"].client() as client:
         job = (await client.post("/v1/jobs", json=JOB)).json()["id"]
-    view, spec = TaskView(0, State.RUNNING, "n3", 1, None, ""), cluster["n1"].jobs.specs[job][1]
-    summary = JobSummary(job, "hello", "n1", State.RUNNING, "ana", 5.0, {State.RUNNING: 1}, spec=spec, tasks=(view,))
-    cluster["n1"].jobs.jobs = lambda wanted: [summary]
+    cluster["n1"].jobs.tasks[job] = [TaskView(0, State.RUNNING, "n3", 1, None, "")]
     for entry_node in ("n1", "n2"):
         async with cluster[entry_node].client() as client:
             there = await client.get(f"/v1/jobs/{job}/steps")

@@ -28,6 +28,8 @@ SOURCES = os.environ.get("FOFOCA_TEST_SOURCES", "")
 CLIENTS = {"Open OnDemand": ("ruby", "ondemand.rb"), "Nextflow": ("bash", "nextflow.sh")}
 CLIENT_RESULTS = HERE / "clients.json"
 CLIENT_TIMEOUT_S = 300
+REQUEUE_SCRIPT = HERE / "requeue.sh"
+REQUEUE_OUTPUT = HERE / "requeue.txt"
 
 _VOLATILE_PATTERNS = (
     (r"\b20\d\d-\d\d-\d\dT\d\d:\d\d:\d\d", "TIME"),
@@ -140,6 +142,8 @@ def main() -> None:
         version = subprocess.check_output(["sinfo", "--version"], text=True, env=environment).strip()
         prefix = ["runuser", "-u", user, "--", "env", "-i", config, f"HOME=/home/{user}", "PATH=/usr/bin:/bin"]
         write_reference(ANSWERS, version, run_cases(prefix, user, directory / "asked"))
+        requeue = [*prefix, "bash", "-c", REQUEUE_SCRIPT.read_text()]
+        REQUEUE_OUTPUT.write_bytes(subprocess.check_output(requeue, cwd=f"/home/{user}", timeout=TIMEOUT_S))
         if SOURCES:
             results = {name: run_client(name, prefix, user, directory / "client", environment) for name in CLIENTS}
             write_reference(CLIENT_RESULTS, version, results)

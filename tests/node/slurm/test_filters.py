@@ -108,7 +108,9 @@ def test_signal_is_retried_for_starting_job(waits_for: str, asked: int, monkeypa
             raise errors.pop()
 
     monkeypatch.setattr(AgentClient, "request", fake_request)
-    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [{"state": "pending", "waits_for": waits_for}])
+    monkeypatch.setattr(
+        AgentClient, "jobs", lambda self, **query: [{"state": "pending", "asked": {}, "waits_for": waits_for}]
+    )
     monkeypatch.setattr(scancel, "POLL_S", 0.0)
     assert scancel.main(["--signal=USR1", "7"]) == 0
     assert paths == ["/v1/jobs/7/signal"] * asked

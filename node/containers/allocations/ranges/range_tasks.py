@@ -12,9 +12,9 @@ from dataclasses import replace
 
 import msgspec
 
-from node.base.notation.task_ranges import id_of_element
 from node.containers.allocations.container_spec import hostname_of, labels_of
 from node.containers.allocations.resources.host_grants import HostGrants
+from node.containers.allocations.slurm_variables import restart_count, slurm_job_id
 from node.containers.runtime.spec import ContainerSpec
 from node.network.interface import NetworkSpec
 from scheduler.model.label_form import in_label_form
@@ -78,5 +78,8 @@ def _task_variables(allocation: Allocation) -> dict[str, str]:
     spec, index = allocation.spec, str(allocation.id.index)
     if spec.script is None or spec.array is None:
         return {} if any(name == INDEX for name, _ in spec.env) else {INDEX: index}
-    number = str(id_of_element(allocation.id.job, allocation.id.index, spec.array))
-    return {INDEX: index, "SLURM_ARRAY_TASK_ID": index, "SLURM_JOB_ID": number, "SLURM_JOBID": number}
+    number = str(slurm_job_id(allocation))
+    variables = {INDEX: index, "SLURM_ARRAY_TASK_ID": index, "SLURM_JOB_ID": number, "SLURM_JOBID": number}
+    if restarts := restart_count(allocation):
+        variables["SLURM_RESTART_COUNT"] = str(restarts)
+    return variables

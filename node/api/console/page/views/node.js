@@ -11,7 +11,6 @@ import { COLUMNS, RESOURCES, cells } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 
 const EVENTS_MAX = 50;
-const JOBS_MAX = 500;
 const TASKS_MAX = 200;
 const REFRESH_MS = 10_000;
 
@@ -91,7 +90,7 @@ export function node(context, name) {
 
   /** Find the node's tasks in the jobs' records. An unreachable node does not report them. */
   async function recordedTasks(signal) {
-    const jobs = await context.api.list(`/v1/jobs?state=running&tasks=live&order=newest&limit=${JOBS_MAX}`, { signal });
+    const jobs = await context.api.list('/v1/jobs?state=running&tasks=live&order=newest', { signal });
     const tasks = jobs.data.flatMap((job) => (job.listed ?? []).filter((task) => task.node === name && task.state === 'running').map((task) => (
       { ...task, job: job.id, name: job.name, owner: job.owner, cpu_milli: job.asked.cpu_milli ?? 0, memory_bytes: job.asked.memory_bytes ?? 0 })));
     return { tasks, unreachable: jobs.missing };

@@ -327,7 +327,8 @@ static void set_step_environment(void) {
 /* Return whether this process runs in the job that its Slurm variables describe. A command of salloc does not. */
 static int is_inside_job(void) {
     const char *own = getenv("FOFOCA_JOB_ID"), *job = getenv("SLURM_JOB_ID"), *array = getenv("SLURM_ARRAY_JOB_ID");
-    return own && job && !strcmp(own, array ? array : job) && access(STEPS, F_OK) == 0;
+    const char *original = getenv("FOFOCA_ORIGINAL_JOB_ID"); /* a rerun has the Slurm variables of its first job */
+    return own && job && !strcmp(original ? original : own, array ? array : job) && access(STEPS, F_OK) == 0;
 }
 
 static int run_here(int count, char **arguments) {

@@ -1,0 +1,40 @@
+"""Resolve the IDs with which the script of a rerun refers to its own job.
+
+A rerun has the Slurm variables of its first job, which has finished. `scontrol requeue $SLURM_JOB_ID` and similar
+commands must act on the rerun instead.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+
+from node.base.notation.task_ranges import ORIGINAL_JOB, parse_job
+from scheduler.model.ranges import Ranges
+
+_DEPENDENCY_ID = re.compile(r"(?<![^:,?])[0-9_]+")
+
+
+def current_id(text: str, variables: Mapping[str, str] = os.environ) -> str:
+    """Return the rerun's ID if `text` names the job or element that has these variables, or else `text`."""
+    original = variables.get(ORIGINAL_JOB)
+    rerun = variables.get("FOFOCA_JOB_ID")
+    if not original or not rerun:
+        return text
+    if text == original:
+        return rerun
+    index = variables.get("SLURM_ARRAY_TASK_ID")
+    if index is not None and text in (variables.get("SLURM_JOB_ID"), f"{original}_{index}"):
+        return f"{rerun}_{index}"
+    return text
+
+
+def parse_current_job(text: str) -> tuple[int, Ranges]:
+    """Like `parse_job`, but resolve the caller's own job with `current_id`."""
+    return parse_job(current_id(text))
+
+
+def current_dependencies(text: str) -> str:
+    """Apply `current_id` to the IDs in a `--dependency` value."""
+    return _DEPENDENCY_ID.sub(lambda match: current_id(match[0]), text)

@@ -1,0 +1,42 @@
+"""Give the rerun of a script the identity of its first job, as a requeued job has in Slurm."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from scheduler.home.job_table import JobTable
+from scheduler.home.jobs import Job
+from scheduler.model.job import JobSpec, Origin
+from scheduler.model.task import count_restarts
+
+
+def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> JobSpec:
+    """Return the spec of a rerun of `job` with its origin.
+
+    A rerun that `continues` the job has its IDs. Any other rerun inherits only the shape of its array.
+    """
+    if spec.script is None:
+        return spec
+    # The reruns of releases before 0.7 have no origin, but refer to their first job.
+    first = jobs.get(job.record.first_run, job)
+    is_partial = len(job.indices) < len(first.indices)
+    source = first if is_partial else job
+    origin = job.spec.origin or Origin(source.id, source.spec.array)
+    if not continues:
+        is_complete = origin.array is None or len(origin.array) == len(spec.indices())
+        return replace(spec, origin=None if is_complete else Origin(0, origin.array))
+    earlier = [job, *jobs.continuations_of(origin.job)]
+    runs: list[tuple[int, int]] = []
+    for index in spec.indices():
+        count = max((_runs(run, index) for run in earlier if index in run.indices), default=0)
+        if not runs or runs[-1][1] != count:
+            runs.append((index, count))
+    return replace(spec, origin=replace(origin, runs=tuple(runs)))
+
+
+def _runs(job: Job, index: int) -> int:
+    """Return how often a task has run in a job and in the jobs that it continues."""
+    task = job.task(index)
+    inherited = job.spec.origin.earlier_runs(index) if job.spec.origin is not None else 0
+    restarts = count_restarts([old.attempt for old in task.previous if not old.unconfirmed])
+    return inherited + restarts + (1 if task.attempt else 0)

@@ -1,0 +1,96 @@
+"""Every way to run an element again preserves its array, and Slurm's commands follow the rerun."""
+
+from dataclasses import replace
+
+import pytest
+
+from node.containers.allocations.slurm_variables import file_values, slurm_variables
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.shell import with_shell
+
+SHAPE = ("SLURM_ARRAY_TASK_COUNT", "SLURM_ARRAY_TASK_MIN", "SLURM_ARRAY_TASK_MAX", "SLURM_ARRAY_TASK_STEP")
+
+
+def latest(shell):
+    """Return the latest allocation of element 3."""
+    shell.advance(10)
+    runs = [run for run in shell.cluster.runs() if run.index == 3]
+    return max(runs, key=lambda run: run.started_unix_s).allocation
+
+
+def variables(allocation):
+    return slurm_variables(allocation, "node", "cluster")
+
+
+def array_with_cancelled_element(shell, indices="1-7:2"):
+    shell.start_cluster([HostSpec(cpus=2), HostSpec(cpus=8)])
+    ana = shell.login("ana")
+    job = int(ana.output(f"sbatch --parsable --mem=100M -a {indices} --wrap true"))
+    first = latest(shell)
+    ana.output(f"scancel {job}_3")
+    shell.advance(40)
+    shell.finish(job)
+    shell.advance(5)
+    return ana, job, first
+
+
+@pytest.mark.parametrize("indices", ["1-7:2", "0,3,8-9"])
+@pytest.mark.parametrize("command", ["scontrol requeue {}_3", "scontrol requeue {}", "fofoca job rerun {} --failed"])
+@with_shell
+def test_rerun_differs_only_in_its_restart_count(shell, command, indices):
+    ana, job, first = array_with_cancelled_element(shell, indices)
+    target = job
+    for restarts in (1, 2, 3):
+        ana.at("n2").output(command.format(target))
+        again = latest(shell)
+        added = {"SLURM_RESTART_COUNT": str(restarts), "FOFOCA_ORIGINAL_JOB_ID": str(job)}
+        assert variables(again) == variables(first) | added
+        assert file_values(again, "node") == file_values(first, "node")
+        shell.finish(again.id.job, 1)
+        shell.advance(5)
+        target = again.id.job if restarts == 1 else job
+
+
+@with_shell
+def test_full_rerun_of_a_partial_one_has_a_new_id_and_the_original_shape(shell):
+    ana, job, first = array_with_cancelled_element(shell)
+    ana.output(f"scontrol requeue {job}_3")
+    partial = latest(shell).id.job
+    shell.finish(partial)
+    ana.ok("wait", partial)
+    ana.ok("job", "rerun", partial)
+    again = latest(shell)
+    assert [variables(again)[name] for name in SHAPE] == [variables(first)[name] for name in SHAPE]
+    assert variables(again)["SLURM_ARRAY_JOB_ID"] == str(again.id.job)
+
+
+@with_shell
+def test_original_id_lists_requeues_and_cancels_the_rerun(shell):
+    ana, job, _ = array_with_cancelled_element(shell)
+    ana = ana.at("n2")
+    ana.output(f"scontrol requeue {job}_3")
+    rerun = latest(shell).id.job
+    assert ana.output(f"squeue -h -j {job} -o %i") == f"{rerun}_3"
+    assert ana.output(f"squeue -h -j {job}_5") == ""
+    assert shell.login("ben").run(f"squeue -h -j {job}").out == ""
+    assert f"/slurm-{job}_3.out" in ana.output(f"scontrol show job {rerun}")
+    ana.output(f"scontrol requeue {job}_3")
+    shell.advance(40)
+    assert (latest(shell).id.job, latest(shell).id.attempt) == (rerun, 2)
+    ana.output(f"scancel {job}")
+    shell.advance(40)
+    assert ana.output("squeue -h") == ""
+
+
+@with_shell
+def test_rerun_can_submit_a_job_that_depends_on_it(shell):
+    ana, job, _ = array_with_cancelled_element(shell)
+    ana.output(f"scontrol requeue {job}_3")
+    again = latest(shell)
+    inside = replace(ana, environment=variables(again) | {"FOFOCA_JOB_ID": str(again.id.job)})
+    follower = inside.output(f"sbatch --parsable -d afterany:{variables(again)['SLURM_JOB_ID']} --wrap true")
+    shell.advance(5)
+    assert ana.output(f"squeue -h -j {follower} -o %r") == "Dependency"
+    shell.finish(again.id.job)
+    shell.advance(5)
+    assert ana.output(f"squeue -h -j {follower} -o %T") == "RUNNING"
