@@ -4,9 +4,12 @@ A file consists of `MAGIC`, a salt, a one-time X25519 public key, and the compre
 AES-256-GCM. The operator's X25519 key is derived from the passphrase and the salt with scrypt. The agent receives only
 the public half, so neither the passphrase nor the cluster key crosses the network in plaintext.
 
-A cluster with archived jobs has a larger backup, which is streamed. It starts with `STREAM_MAGIC`, and has several
-messages with a length before each: the `ClusterBackup`, each segment of the archive, and an empty message. The nonce
-counts the messages, so none can be dropped or reordered.
+The segments of the job archive follow the compressed data in the same plaintext, with a length before each. Released
+clients ignore data at that position, so all of them can verify and save such a file.
+
+Those clients decrypt the file in memory. A larger backup therefore has format 2, which release 0.6 introduced. It
+starts with `STREAM_MAGIC`, and has several messages with a length before each: the `ClusterBackup`, each segment, and
+an empty message. The nonce counts the messages, so none can be dropped or reordered.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from typing import BinaryIO
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -36,6 +40,8 @@ LENGTH_BYTES = 4
 SALT_BYTES = 16
 KEY_BYTES = 32
 _NONCE_BYTES = 12
+_TAG_BYTES = 16
+_CHUNK_BYTES = 1 << 20
 _DAMAGED = "The passphrase is wrong, or the file is damaged or incomplete."
 
 
@@ -89,29 +95,61 @@ def new_recipient(passphrase: str) -> Recipient:
 
 
 class Writer:
-    """Encrypts the messages of one backup. Calls block. The constructor raises ValueError for an invalid key."""
+    """Encrypts a backup in format 1. Calls block. The constructor raises ValueError for an invalid key."""
 
-    def __init__(self, recipient: Recipient, *, has_segments: bool) -> None:
-        one_time_key = X25519PrivateKey.generate()
-        magic = STREAM_MAGIC if has_segments else MAGIC
-        self._header = magic + recipient.salt + one_time_key.public_key().public_bytes_raw()
-        secret = one_time_key.exchange(X25519PublicKey.from_public_bytes(recipient.public_key))
-        self._cipher = _cipher(secret, self._header)
-        self._has_segments = has_segments
-        self._count = 0
+    def __init__(self, recipient: Recipient) -> None:
+        self._header, key = _new_header_and_key(MAGIC, recipient)
+        self._encryptor = _single_message_cipher(key).encryptor()
+        self._encryptor.authenticate_additional_data(self._header)
 
     def start(self, backup: ClusterBackup) -> bytes:
-        return self._header + self.message(zlib.compress(msgspec.msgpack.encode(backup), 3))
+        return self._header + self._encryptor.update(_compress(backup))
 
-    def message(self, plaintext: bytes) -> bytes:
-        encrypted = self._cipher.encrypt(self._count.to_bytes(_NONCE_BYTES), plaintext, self._header)
-        self._count += 1
-        return len(encrypted).to_bytes(LENGTH_BYTES) + encrypted if self._has_segments else encrypted
+    def add(self, segment: bytes) -> bytes:
+        return self._encryptor.update(_with_length(segment))
+
+    def finish(self) -> bytes:
+        return self._encryptor.finalize() + self._encryptor.tag
+
+
+class MessageWriter:
+    """Encrypts a backup in format 2, with the interface of `Writer`."""
+
+    def __init__(self, recipient: Recipient) -> None:
+        self._header, key = _new_header_and_key(STREAM_MAGIC, recipient)
+        self._cipher = AESGCM(key)
+        self._numbers = itertools.count()
+
+    def start(self, backup: ClusterBackup) -> bytes:
+        return self._header + self.add(_compress(backup))
+
+    def add(self, plaintext: bytes) -> bytes:
+        nonce = next(self._numbers).to_bytes(_NONCE_BYTES)
+        return _with_length(self._cipher.encrypt(nonce, plaintext, self._header))
+
+    def finish(self) -> bytes:
+        return self.add(b"")
+
+
+def _new_header_and_key(magic: bytes, recipient: Recipient) -> tuple[bytes, bytes]:
+    one_time_key = X25519PrivateKey.generate()
+    header = magic + recipient.salt + one_time_key.public_key().public_bytes_raw()
+    secret = one_time_key.exchange(X25519PublicKey.from_public_bytes(recipient.public_key))
+    return header, _file_key(secret, header)
+
+
+def _compress(backup: ClusterBackup) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(backup), 3)
+
+
+def _with_length(data: bytes) -> bytes:
+    return len(data).to_bytes(LENGTH_BYTES) + data
 
 
 def encrypt(backup: ClusterBackup, recipient: Recipient) -> bytes:
     """Return the content of a backup file without segments. See `Writer`."""
-    return Writer(recipient, has_segments=False).start(backup)
+    writer = Writer(recipient)
+    return writer.start(backup) + writer.finish()
 
 
 def require_backup(content: bytes) -> None:
@@ -124,38 +162,72 @@ def require_backup(content: bytes) -> None:
         raise BackupError("It is not a cluster backup. Use a file written by `fofoca cluster backup`.")
 
 
-def _messages(file: BinaryIO, passphrase: str) -> Iterator[bytes]:
+def _sections(file: BinaryIO, passphrase: str) -> Iterator[bytes]:
+    """Yield the encoded `ClusterBackup`, and then each segment. The file is verified only when the iteration ends."""
     key_start = len(MAGIC) + SALT_BYTES
     header = file.read(key_start + KEY_BYTES)
     require_backup(header)
     try:
         one_time_key = X25519PublicKey.from_public_bytes(header[key_start:])
-        cipher = _cipher(_private_key(passphrase, header[len(MAGIC) : key_start]).exchange(one_time_key), header)
+        private_key = _private_key(passphrase, header[len(MAGIC) : key_start])
+        key = _file_key(private_key.exchange(one_time_key), header)
         if header.startswith(MAGIC):
-            yield cipher.decrypt(bytes(_NONCE_BYTES), file.read(), header)
-            return
-        for number in itertools.count():
-            encrypted = file.read(int.from_bytes(file.read(LENGTH_BYTES)))
-            plaintext = cipher.decrypt(number.to_bytes(_NONCE_BYTES), encrypted, header)
-            if not plaintext:
-                return
-            yield plaintext
-    except (InvalidTag, ValueError, OverflowError, MemoryError):  # The last two come from a damaged length.
+            yield from _split_plaintext(_decrypt_in_chunks(file, key, header))
+        else:
+            yield from _decrypt_messages(file, key, header)
+    except (InvalidTag, ValueError, zlib.error, OverflowError, MemoryError):  # A damaged length causes the last two.
         raise BackupError(_DAMAGED) from None
+
+
+def _decrypt_in_chunks(file: BinaryIO, key: bytes, header: bytes) -> Iterator[bytes]:
+    decryptor = _single_message_cipher(key).decryptor()
+    decryptor.authenticate_additional_data(header)
+    tail = b""
+    while chunk := file.read(_CHUNK_BYTES):
+        data = tail + chunk
+        tail = data[-_TAG_BYTES:]
+        yield decryptor.update(data[:-_TAG_BYTES])
+    decryptor.finalize_with_tag(tail)
+
+
+def _split_plaintext(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    decompressor = zlib.decompressobj()
+    pieces = []
+    for chunk in chunks:
+        pieces.append(decompressor.decompress(chunk))
+        if decompressor.eof:
+            break
+    yield b"".join(pieces)
+    buffer = bytearray()
+    for chunk in itertools.chain([decompressor.unused_data], chunks):
+        buffer += chunk
+        while (end := LENGTH_BYTES + int.from_bytes(buffer[:LENGTH_BYTES])) <= len(buffer):
+            yield bytes(buffer[LENGTH_BYTES:end])
+            del buffer[:end]
+
+
+def _decrypt_messages(file: BinaryIO, key: bytes, header: bytes) -> Iterator[bytes]:
+    cipher = AESGCM(key)
+    for number in itertools.count():
+        encrypted = file.read(int.from_bytes(file.read(LENGTH_BYTES)))
+        plaintext = cipher.decrypt(number.to_bytes(_NONCE_BYTES), encrypted, header)
+        if not plaintext:
+            return
+        yield zlib.decompress(plaintext) if number == 0 else plaintext
 
 
 def decrypt(file: BinaryIO, passphrase: str) -> ClusterBackup:
     """Verify a whole file and return its backup. Raises BackupError if it is damaged or the passphrase is wrong."""
-    messages = _messages(file, passphrase)
-    compressed = next(messages)
-    deque(messages, maxlen=0)
-    return msgspec.msgpack.decode(zlib.decompress(compressed), type=ClusterBackup)
+    sections = _sections(file, passphrase)
+    encoded = next(sections)
+    deque(sections, maxlen=0)
+    return msgspec.msgpack.decode(encoded, type=ClusterBackup)
 
 
 def read_segments(path: Path, passphrase: str) -> Iterator[bytes]:
-    """Yield the segments of the job archive in a backup. Raises BackupError or OSError."""
+    """Yield the segments of the job archive in a backup that `decrypt` has verified. Raises BackupError or OSError."""
     with path.open("rb") as file:
-        yield from itertools.islice(_messages(file, passphrase), 1, None)
+        yield from itertools.islice(_sections(file, passphrase), 1, None)
 
 
 def _private_key(passphrase: str, salt: bytes) -> X25519PrivateKey:
@@ -164,5 +236,10 @@ def _private_key(passphrase: str, salt: bytes) -> X25519PrivateKey:
     return X25519PrivateKey.from_private_bytes(seed)
 
 
-def _cipher(secret: bytes, header: bytes) -> AESGCM:
-    return AESGCM(HKDF(SHA256(), KEY_BYTES, salt=None, info=header).derive(secret))
+def _file_key(secret: bytes, header: bytes) -> bytes:
+    return HKDF(SHA256(), KEY_BYTES, salt=None, info=header).derive(secret)
+
+
+def _single_message_cipher(key: bytes) -> Cipher[modes.GCM]:
+    """Return the cipher of format 1. A constant nonce is safe, because each key encrypts only one message."""
+    return Cipher(algorithms.AES(key), modes.GCM(bytes(_NONCE_BYTES)))

@@ -8,11 +8,15 @@ import trio
 from msgspec.structs import replace
 
 from cluster.history import Segment
-from node.backup.archive import ClusterBackup, Writer
+from node.backup.archive import ClusterBackup, MessageWriter, Recipient, Writer
 from node.base.errors import Conflict
 from node.history.catalogue import SEGMENTS
 from node.history.segments import Segments
 from node.store.maintenance import decodable
+from scheduler.model.cluster_version import ActiveVersion
+
+SINGLE_MESSAGE_BYTES_MAX = 1 << 30
+"""The largest job archive in format 1. Released clients decrypt it in memory, and cannot decrypt 2 GiB at once."""
 
 
 async def with_archive(backup: ClusterBackup, files: Segments, *, partial: bool) -> ClusterBackup:
@@ -31,11 +35,23 @@ async def with_archive(backup: ClusterBackup, files: Segments, *, partial: bool)
     return replace(backup, objects=objects, archived_jobs=total - missing, missing_archived_jobs=missing)
 
 
-async def stream(backup: ClusterBackup, files: Segments, writer: Writer) -> AsyncIterator[bytes]:
+def choose_writer(backup: ClusterBackup, recipient: Recipient, version: ActiveVersion) -> Writer | MessageWriter:
+    """Return the writer of the format that most clients accept, because a request does not name its release.
+
+    Release 0.6 restores segments only from format 2, which therefore stays in use while that release can run the
+    cluster. Raises ValueError for an invalid key.
+    """
+    size_bytes = sum(segment.size_bytes for segment in _segments_of(backup))
+    if version.allows(7) and size_bytes <= SINGLE_MESSAGE_BYTES_MAX:
+        return Writer(recipient)
+    return MessageWriter(recipient)
+
+
+async def stream(backup: ClusterBackup, files: Segments, writer: Writer | MessageWriter) -> AsyncIterator[bytes]:
     yield await trio.to_thread.run_sync(writer.start, backup)
     for segment in _segments_of(backup):
-        yield await trio.to_thread.run_sync(writer.message, await files.read(segment.digest))
-    yield writer.message(b"")
+        yield await trio.to_thread.run_sync(writer.add, await files.read(segment.digest))
+    yield writer.finish()
 
 
 def _segments_of(backup: ClusterBackup) -> list[Segment]:

@@ -259,12 +259,11 @@ def _read_backup(file: Path, passphrase_file: Path | None) -> tuple[ClusterBacku
     from node.backup import archive
 
     with file.open("rb") as opened:
-        start = opened.peek(len(archive.MAGIC))
-        archive.require_backup(start)
-        if start.startswith(archive.STREAM_MAGIC) and not opened.seekable():
-            raise archive.BackupError("A backup with archived jobs is read twice. Save it in a regular file first.")
+        archive.require_backup(opened.peek(len(archive.MAGIC)))
         passphrase = _read_passphrase(passphrase_file, confirm=False)
         contents = archive.decrypt(opened, passphrase)
+        if contents.archived_jobs and not opened.seekable():
+            raise archive.BackupError("A backup with archived jobs is read twice. Save it in a regular file first.")
     return contents, archive.read_segments(file, passphrase) if contents.archived_jobs else ()
 
 

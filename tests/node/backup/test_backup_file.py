@@ -79,3 +79,19 @@ def test_snapshot_completes_a_commit_that_is_half_applied_in_etcd():
     rows = [(row_key("jobs", "1"), SPLIT + b"3"), (row_key("jobs", "2"), WHOLE + b"old")]
     assert committed_rows([(b"pending/000000", piece), *rows, (b"tail", b"4 1")]) == {"jobs": {"1": b"new"}}
     assert committed_rows([*rows, (b"tail", b"4 0 copy")]) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writer_class", [archive.Writer, archive.MessageWriter])
+def test_segments_are_read_across_chunks_and_authenticated(writer_class, tmp_path, monkeypatch):
+    monkeypatch.setattr(archive, "_CHUNK_BYTES", 7)
+    segments = [b"a", b"b" * 1000, b"c" * 30]
+    writer = writer_class(archive.new_recipient("correct horse"))
+    content = bytearray().join([writer.start(make_backup()), *map(writer.add, segments), writer.finish()])
+    file = tmp_path / "backup"
+    file.write_bytes(content)
+    assert list(archive.read_segments(file, "correct horse")) == segments
+
+    content[-500] ^= 1
+    with pytest.raises(archive.BackupError, match="damaged"):
+        archive.decrypt(io.BytesIO(content), "correct horse")
