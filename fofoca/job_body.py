@@ -40,7 +40,17 @@ def job_body(command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
         if keyword != "fields":
             body = merged(body, _fields_of(keyword, value))
     job_syntax.apply_implied_options(body)
-    return job_syntax.resolve_shorthands(merged(body, options.get("fields") or {}))
+    return job_syntax.resolve_shorthands(merged(body, _raw_fields(options.get("fields") or {})))
+
+
+def _raw_fields(fields: object) -> Mapping[str, Any]:
+    """Validate the parts of `fields=` that the client reads itself. The API validates the others."""
+    if not isinstance(fields, Mapping):
+        raise InvalidArgument("fields", fields, "Use a dictionary with fields of POST /v1/jobs.")
+    for name in ("env", "files", "queueing", "security"):
+        if not isinstance(fields.get(name, {}), Mapping):
+            raise InvalidArgument(f"fields.{name}", "...", "Use a dictionary.")
+    return fields
 
 
 def _words(command: Sequence[str | os.PathLike[str]]) -> list[str]:

@@ -191,3 +191,9 @@ def test_rejection_names_keywords(field: str, detail: str, expected: str) -> Non
 )
 def test_malformed_fields_are_left_for_the_api_to_refuse(fields):
     assert job_body([], {"fields": fields}) == fields
+
+
+@pytest.mark.parametrize("fields", ["x", {"files": "x"}, {"security": 1}])
+def test_malformed_fields_that_the_client_reads_are_refused(fields):
+    with pytest.raises(fofoca.InvalidArgument, match="Use a dictionary"):
+        job_body([], {"fields": fields})
