@@ -26,7 +26,11 @@ KEEP_WARM_S = 5.0
 
 def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
     needs_jobs = any(map(options.get, (*COLD_OPTIONS, *PER_CALL_OPTIONS)))
-    return options if needs_jobs or options.get("keep_warm") else {**options, "keep_warm": KEEP_WARM_S}
+    return options if needs_jobs else {"keep_warm": KEEP_WARM_S, **options}
+
+
+class _BatchExecutor(Executor):
+    _has_fresh_directories = True
 
 
 class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -40,7 +44,7 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         super().__init__(nesting_level=nesting_level)
         self._options = options
         self._configured = _with_defaults(options)
-        self._executor = Executor(**self._configured)
+        self._executor = _BatchExecutor(**self._configured)
         self._available = 0
         """The number of calls that `n_jobs=-1` stands for, once it is known."""
         self._unfinished: set[Future[Any]] = set()
@@ -51,13 +55,13 @@ class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         wanted = _with_defaults({**self._options, **own})
         n_jobs = -1 if n_jobs is None else n_jobs
         if n_jobs < 0:
-            self._available = Executor(**wanted).parallelism
+            self._available = _BatchExecutor(**wanted).parallelism
         if n_jobs not in (-1, 0):  # joblib dispatches more batches than may run at once.
             wanted = {"max_workers": n_jobs if n_jobs > 0 else max(1, self._available + 1 + n_jobs), **wanted}
         if n_jobs != 1 and wanted != self._configured:
-            self._executor = Executor(**wanted)
+            self._executor = _BatchExecutor(**wanted)
             self._configured = wanted
-        if wanted.get("keep_warm"):  # The cost of a call is then close to that of a local one.
+        if self._executor._warm is not None:  # The cost of a call is then close to that of a local one.
             self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = 0.2, 2.0
         # A reference cycle would keep the executor and its workers alive until the next full garbage collection.
         # joblib uses this attribute only to log changes of the batch size.

@@ -28,7 +28,8 @@ from fofoca.functions.objects import Blob
 from fofoca.functions.payload import MapShape, Outcome
 from fofoca.functions.pickling import Stored
 from fofoca.functions.warm_pool import WarmCall, WarmPool
-from fofoca.job_body import job_body, job_name
+from fofoca.functions.worker import layout
+from fofoca.job_body import job_body, job_name, merged
 from fofoca.job_options import JobOptions
 from fofoca.operations import find_caller, warn_caller
 from fofoca.quantities import parse_duration
@@ -98,6 +99,9 @@ class Executor(concurrent.futures.Executor):
     ClusterWarning if it detects that they have changed.
     """
 
+    _has_fresh_directories = False
+    """Whether no call of `submit` may see the files of an earlier one."""
+
     def __init__(
         self,
         client: Client | None = None,
@@ -121,8 +125,11 @@ class Executor(concurrent.futures.Executor):
         self._parallelism = parallelism
         requirements = None if pip is None else read_requirements(pip).with_installed_versions()
         setup = None if initializer is None else (initializer, tuple(initargs))
-        self._jobs = Jobs(self.client, job_body((), options), python, requirements, setup, is_warm=bool(keep_s))
-        may_share = not any(map(options.get, PER_CALL_OPTIONS))
+        body = job_body((), options)
+        if keep_s and self._has_fresh_directories:
+            body = merged(body, {"env": {layout.FRESH_DIRECTORY: "1"}})
+        self._jobs = Jobs(self.client, body, python, requirements, setup, is_warm=bool(keep_s))
+        may_share = not self._has_fresh_directories and not any(map(options.get, PER_CALL_OPTIONS))
         self._dispatcher = Dispatcher(self._jobs, may_share=may_share, jobs_max=max_workers)
         self._warm = WarmPool(self._jobs, keep_s) if keep_s else None
         if self._warm is not None:

@@ -20,6 +20,7 @@ from fofoca.functions.objects import Blob
 from fofoca.functions.payload import Outcome, decode_results
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
+from fofoca.results import FINAL_STATES, Task
 from fofoca.routes import API
 from fofoca.transport.agents import AgentAddress, Agents, ApiResponse
 
@@ -27,6 +28,10 @@ IDLE_S = 60
 """The time after which a node ends the session of a silent client, and with it the worker."""
 LONG_POLL_S, MARGIN_S = 5.0, 10.0
 RETRY_S, RETRY_PAUSE_S = 30.0, 0.5
+RESTART_S = 600.0
+"""The longest time for which a running call waits for its agent. The scheduler waits as long for a stopped agent."""
+FAILED_HOME_S = 60.0
+"""The time for which a running call waits for a failed node, if no home node can report whether its task is lost."""
 PUT_BYTES_MAX = 4 << 30
 """The size of the values of `put` that a worker retains on its disk, in addition to those of its current call."""
 
@@ -45,10 +50,15 @@ class WorkerYielded(ClientError):
 class Session:
     """Sends calls to one worker, one at a time. `blobs` has the objects that its job already contains."""
 
-    def __init__(self, jobs: Jobs, job: Job, node: str, blobs: list[Blob]) -> None:
+    def __init__(self, jobs: Jobs, job: Job, task: Task, blobs: list[Blob]) -> None:
         self._jobs = jobs
         self._cluster = jobs.operations.cluster
-        self._node = node
+        self._job_id = job.id
+        self._node = task.node
+        self._attempt = task.attempt
+        self._is_call_running = False
+        self.is_reusable = True
+        """Whether the worker can run another call. See `worker/work_directory.py`."""
         self._shortcut: AgentAddress | None = None
         """The address of the worker's own node, which saves forwarding each request."""
         self._has_sought_shortcut = False
@@ -76,7 +86,11 @@ class Session:
         self._code = code
         request = encode_message((work, module_files, {blob.name: blob.size_bytes for blob in added}, dropped))
         self._write(chain([request], chain.from_iterable(map(self._content, added))))
-        return self._read_response()
+        self._is_call_running = True
+        try:
+            return self._read_response()
+        finally:
+            self._is_call_running = False
 
     def free_dropped(self) -> None:
         """Delete the worker's copies of the objects that the client no longer has. Raises ClientError."""
@@ -110,7 +124,7 @@ class Session:
         response = read_message(self._read)
         if response is None:
             raise WorkerYielded("The worker has yielded.")
-        data, sizes = response
+        data, sizes, self.is_reusable = response
         with ExitStack() as opened:
             large = {name: opened.enter_context(spool(read_chunks(self._read, size))) for name, size in sizes.items()}
             return decode_results(data, large)[0]
@@ -159,19 +173,36 @@ class Session:
             raise WorkerLost(f"The worker has exited. {self._errors.decode(errors='replace')}".strip())
 
     def _send(self, request: Callable[[Agents], ApiResponse]) -> ApiResponse:
-        """Send a request, which offsets make safe to repeat. Give up as soon as the worker's node has failed."""
-        deadline = None
+        """Send a request, which offsets make safe to repeat. Raises WorkerLost if the node stays unreachable."""
+        failed_at = None
         while True:
             try:
                 return request(self._cluster.agents(self._shortcut) if self._shortcut else self._cluster.agents())
             except (AgentUnreachable, Unavailable) as error:
                 self._shortcut = None
-                deadline = deadline or time.monotonic() + RETRY_S
-                # This request also switches to another node if the preferred one has failed.
-                states = {node.name: node.state for node in self._jobs.client.nodes()}
-                if states.get(self._node) not in ("alive", "suspect") or time.monotonic() > deadline:
+                failed_at = failed_at or time.monotonic()
+                if time.monotonic() - failed_at >= self._retry_limit_s():
                     raise WorkerLost(f"The worker's node {self._node} is unreachable. {error}") from error
             time.sleep(RETRY_PAUSE_S)
+
+    def _retry_limit_s(self) -> float:
+        """Return how long the worker's node may be unreachable.
+
+        The task and its session outlive the agent. A running call therefore waits until the scheduler gives up the
+        task, as a job of its own would. A call that has not started is better served by another worker.
+        """
+        # This request also switches to another node if the preferred one has failed.
+        states = {node.name: node.state for node in self._jobs.client.nodes()}
+        state = states.get(self._node)
+        if not self._is_call_running:
+            return RETRY_S if state in ("alive", "suspect") else 0.0
+        try:  # Retrying this request would let the session expire after its agent has returned.
+            job = self._cluster.agents().get_job(self._job_id).json()
+        except (AgentUnreachable, Unavailable):
+            return RESTART_S if state in ("alive", "suspect", "left", "down") else FAILED_HOME_S
+        task = Task.from_json(job["tasks"][0])
+        is_same_attempt = (task.node, task.attempt) == (self._node, self._attempt)
+        return RESTART_S if is_same_attempt and task.state not in FINAL_STATES else 0.0
 
 
 def _rechunked(pieces: Iterable[bytes]) -> Iterator[bytes]:

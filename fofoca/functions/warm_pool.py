@@ -26,7 +26,7 @@ from fofoca.functions.session import IDLE_S, Session, WorkerYielded
 from fofoca.functions.task_events import TaskEvents
 from fofoca.functions.watcher import Receiver, crash_of
 from fofoca.operations import Origin, warnings_from
-from fofoca.results import FINAL_STATES
+from fofoca.results import FINAL_STATES, Task
 
 ATTEMPTS_MAX = 3
 """The number of workers that a call may lose, because it may be the cause. The same limit applies to failed starts."""
@@ -198,7 +198,7 @@ class WarmPool:
                 worker.is_placed = bool(task.node)
                 self._changed.notify_all()
             if task.state == "running":
-                session = self._connect(worker.job, task.node, blobs)
+                session = self._connect(worker.job, task, blobs)
                 self._failed_starts = 0
                 return session
             if not self._has_calls() and not (task.node and self._keep_s):
@@ -211,9 +211,9 @@ class WarmPool:
         uses = Counter(blob for call in calls for blob in call.blobs)
         return [blob for blob, count in uses.items() if blob.digest or min(count, self._workers_max) > 1]
 
-    def _connect(self, job: Job, node: str, blobs: list[Blob]) -> Session:
+    def _connect(self, job: Job, task: Task, blobs: list[Blob]) -> Session:
         try:
-            return Session(self._jobs, job, node, blobs)
+            return Session(self._jobs, job, task, blobs)
         except ApiProblem as error:
             raise self._explain(job, error) from None
 
@@ -239,7 +239,7 @@ class WarmPool:
         A worker that has run no call may not have accepted its session yet, so it would not notice the end.
         """
         try:
-            while self._wait_for_call(worker, session):
+            while session.is_reusable and self._wait_for_call(worker, session):
                 self._execute(worker, session)
         except WorkerYielded:
             self._on_yielded(worker)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import pickle
+import sys
 import time
 
 from .budget import Budget
@@ -15,6 +16,7 @@ from .layout import BATCHES, CALLS, CHUNK_BYTES, DIRECTORY, KEEP_GOING, OFFSET_B
 from .loading import loads, run_initializer, stored
 from .module_state import module_state
 from .results import describe, dump_value, module_versions
+from .work_directory import work_directory
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,9 +31,11 @@ def _run(load: Callable[[], tuple[Any, Any]], *, has_versions: bool = True) -> t
     text, began = "", None
     try:
         stored.in_use.clear()
+        module_count = len(sys.modules)
         run_initializer()
         function, calls = load()
         initializer.refresh()
+        work_directory.record(may_have_changed=initializer.is_loaded or len(sys.modules) != module_count)
         began = time.monotonic()
         for args, kwargs in calls:
             values.append(function(*args, **kwargs))

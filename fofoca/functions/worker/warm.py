@@ -1,8 +1,9 @@
 """Serve the calls that a client sends through an exec session.
 
 A message is a length followed by a pickle. A request is (call, module files, new objects, dropped names), where the
-call is (needs, sections, keep_going) or None. A response is (content of the result file, large values). New objects and
-large values are sizes by name, and their contents follow the message. A worker that yields sends None and exits.
+call is (needs, sections, keep_going) or None. A response is (content of the result file, large values, whether the
+worker can run another call). New objects and large values are sizes by name, and their contents follow the message. A
+worker that yields sends None and exits.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from .events import events
 from .initializer import initializer
 from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, ROOT, SOCKET, path_of
 from .loading import forget_classes, stored
+from .work_directory import work_directory
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -148,7 +150,9 @@ def _handle(source: IO[bytes]) -> list[bytes]:
 def _respond(output: IO[bytes], records: list[bytes]) -> None:
     names = [values for values, *_ in map(pickle.loads, records) if isinstance(values, str)]
     sizes = {name: os.path.getsize(path_of(name)) for name in names}
-    output.write(encode_message((b"".join((*records, pickle.dumps(None))), sizes)))
+    results = b"".join((*records, pickle.dumps(None)))
+    is_reusable = work_directory.restore()
+    output.write(encode_message((results, sizes, is_reusable)))
     for name, size_bytes in sizes.items():
         with open(path_of(name), "rb") as file:
             os.unlink(path_of(name))
