@@ -23,6 +23,11 @@ PACKAGES = ("cluster", "node", "scheduler", "sim")
 REPOSITORY = Path(__file__).parents[2]
 
 
+def git(*words: str) -> bytes:
+    """Return the output of a git command in this repository. Raises CalledProcessError."""
+    return subprocess.check_output(["git", "-C", str(REPOSITORY), *words])
+
+
 def export(directory: Path, commit: str = PREVIOUS) -> str:
     """Write a commit's packages into a directory. Return an error message, or "" on success."""
     packages = PACKAGES if commit in COMMITS[:3] else (*PACKAGES, "fofoca")
