@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections import Counter
 from pathlib import Path
@@ -20,6 +21,7 @@ SETTINGS = {
     "user/ana": {"account": "physics", "tasks_max": 100},
     "licence/matlab": {"count": 1},
 }
+HISTORY_JOBS_MAX = 10
 SITE = "b:u:shimoo:1"
 GATEWAYS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
 PROJECT = """
@@ -49,13 +51,15 @@ class Objects:
         self.old_cli = CommandLine(lab.fofoca.lab, {**lab.old_fofoca.environment, "FOFOCA_TOKEN": lab.ana})
         self.new_cli = CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana})
         self._refused_tokens: list[str] = []
+        self._has_backup = self._age >= 5 and shutil.which("restic") is not None
         self.before: dict[str, object] = {}
 
     def create(self) -> None:
         lab = self._lab
         for name, fields in (SETTINGS | released.reservation(self._code)).items():
             lab.client("n2").put(f"/v1/settings/{name}", fields)
-        for create in (self._create_second, self._create_third, self._create_fourth, self._create_fifth)[: self._age]:
+        steps = (self._create_second, self._create_third, self._create_fourth, self._create_fifth, self._create_sixth)
+        for create in steps[: self._age]:
             create()
         self._visits = self._visit_site()
         self.record()
@@ -81,6 +85,34 @@ class Objects:
     def _create_fifth(self) -> None:
         self._lab.client("n2").put("/v1/settings/policy/default", {"isolate_projects": False})
         self._deploy("n3", "with-api", security={"api_access": True})
+
+    def _create_sixth(self) -> None:
+        admin = self._lab.client("n2")
+        admin.put("/v1/settings/policy/default", {"isolate_projects": False, "batch_lost_grace_s": 120})
+        admin.put("/v1/settings/partition/spare", {"preemptible": False, "requeue": False})
+        admin.put("/v1/settings/safety/default", {"final_removal": True})
+        options = (*SMALL, "--internal", "--no-restart")
+        self.old_cli.ok("service", "deploy", "internal", *options, "--", "sleep", "100000")
+        if self._has_backup:
+            self.old_cli.ok("volume", "backup", "set", "data", "--every", "never")
+            self.old_cli.ok("volume", "backup", "create", "data")
+        self._archive_jobs("n3")
+
+    def _archive_jobs(self, node: str) -> None:
+        lab = self._lab
+        config = Path(lab.node(node).config)
+        setting = f"[scheduler]\nhistory_jobs_max = {HISTORY_JOBS_MAX}"
+        config.write_text(config.read_text().replace("[scheduler]", setting))
+        lab.stop_agent(node)
+        lab.start_agent(node)
+        eventually("all nodes see each other", lab.has_converged, 60)
+        jobs = [lab.submit(node, name="finished", argv=["true"]) for _ in range(HISTORY_JOBS_MAX + 2)]
+        self.old_cli.ok("wait", *jobs)
+
+        def count_in_ledger() -> int:
+            return len(lab.client(node).get("/v1/jobs", name="finished", archived=0).json())
+
+        eventually("jobs are archived", lambda: count_in_ledger() < len(jobs), 90)
 
     def add(self, node: str, name: str) -> None:
         """Create more objects through an upgraded node, which all nodes must then have, even after a rollback."""
@@ -135,6 +167,8 @@ class Objects:
             seen["secrets"] = rows(ana, "secrets", "name")
         if self._age >= 4:
             seen["projects"] = rows(ana, "projects", "name", "version")
+        if self._age >= 5:
+            seen["finished jobs"] = rows(ana, "jobs?name=finished", "id", "state")
         return seen
 
     def _instances(self, node: str, name: str) -> list[object]:
@@ -179,4 +213,8 @@ class Objects:
                 self.compose(each, "up")
             once = self.compose(fofoca, "exec", "-T", "db", "sh", "-c", INSPECT_DB)
             assert once.splitlines() == ["444 0", "440 7", "word", "1"]
+        if self._has_backup:
+            fofoca.ok("volume", "restore", "data", "--as", "copy")
+            assert fofoca.ok("run", *SMALL, "--volume", "copy:/data:ro", "--", "cat", "/data/file").out == "stored\n"
+            fofoca.ok("volume", "rm", "copy", "--force")
         self.check()
