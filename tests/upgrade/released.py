@@ -30,7 +30,11 @@ def git(*words: str) -> bytes:
 
 def export(directory: Path, commit: str = PREVIOUS) -> str:
     """Write a commit's packages into a directory. Return an error message, or "" on success."""
-    packages = PACKAGES if commit in COMMITS[:3] else (*PACKAGES, "fofoca")
+    packages = list(PACKAGES)
+    if commit not in COMMITS[:3]:
+        packages.append("fofoca")
+    if commit not in COMMITS[:5]:
+        packages.append("_fofoca_main.py")
     try:
         archive = subprocess.run(
             ["git", "-C", str(REPOSITORY), "archive", commit, *packages], capture_output=True, timeout=60, check=False

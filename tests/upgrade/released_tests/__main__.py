@@ -67,7 +67,7 @@ def run_tests(tree: Path, commit: str, files: list[str], pytest_options: list[st
         return INCOMPLETE
     outcomes = results.read(report)
     if not outcomes:
-        print("All tests were skipped. Add `-- -rs` for the reasons.", file=sys.stderr)
+        print("No test ran. Add `-- -rs` for the reasons of skipped tests.", file=sys.stderr)
         return INCOMPLETE
     return 0 if results.compare(outcomes, expected.differences_from(commit)) else 1
 
