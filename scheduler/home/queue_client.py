@@ -250,5 +250,6 @@ class QueueClient(Component):
                 tier=self._job_policy.tier(spec),
                 tags=tags_in_flight(job_id, spec),
                 worker_pool=spec.queueing.worker_pool,
+                victims=self._job_policy.victims(spec),
             )
             fx.send(leader, item)

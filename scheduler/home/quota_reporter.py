@@ -16,8 +16,10 @@ from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.service import Service
+from scheduler.model.task_range import occupancy_s
 from scheduler.settings.associations import charged_account, usage_reset_unix_s
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
+from scheduler.settings.licence_releases import LicenceReleases
 from scheduler.settings.quotas import (
     MINUTES,
     as_resources,
@@ -62,6 +64,7 @@ class QuotaReporter(Component):
         self._services: dict[str, tuple[Service, Draws]] = {}
         self._spent: dict[str, Resources] = {}
         self._sums: dict[str, Resources] = {}
+        self._licences = LicenceReleases()
         self._version = 0
         self._unacknowledged: dict[str, int] = {}
         """The version in which each changed sum was last sent, or 0 if it has not been sent yet."""
@@ -82,6 +85,11 @@ class QuotaReporter(Component):
         total = self._total(job, job.spec) or (resized and resized + spec.request * (job.slots - len(job.live)))
         used = quota_usage(self._settings, job.record.owner, spec, job.slots, unfinished, total)
         old = self._demands.get(job.id, ())
+        if used != old:
+            self._licences.remove(job.id, old)
+        if spec.queueing.licences:
+            for name in self._licences.add(job.id, used, self._expected_end_s(job)):
+                self._mark_changed(name)
         if used == old:
             return
         self._replace(old, used)
@@ -89,6 +97,13 @@ class QuotaReporter(Component):
             self._demands[job.id] = used
         else:
             del self._demands[job.id]
+
+    def _expected_end_s(self, job: Job) -> float:
+        """Return the time by which all live tasks of a job are expected to have finished."""
+        start_s = self._wall.now
+        if job.slots and len(job.started_unix_s) == job.slots:
+            start_s = min(start_s, self._wall.to_monotonic(max(job.started_unix_s.values())))
+        return start_s + occupancy_s(job.planning_spec, self._config)
 
     def update_service(self, key: str, service: Service | None) -> None:
         """Update the usage of a service that this node controls. `service` is None if it no longer does."""
@@ -242,7 +257,8 @@ class QuotaReporter(Component):
             if not self._unacknowledged.get(name):
                 self._version += 1
                 self._unacknowledged[name] = self._version
-            fx.send(leader, QuotaUsage(name, self._boot_epoch, self._unacknowledged[name], self._sums[name]))
+            releases = self._licences.expected(name, fx.now)
+            fx.send(leader, QuotaUsage(name, self._boot_epoch, self._unacknowledged[name], self._sums[name], releases))
 
 
 def _growth(before: Draws, after: Draws) -> Draws:

@@ -26,6 +26,7 @@ from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
 from scheduler.model.task_range import Indices, RangeId, RangeProgress
 
 BATCH_MAX = 1000
+LICENCE_RELEASES_MAX = 64
 Ids = Annotated[tuple[AllocationId, ...], msgspec.Meta(max_length=BATCH_MAX)]
 Tasks = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=BATCH_MAX)]
 Text = Annotated[str, msgspec.Meta(max_length=1000)]
@@ -225,6 +226,18 @@ class GangMemberEnded(Item, frozen=True, tag="parting"):
     members: int
 
 
+class PartitionOption(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The fields of a `PendingJob` that differ in another of the job's partitions."""
+
+    partition: Text
+    priority: int
+    request: Resources
+    constraints: tuple[Constraint, ...]
+    estimate_s: float
+    draws: Draws
+    tier: int
+
+
 class PendingJob(Item, frozen=True, tag="wait"):
     """Home to leader: a job has tasks that are waiting for placement.
 
@@ -263,6 +276,11 @@ class PendingJob(Item, frozen=True, tag="wait"):
     tags: tuple[Text, ...] = ()
     """The affinity tags of one task, which the leader counts on a node until that node reports the task."""
     worker_pool: Text = ""
+    victims: tuple[Text, ...] | None = None
+    """The QOS whose tasks the job may preempt, or None if the tiers alone decide."""
+    partition: Text = ""
+    """For a job with several partitions, the one that the fields above describe."""
+    other_partitions: Annotated[tuple[PartitionOption, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
 
 
 class PendingJobStatus(Item, frozen=True, tag="heard"):
@@ -309,6 +327,8 @@ class PlaceTasks(Item, frozen=True, tag="go"):
     rank: RankKey = ()
     reason: Text = ""
     """The reason for choosing the node, for display to users."""
+    partition: Text = ""
+    """For a job with several partitions, the one in which it starts."""
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -324,6 +344,8 @@ class PlaceGang(Item, frozen=True, tag="muster"):
     nodes: Nodes
     rank: RankKey = ()
     reason: Text = ""
+    partition: Text = ""
+    """For a job with several partitions, the one in which it starts."""
 
     @property
     def count(self) -> int:
@@ -554,6 +576,8 @@ class QuotaUsage(Item, frozen=True, tag="tally"):
     boot_epoch: int
     version: int
     amount: Resources
+    releases: Annotated[tuple[tuple[float, int], ...], msgspec.Meta(max_length=LICENCE_RELEASES_MAX)] = ()
+    """For a licence, the expected releases as (seconds from now, count)."""
 
 
 class UsageCharges(Item, frozen=True, tag="spent"):

@@ -1,15 +1,13 @@
-"""Reserve capacity for the first blocked jobs in the queue, and backfill other jobs around those reservations.
+"""Hold capacity for the heads of the queue, and backfill other jobs around those holds.
 
-This is EASY backfilling (Lifka, JSSPP 1995) over nodes with several resource dimensions. The first job that does not
-fit is the *head*. Each node can run its share of the head either now, or once enough of its tasks have finished
-according to their estimates. The *shadow time* is the earliest time at which enough nodes can do so. The head's holds
-go on the nodes that become free last before that time, so that nodes which are free now stay usable.
+This is EASY backfilling (Lifka, JSSPP 1995) over nodes with several resource dimensions, and with a head for each node
+(see `heads.py`). `reservation.py` computes when and where a head can start.
 
 Another job may start on a node if it is expected to finish before the shadow time of every better-ranked hold there, or
 if it fits beside those holds at their shadow times. Short jobs prefer held nodes, which leaves the others to long jobs.
 
-With more than one reservation, this becomes conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001) for the
-first few jobs. Each reservation is planned without the capacity that better-ranked holds take.
+With reservations for further jobs, this becomes conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001) for
+the first few jobs.
 
 The plan uses the free capacity and expected releases in the cluster view, which includes placements that are still in
 flight.
@@ -17,214 +15,113 @@ flight.
 
 from __future__ import annotations
 
+import sys
+from bisect import insort
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import reduce
 from math import inf
 from operator import attrgetter
-from typing import NamedTuple
-
-from sortedcontainers import SortedList
 
 from scheduler.model.job import Constraint
-from scheduler.model.resources import NOTHING, WHOLE_NODE, Resources
-from scheduler.placement.affinity import RUNNING_TAGS, requires_other_tasks
+from scheduler.model.resources import WHOLE_NODE, Resources
+from scheduler.placement.affinity import requires_other_tasks
 from scheduler.placement.cluster_view import ClusterView
-from scheduler.placement.components import assign_nodes, earliest_assignment
+from scheduler.placement.components import assign_nodes
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
-from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
-from scheduler.queue.priority_queue import EquivalenceClass
+from scheduler.placement.topology import rule_in
+from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
 from scheduler.queue.rank import Rank
 from scheduler.queue.releases import ReleaseEstimates
+from scheduler.queue.reservation import BackfillReservation, NodeReservation, Window, reservation_type
+from scheduler.queue.scopes import NodeScopes, NodeSet, Scope, depends_on_tasks, minimum
 
-Slot = tuple[float, str]
-
-SIMULTANEOUS_S = 0.02
-"""Releases within this interval count as simultaneous. A gang's members exit together, apart from message delays."""
-
-ELIGIBLE_CACHE_MAX = 64
+ELIGIBLE_CACHE_MAX = 256
 """The number of distinct constraint sets whose matching nodes are cached."""
 
-_LAST = "\U0010ffff"
-_free_cpu, _free_memory = attrgetter("free.cpu_milli"), attrgetter("free.memory_bytes")
-
-
-class NodeReservation(NamedTuple):
-    """The capacity that a reservation holds on one node, starting at its shadow time."""
-
-    job: int
-    rank: Rank
-    shadow_s: float
-    amount: Resources
-
-
-class QueuedJob(NamedTuple):
-    job: int
-    rank: Rank
-    eq_class: EquivalenceClass
-    images: tuple[bytes, ...] = ()
-
-
-class BackfillReservation:
-    """One job's reservation: the time at which each node can run its share, and the nodes to hold.
-
-    `beside` is the capacity that better-ranked holds took on each node when its time was computed.
-    """
-
-    def __init__(self, queued: QueuedJob) -> None:
-        self.queued = queued
-        self.beside: dict[str, Resources] = {}
-        self.needed = max(1, queued.eq_class.nodes)
-        self._slots: SortedList[Slot] = SortedList()
-        self._times: dict[str, float] = {}
-        self._window: tuple[float, list[str]] | None = None
-
-    def update(self, node: str, time_s: float) -> None:
-        """Record when a node is expected to have capacity for its part of the job. Infinity removes the node."""
-        old = self._times.get(node, inf)
-        if old == time_s:
-            return
-        self._window = None
-        if old < inf:
-            self._slots.remove((old, node))
-        if time_s < inf:
-            self._times[node] = time_s
-            self._slots.add((time_s, node))
-        else:
-            self._times.pop(node, None)
-
-    @property
-    def ready(self) -> bool:
-        """Whether enough nodes have capacity to start the job now."""
-        return self.due_s == -inf
-
-    @property
-    def due_s(self) -> float:
-        """The time at which enough nodes are expected to have capacity for the job, or infinity if never."""
-        return self._slots[self.needed - 1][0] if len(self._slots) >= self.needed else inf
-
-    def shadow_window(self) -> tuple[float, list[str]]:
-        """Return the job's expected start time (the shadow time) and the nodes on which to hold capacity for it.
-
-        The nodes are those that become free last before that time, so that nodes that are free earlier can run other
-        jobs. Nodes that become free within `SIMULTANEOUS_S` of each other count as simultaneous, at the latest of their
-        times.
-        """
-        if self._window is None:
-            self._window = self._find_window()
-        return self._window
-
-    def _find_window(self) -> tuple[float, list[str]]:
-        due_s = self.due_s
-        if due_s == inf:
-            return inf, []
-        end = self._slots.bisect_right((due_s + SIMULTANEOUS_S, _LAST))
-        selected = self._slots[end - self.needed : end]
-        return selected[-1][0], [name for _, name in selected]
-
-
-class TopologyReservation(BackfillReservation):
-    """The reservation of a gang that may span only a limited number of racks or switches, or needs particular nodes."""
-
-    def __init__(self, queued: QueuedJob, view: ClusterView) -> None:
-        super().__init__(queued)
-        self._view = view
-        self._rule = rule_in(queued.eq_class.constraints)
-
-    @property
-    def due_s(self) -> float:
-        return self.shadow_window()[0]
-
-    def _find_window(self) -> tuple[float, list[str]]:
-        nodes = (node for _, name in self._slots if (node := self._view.get(name)) is not None)
-        prefix = shortest_prefix(nodes, self.needed, self._rule)
-        chosen = [node.name for node in choose_nodes(prefix[::-1], self.needed, self._rule)]
-        return max((self._times[name] for name in chosen), default=inf), chosen
-
-
-class ComponentReservation(BackfillReservation):
-    """The reservation of a heterogeneous gang. A node's time depends on the member, so it is computed on demand."""
-
-    def __init__(self, queued: QueuedJob, view: ClusterView, releases: ReleaseEstimates) -> None:
-        super().__init__(queued)
-        self._view = view
-        self._releases = releases
-
-    def update(self, node: str, time_s: float) -> None:
-        super().update(node, time_s)
-        self._window = None  # The time for a larger member may have changed, even if `time_s` has not.
-
-    @property
-    def due_s(self) -> float:
-        return self.shadow_window()[0]
-
-    def _find_window(self) -> tuple[float, list[str]]:
-        nodes = filter(None, (self._view.get(name) for _, name in reversed(self._slots)))
-        due_s, chosen = earliest_assignment(self.queued.eq_class.members, nodes, self._free_s)
-        return due_s, [node.name for node in chosen]
-
-    def _free_s(self, size: Resources, node: Node) -> float:
-        return self._releases.earliest_free_s(node, size + self.beside.get(node.name, NOTHING))
+_BEST_RANK = Rank(-sys.maxsize, 0.0, 0.0, 0)
+_free_cpu, _free_memory = attrgetter("cpu_milli"), attrgetter("memory_bytes")
 
 
 class BackfillPlan:
-    """The reservations in rank order, and the nodes with free capacity. It is updated incrementally as nodes change."""
+    """The reservations and the nodes with free capacity. A change on a node updates only the reservations that could
+    use the node.
 
-    def __init__(self, view: ClusterView, releases: ReleaseEstimates) -> None:
+    If `is_conservative` is true, a reservation is never planned before or after a better-ranked one on the same
+    capacity.
+    """
+
+    def __init__(self, view: ClusterView, releases: ReleaseEstimates, *, is_conservative: bool = False) -> None:
         self._view = view
         self._releases = releases
+        self._is_conservative = is_conservative
+        self.scopes = NodeScopes(view)
         self.free_nodes: dict[str, Node] = {}
+        self._free: NodeSet = 0
         self.holds: dict[str, list[NodeReservation]] = {}
         """The holds on each node, best rank first."""
+        self._changed_holds: dict[str, None] = {}
+        self._opened: NodeSet = 0
         self._feasible_counts: dict[tuple[Resources, tuple[Constraint, ...]], int] = {}
         self._eligible_cache: dict[tuple[Constraint, ...], dict[str, Node]] = {}
         self._capacity_version = -1
-        self._changed: set[str] = set()
-        """The changed nodes that the reservations after the first have not taken into account yet."""
-        self._pins: dict[int, tuple[tuple[str, ...], float]] = {}
-        self._last_window: tuple[float, list[str]] | None = None
-        """The shadow time and the nodes of the last reservation."""
-        self.reservations: list[BackfillReservation] = []
+        self._largest_free: dict[NodeSet, Resources] = {}
+        self._view_changes = -1
+        self._pins: dict[int, Window] = {}
+        self.reservations: dict[int, BackfillReservation] = {}
+        """The reservations by queue key."""
+        self._estimates: dict[EquivalenceClass, BackfillReservation] = {}
+        """Reservations that ignore all holds and hold nothing. They show whether a class can start at all."""
+        self._used_estimates: set[EquivalenceClass] = set()
         self.usable: dict[str, Resources] = {}
         """The capacity that the reservations left for the latest placement, on each node where it was sufficient."""
 
     def clear(self) -> None:
-        self.reservations = []
-        self.holds = {}
-        self._changed.clear()
+        self.reservations.clear()
+        self._estimates.clear()
+        self.holds.clear()
+        self._changed_holds.clear()
 
-    def started(self, job: int) -> None:
-        """Drop a job's backfill reservation, because the job has been placed."""
-        self.reservations = [each for each in self.reservations if each.queued.job != job]
-        for name in [name for name, held in self.holds.items() if any(each.job == job for each in held)]:
-            self.holds[name] = [each for each in self.holds[name] if each.job != job]
+    def drop(self, key: int) -> None:
+        """Drop a job's reservation and its holds, if it has any."""
+        if (reservation := self.reservations.pop(key, None)) is not None:
+            self._set_holds(reservation, {})
+
+    def take_changed_holds(self) -> dict[str, list[NodeReservation]]:
+        """Return the holds of each node on which they have changed since the last call."""
+        changed, self._changed_holds = self._changed_holds, {}
+        return {name: self.holds.get(name, []) for name in changed}
+
+    def take_opened(self) -> NodeSet:
+        """Return the nodes on which more jobs may fit than at the last call, because of a release or a relaxed hold."""
+        opened, self._opened = self._opened, 0
+        return opened & self._free
 
     # --- The cluster view
 
-    def refresh(self, changed: Iterable[str]) -> list[Node]:
-        """Update the backfill plan for the nodes named in `changed`, and return those that have free capacity."""
-        available = []
+    def refresh(self, changed: Iterable[str]) -> Callable[[Resources], bool] | None:
+        """Update the plan for the nodes named in `changed`, and return the result of `NodeScopes.take_changes`."""
+        nodes = 0
         for name in changed:
+            bit = self.scopes.refresh(name)
+            nodes |= bit
             node = self._view.get(name)
             if node is not None and node.usable and node.free.cpu_milli > 0 and node.free.memory_bytes > 0:
                 self.free_nodes[name] = node
-                available.append(node)
+                self._free |= bit
             else:
                 self.free_nodes.pop(name, None)
-            if self.reservations:
-                self._refresh_first(name, node)
-        return available
+                self._free &= ~bit
+        self._opened |= nodes
+        is_affected = self.scopes.take_changes()
+        for reservation in (*self.reservations.values(), *self._estimates.values()):
+            reservation.stale |= nodes & reservation.scope.nodes
+            if is_affected is not None and is_affected(reservation.queued.eq_class.amount):
+                reservation.reset(self.scopes.scope(reservation.queued.eq_class))
+        return is_affected
 
-    def _refresh_first(self, name: str, node: Node | None) -> None:
-        first = self.reservations[0]
-        self._changed.add(name)
-        first.beside.pop(name, None)
-        if held := [each.amount for each in self.holds.get(name, ()) if each.rank < first.queued.rank]:
-            first.beside[name] = sum(held, NOTHING)
-        is_eligible = node is not None and _is_eligible(node, first.queued.eq_class.constraints)
-        self._update_node_time(first, name, node if is_eligible else None)
-
-    def _eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Mapping[str, Node]:
+    def eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Mapping[str, Node]:
         """Return the usable nodes that satisfy the constraints.
 
         The result is cached unless it depends on running tasks.
@@ -235,7 +132,7 @@ class BackfillPlan:
             eligible = {node.name: node for node in self._view.nodes() if _is_eligible(node, constraints)}
             if len(self._eligible_cache) >= ELIGIBLE_CACHE_MAX:
                 del self._eligible_cache[next(iter(self._eligible_cache))]
-            if not _depends_on_tasks(constraints):
+            if not depends_on_tasks(constraints):
                 self._eligible_cache[constraints] = eligible
         return eligible
 
@@ -243,10 +140,21 @@ class BackfillPlan:
         if self._capacity_version != self._view.capacity_version:
             self._feasible_counts, self._eligible_cache, self._capacity_version = {}, {}, self._view.capacity_version
 
-    def largest_free(self) -> Resources:
-        """Return the maximum free CPU and the maximum free memory over all nodes."""
-        nodes = self.free_nodes.values()
-        return Resources(max((0, *map(_free_cpu, nodes))), max((0, *map(_free_memory, nodes))))
+    def free_on(self, nodes: NodeSet) -> list[Resources]:
+        """Return the free capacity of each of these nodes that has any."""
+        if not self._free & ~nodes:
+            return [node.free for node in self.free_nodes.values()]
+        return [self.free_nodes[name].free for name in self.scopes.names(nodes & self._free)]
+
+    def largest_free(self, nodes: NodeSet) -> Resources:
+        """Return the maximum free CPU and the maximum free memory among these nodes."""
+        if self._view_changes != self._view.changes:
+            self._view_changes = self._view.changes
+            self._largest_free.clear()
+        if nodes not in self._largest_free:
+            free = self.free_on(nodes)
+            self._largest_free[nodes] = Resources(max((0, *map(_free_cpu, free))), max((0, *map(_free_memory, free))))
+        return self._largest_free[nodes]
 
     def is_feasible(self, eq_class: EquivalenceClass) -> bool:
         """Return whether an empty cluster could run a job with the request and constraints in `eq_class`.
@@ -262,7 +170,7 @@ class BackfillPlan:
         key = (eq_class.amount, eq_class.constraints)
         count = self._feasible_counts.get(key)
         if count is None:
-            eligible = self._eligible_nodes(eq_class.constraints).values()
+            eligible = self.eligible_nodes(eq_class.constraints).values()
             able, rule = [node for node in eligible if fits(eq_class.amount, node.largest)], rule_in(key[1])
             if members := eq_class.members:
                 able = assign_nodes(members, able, lambda size, node: fits(size, node.largest))
@@ -274,97 +182,129 @@ class BackfillPlan:
 
     # --- Reservations
 
-    def reserve(self, now: float, jobs: list[QueuedJob]) -> bool:
-        """Plan when and where each of these waiting jobs will start, and which capacity to hold for it until then.
+    def awaited_nodes(self, now: float, queued: QueuedJob, scope: Scope) -> NodeSet:
+        """Return the nodes that a job is waiting for. There are none if waiting would never let it start."""
+        nodes = scope.nodes & self.scopes.usable
+        if not scope.is_exact:
+            estimate = self._estimate(now, queued.eq_class)
+            nodes = self.scopes.set_of(estimate.times) if estimate.due_s < inf else 0
+        elif nodes.bit_count() < queued.eq_class.nodes:
+            nodes = 0
+        if self._pins and queued.key in self._pins:
+            nodes |= self.scopes.set_of(self._pins[queued.key][1])
+        return nodes
 
-        `jobs` is ordered by rank, best first. Return whether the new plan may allow other jobs to start. The previous
-        plan is updated incrementally.
-        """
-        before, old = self.holds, self.reservations
-        keep = bool(old) and bool(jobs) and old[0].queued == jobs[0]
-        if keep and len(old) == len(jobs) == 1 and self._last_window == self._window(now, old[0]):
-            return False
-        self.holds, self.reservations = {}, []
-        former = {each.queued.job: each for each in old[1:]}
-        taken: dict[str, Resources] = {}
-        for position, queued in enumerate(jobs):
-            reservation = (
-                old[0] if keep and position == 0 else self._plan_reservation(queued, taken, former.get(queued.job))
-            )
-            self.reservations.append(reservation)
-            shadow_s, nodes = self._last_window = self._window(now, reservation)
-            held = NodeReservation(queued.job, queued.rank, shadow_s, queued.eq_class.amount)
-            for name, amount in queued.eq_class.amounts_on(nodes).items():
-                self.holds.setdefault(name, []).append(held if amount is held.amount else held._replace(amount=amount))
-                taken[name] = taken[name] + amount if name in taken else amount
-        self._changed.clear()
-        return not keep or self._holds_relaxed(before)
+    def first_waiting_for(self, names: Iterable[str], behind: QueuedJob) -> int | None:
+        """Return the best-ranked job ahead of `behind` that has a reservation and could use one of these nodes."""
+        nodes = self.scopes.set_of(names)
+        jobs = (reservation.queued for reservation in self.reservations.values() if reservation.scope.nodes & nodes)
+        first = min((behind, *jobs), key=attrgetter("rank"))
+        return first.job if first.job != behind.job else None
 
-    def pin(self, job: int, nodes: tuple[str, ...], since_s: float) -> None:
+    def earliest_start_s(self, now: float, eq_class: EquivalenceClass) -> float:
+        """Return when enough nodes would be free for a job if no other job were waiting."""
+        return self._estimate(now, eq_class).due_s
+
+    def may_start(self, now: float, queued: QueuedJob) -> bool:
+        """Return False if the job's reservation shows that it cannot start now."""
+        reservation = self.reservations.get(queued.key)
+        if reservation is None or reservation.queued != queued:
+            return True
+        self._update_times(now, reservation)
+        return reservation.ready
+
+    def reserve(self, now: float, jobs: list[QueuedJob]) -> None:
+        """Hold capacity for exactly these jobs, which are in rank order."""
+        for key in sorted(self.reservations.keys() - {queued.key for queued in jobs}):
+            self.drop(key)
+        for queued in jobs:
+            self.hold(now, queued)
+
+    def drop_unused_estimates(self) -> None:
+        """Stop updating the estimates that have not been used since the last call."""
+        for eq_class in self._estimates.keys() - self._used_estimates:
+            del self._estimates[eq_class]
+        self._used_estimates.clear()
+
+    def hold(self, now: float, queued: QueuedJob) -> None:
+        """Plan a job's start around the holds of better-ranked jobs, and hold the capacity that it needs then."""
+        reservation = self.reservations.get(queued.key)
+        if reservation is None or reservation.queued != queued:
+            reservation = self._replace_reservation(queued, reservation)
+        self._update_times(now, reservation)
+        due_s, names = reservation.shadow_window()
+        window = self._pins.get(queued.key) or (max(now, due_s), names)
+        if window == reservation.held_window:
+            return
+        shadow_s, names = reservation.held_window = window
+        end_s = inf if self._is_conservative else shadow_s + queued.eq_class.estimate_s
+        amounts = queued.eq_class.amounts_on(names)
+        holds = {name: NodeReservation(queued.job, queued.rank, shadow_s, amounts[name], end_s) for name in amounts}
+        self._set_holds(reservation, holds)
+
+    def pin(self, key: int, nodes: tuple[str, ...], since_s: float) -> None:
         """Pin a job's reservation to the nodes on which tasks are being preempted for it.
 
         Empty `nodes` removes the pin.
         """
         if nodes:
-            self._pins[job] = nodes, since_s
+            self._pins[key] = since_s, list(nodes)
         else:
-            self._pins.pop(job, None)
+            self._pins.pop(key, None)
 
-    def _window(self, now: float, reservation: BackfillReservation) -> tuple[float, list[str]]:
-        if reservation.queued.job in self._pins:
-            nodes, since_s = self._pins[reservation.queued.job]
-            return since_s, list(nodes)
-        due_s, names = reservation.shadow_window()
-        return max(now, due_s), names
-
-    def _plan_reservation(
-        self, queued: QueuedJob, taken: dict[str, Resources], reservation: BackfillReservation | None
-    ) -> BackfillReservation:
-        """Compute when each eligible node will have capacity for a waiting job, and return this backfill reservation.
-
-        `taken` is the capacity on each node that is held for better-ranked jobs. The job's previous `reservation` is
-        updated in place if its request has not changed.
-        """
-        eligible = self._eligible_nodes(queued.eq_class.constraints)
-        names: Iterable[str] = self._changed
-        if reservation is None or reservation.queued.eq_class != queued.eq_class:
-            reservation, names = self._new_reservation(queued), eligible
-        elif reservation.beside != taken:
-            names = self._changed.union(name for name, _ in reservation.beside.items() ^ taken.items())
-        reservation.queued, reservation.beside = queued, taken.copy()
-        for name in names:
-            self._update_node_time(reservation, name, eligible.get(name))
+    def _replace_reservation(self, queued: QueuedJob, old: BackfillReservation | None) -> BackfillReservation:
+        """Return the reservation of a new or changed job. A change of the rank alone affects only the held nodes."""
+        if old is not None and old.queued.eq_class == queued.eq_class:
+            old.queued = queued
+            old.held_window = None
+            old.stale |= self.scopes.set_of(self.holds) & old.scope.nodes
+            return old
+        self.drop(queued.key)
+        reservation = self.reservations[queued.key] = self._new_reservation(queued)
         return reservation
 
     def _new_reservation(self, queued: QueuedJob) -> BackfillReservation:
-        if queued.eq_class.members:
-            return ComponentReservation(queued, self._view, self._releases)
-        is_confined = queued.eq_class.nodes and rule_in(queued.eq_class.constraints).is_mandatory
-        return TopologyReservation(queued, self._view) if is_confined else BackfillReservation(queued)
+        scope = self.scopes.scope(queued.eq_class)
+        kind = reservation_type(queued.eq_class)
+        return kind(queued, scope, self._view, self._releases, self.holds, uses_gaps=not self._is_conservative)
 
-    def _update_node_time(self, reservation: BackfillReservation, name: str, node: Node | None) -> None:
-        """Update the time at which a node is expected to have capacity for a reserved job.
+    def _estimate(self, now: float, eq_class: EquivalenceClass) -> BackfillReservation:
+        self._used_estimates.add(eq_class)
+        estimate = self._estimates.get(eq_class)
+        if estimate is None:
+            estimate = self._estimates[eq_class] = self._new_reservation(QueuedJob(0, _BEST_RANK, eq_class))
+        self._update_times(now, estimate)
+        return estimate
 
-        `node` is None if the node is not eligible for the job.
-        """
-        if node is None:
-            reservation.update(name, inf)
-            return
-        amount, held = reservation.queued.eq_class.amount, reservation.beside.get(name)
-        reservation.update(name, self._releases.earliest_free_s(node, amount if held is None else amount + held))
+    def _update_times(self, now: float, reservation: BackfillReservation) -> None:
+        if reservation.stale or now > reservation.valid_until_s:
+            reservation.update(now, self.scopes.names(reservation.stale))
+            reservation.stale = 0
 
-    def _holds_relaxed(self, before: dict[str, list[NodeReservation]]) -> bool:
-        """Return whether the capacity held for waiting jobs leaves more room for backfill than the holds `before` did.
+    def _set_holds(self, reservation: BackfillReservation, holds: dict[str, NodeReservation]) -> None:
+        """Replace a reservation's holds, and mark the nodes that this changes for the other reservations."""
+        former, reservation.holds = reservation.holds, holds
+        names = [name for name in former | holds if former.get(name) != holds.get(name)]
+        for name in names:
+            old, new = former.get(name), holds.get(name)
+            self._replace_hold(name, old, new)
+            if old is not None and name in self.free_nodes and (new is None or _is_relaxed(old, new)):
+                self._opened |= reservation.scope.nodes | self.scopes.bits[name]
+        nodes = self.scopes.set_of(names)
+        best_rank = min((reservation.queued.rank, *(hold.rank for hold in former.values())))
+        for other in self.reservations.values():
+            if nodes & other.scope.nodes and other.queued.rank > best_rank:
+                other.stale |= nodes & other.scope.nodes
 
-        That is the case if a node with free capacity lost a hold, or the job that it is held for is now expected to
-        start later.
-        """
-        for name, old in before.items():
-            if name in self.free_nodes and old != (new := self.holds.get(name, [])):
-                times = {each.job: each.shadow_s for each in new}
-                if any(times.get(each.job, inf) > each.shadow_s for each in old):
-                    return True
-        return False
+    def _replace_hold(self, name: str, old: NodeReservation | None, new: NodeReservation | None) -> None:
+        held = self.holds.setdefault(name, [])
+        if old is not None:
+            held.remove(old)
+        if new is not None:
+            insort(held, new, key=attrgetter("rank"))
+        if not held:
+            del self.holds[name]
+        self._changed_holds[name] = None
 
     # --- Placement
 
@@ -381,7 +321,7 @@ class BackfillPlan:
             return {}
         if len(self.usable) == count == 1 and not eq_class.nodes:  # In a full cluster, there is usually no choice.
             return dict.fromkeys(self.usable, 1)
-        held = {name for name in self.holds.keys() & self.usable.keys() if self.holds[name]}
+        held = self.holds.keys() & self.usable.keys()
         return self._view.place(
             eq_class.amount,
             eq_class.constraints,
@@ -398,6 +338,13 @@ class BackfillPlan:
         for hold in _overlapping_holds(queued, self.holds.get(node, []), now + queued.eq_class.estimate_s):
             free = free - hold.amount
         return free
+
+    def needed_free(self, queued: QueuedJob, amount: Resources, node: Node, now: float) -> Resources:
+        """Return the capacity that must be free on a node, so that a job can take `amount` and delay no better job."""
+        holds = _overlapping_holds(queued, self.holds.get(node.name, []), now + queued.eq_class.estimate_s)
+        if all(fits(amount, left) for left in self._left_at_shadow_times(node, holds, now)):
+            return amount
+        return sum((hold.amount for hold in holds), amount)
 
     def _usable_capacity(self, queued: QueuedJob, now: float, end_s: float) -> dict[str, Resources]:
         """Return the unreserved capacity of each node that can run its part of a job from now until `end_s`."""
@@ -420,22 +367,24 @@ class BackfillPlan:
 
     def _surplus(self, node: Node, holds: list[NodeReservation], now: float) -> Resources:
         """Return the part of a node's free capacity that the jobs of `holds` will not need at their shadow times."""
-        surplus = node.free
-        unheld = node.free
-        for hold in holds:
-            unheld = unheld - hold.amount
-            at_shadow = unheld
+        return reduce(minimum, self._left_at_shadow_times(node, holds, now), node.free)
+
+    def _left_at_shadow_times(self, node: Node, holds: list[NodeReservation], now: float) -> Iterator[Resources]:
+        for position, hold in enumerate(holds):
+            left = node.free - hold.amount
+            for better in holds[:position]:
+                if better.end_s > hold.shadow_s:
+                    left -= better.amount
             if not hold.amount.get(WHOLE_NODE):  # An exclusive job also needs the capacity that it did not request.
-                at_shadow = unheld + self._releases.released_by(node, now, hold.shadow_s)
-            surplus = _minimum(surplus, at_shadow)
-        return surplus
+                left += self._releases.released_by(node, now, hold.shadow_s)
+            yield left
 
     def _free_eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:
         if not constraints:
             return self.free_nodes.values()
-        if _depends_on_tasks(constraints):
+        if depends_on_tasks(constraints):
             return (node for node in self.free_nodes.values() if first_unmet(constraints, node.labels) is None)
-        eligible = self._eligible_nodes(constraints)
+        eligible = self.eligible_nodes(constraints)
         return map(eligible.__getitem__, filter(eligible.__contains__, self.free_nodes))
 
 
@@ -443,15 +392,10 @@ def _is_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:
     return node.usable and first_unmet(constraints, node.labels) is None
 
 
-def _depends_on_tasks(constraints: tuple[Constraint, ...]) -> bool:
-    return any(one.label == RUNNING_TAGS for each in constraints for one in (each, *each.others))
+def _is_relaxed(old: NodeReservation, new: NodeReservation) -> bool:
+    return new.shadow_s > old.shadow_s or new.rank > old.rank or new.amount != old.amount
 
 
 def _overlapping_holds(queued: QueuedJob, held: list[NodeReservation], end_s: float) -> list[NodeReservation]:
     """Return the holds of better-ranked jobs that start before `end_s`."""
     return [hold for hold in held if end_s > hold.shadow_s and hold.rank < queued.rank and hold.job != queued.job]
-
-
-def _minimum(first: Resources, second: Resources) -> Resources:
-    extra = tuple((name, min(amount, second.get(name))) for name, amount in first.extra)
-    return Resources(min(first.cpu_milli, second.cpu_milli), min(first.memory_bytes, second.memory_bytes), extra)

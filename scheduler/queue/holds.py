@@ -15,7 +15,7 @@ from scheduler.core.effects import Effects
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import SLACK_S, HoldAck, HoldCapacity
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.queue.backfill import NodeReservation
+from scheduler.queue.reservation import NodeReservation
 from scheduler.settings.shared import Component, Shared
 
 RENEWALS = 3
@@ -46,7 +46,8 @@ class HoldSender(Component):
 
     def __init__(self, shared: Shared, numbers: Iterator[int]) -> None:
         super().__init__(shared)
-        self._sent: dict[tuple[str, int], _SentHold] = {}
+        self._sent: dict[str, dict[int, _SentHold]] = {}
+        """The holds by node and job."""
         self._messages: dict[tuple[str, int], _HoldMessage] = {}
         self._numbers = numbers
         self._unacknowledged = self._retransmitter("hold_messages", self._send_pending, QUICK_RETRY_S)
@@ -62,7 +63,7 @@ class HoldSender(Component):
 
     def started(self, job: int, node: str) -> None:
         """Stop renewing a job's capacity hold on the node where it was just placed. The node drops the hold itself."""
-        if self._sent.pop((node, job), None) is not None:
+        if self._sent.get(node, {}).pop(job, None) is not None:
             self._messages.pop((node, job), None)
             self._unacknowledged.acknowledge(node, job)
 
@@ -71,29 +72,31 @@ class HoldSender(Component):
     ) -> None:
         """Send nodes the capacity holds that were added, changed, postponed or removed.
 
-        A hold reserves capacity for a waiting job. If the job is only expected to start earlier, the change waits for
-        the next renewal.
+        `holds` has all holds of the nodes on which any has changed. If a job is only expected to start earlier, the
+        change waits for the next renewal.
         """
-        planned = _by_node_and_job(holds)
-        for node, job in [key for key in self._sent if key not in planned]:
-            self._send(node, self._sent.pop((node, job)), NOTHING)
-        for (node, job), reservation in planned.items():
-            sent = self._sent.get((node, job))
-            if sent is not None and _is_up_to_date(sent.reservation, reservation):
-                continue
-            home, attempt = home_of(job)
-            sent = self._sent[(node, job)] = _SentHold(home, attempt, reservation)
-            self._send(node, sent, reservation.amount)
+        for node, reservations in holds.items():
+            planned = _by_job(reservations)
+            sent = self._sent.pop(node, {})
+            for job in [job for job in sent if job not in planned]:
+                self._send(node, sent.pop(job), NOTHING)
+            for job, reservation in planned.items():
+                if job not in sent or not _is_up_to_date(sent[job].reservation, reservation):
+                    sent[job] = _SentHold(*home_of(job), reservation)
+                    self._send(node, sent[job], reservation.amount)
+            if sent:
+                self._sent[node] = sent
         if self._sent:
             self._timers.set_if_unset(("hold_renewal", None), fx.now + self._config.hold_ttl_s / RENEWALS)
 
     def renew(self, fx: Effects, holds: dict[str, list[NodeReservation]]) -> None:
         """Resend the capacity holds for waiting jobs to their nodes, so that the holds do not expire."""
-        current = _by_node_and_job(holds)
-        for (node, job), sent in self._sent.items():
-            reservation = current.get((node, job), sent.reservation)
-            self._sent[(node, job)] = sent._replace(reservation=reservation)
-            self._send(node, self._sent[(node, job)], reservation.amount)
+        for node, sent in self._sent.items():
+            current = _by_job(holds.get(node, []))
+            for job, hold in sent.items():
+                reservation = current.get(job, hold.reservation)
+                sent[job] = hold._replace(reservation=reservation)
+                self._send(node, sent[job], reservation.amount)
         if self._sent:
             self._timers.set(("hold_renewal", None), fx.now + self._config.hold_ttl_s / RENEWALS)
 
@@ -120,12 +123,13 @@ class HoldSender(Component):
                 continue
             home, attempt, reservation = message.sent
             in_s = max(0.0, reservation.shadow_s - fx.now)
-            rank = tuple(reservation.rank)
+            rank = reservation.rank.wire_form
             fx.send(node, HoldCapacity(self.epoch, message.sequence, home, job, attempt, rank, in_s, message.amount))
 
 
-def _by_node_and_job(holds: dict[str, list[NodeReservation]]) -> dict[tuple[str, int], NodeReservation]:
-    return {(node, each.job): each for node, reservations in holds.items() for each in reservations}
+def _by_job(holds: list[NodeReservation]) -> dict[int, NodeReservation]:
+    """Return the best-ranked hold of each job. A job can hold a node through several of its partitions."""
+    return {hold.job: hold for hold in reversed(holds)}
 
 
 def _is_up_to_date(sent: NodeReservation, reservation: NodeReservation) -> bool:

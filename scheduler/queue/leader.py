@@ -41,6 +41,7 @@ from scheduler.queue.ending_gangs import EndingGangs
 from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
+from scheduler.queue.rank import job_of
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.scheduling_pass import SchedulingPass
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
@@ -72,8 +73,8 @@ class QueueLeader(Component):
     def __init__(self, shared: Shared, releases: ReleaseEstimates) -> None:
         super().__init__(shared)
         self._epoch_suffix = (shared.boot_epoch * NODE_NUMBER_RADIX + shared.number) % EPOCH_RADIX
-        self._plan = BackfillPlan(shared.view, releases)
-        self.waitlist = Waitlist(shared, self._plan.is_feasible)
+        self._plan = BackfillPlan(shared.view, releases, is_conservative=shared.config.queue_policy == "conservative")
+        self.waitlist = Waitlist(shared, self._plan.is_feasible, self._plan.scopes.scope)
         self.directives = PlacementDirectives(shared)
         self._holds = HoldSender(shared, self.directives.numbers)
         self.preemption = PreemptionPlanner(shared, self._plan, self.directives)
@@ -114,11 +115,12 @@ class QueueLeader(Component):
         return self.waitlist.queue.position(job_id)
 
     def _start_s(self, job_id: int) -> float:
-        return next((each.shadow_window()[0] for each in self._plan.reservations if each.queued.job == job_id), inf)
+        reservations = (self._plan.reservations.get(entry.queued.key) for entry in self.waitlist.entries_of(job_id))
+        return min((reservation.shadow_window()[0] for reservation in reservations if reservation), default=inf)
 
     def expected_starts_s(self) -> dict[int, float]:
         """Return the expected start time of each job that has a reservation."""
-        planned = ((each.queued.job, each.shadow_window()[0]) for each in self._plan.reservations)
+        planned = ((job_id, self._start_s(job_id)) for job_id in map(job_of, self._plan.reservations))
         return {job_id: due_s for job_id, due_s in planned if due_s < inf}
 
     @property
@@ -244,6 +246,8 @@ class QueueLeader(Component):
             return
         entry = self.waitlist.entries.get(pending.job)
         if entry is None or (pending.boot_epoch, pending.version) >= (entry.pending.boot_epoch, entry.pending.version):
+            if entry is not None and entry.pending.partition != pending.partition:
+                self.preemption.forget(pending.job)
             if pending.wanted > 0:
                 for number in self.waitlist.enter(fx.now, home, pending, self.epoch):
                     self.directives.acknowledge(home, number)
@@ -253,6 +257,8 @@ class QueueLeader(Component):
         self._send_pending_status(fx, home, pending)
 
     def _remove(self, job_id: int) -> None:
+        for option in self.waitlist.entries_of(job_id):
+            self._plan.drop(option.queued.key)
         entry = self.waitlist.remove(job_id)
         if entry is not None:
             for number in entry.directives:
@@ -265,8 +271,8 @@ class QueueLeader(Component):
     def _send_pending_status(self, fx: Effects, home: str, pending: PendingJob) -> None:
         job, position, start_s = pending.job, self.position(pending.job), self._start_s(pending.job)
         if entry := self.waitlist.entries.get(job):
-            entry.position_sent, entry.limit_sent = position, self.waitlist.over_quota.limit_of(job)
-        quota, dimension = self.waitlist.over_quota.limit_of(job)
+            entry.position_sent, entry.limit_sent = position, self.waitlist.limit_of(job)
+        quota, dimension = self.waitlist.limit_of(job)
         status = PendingJobStatus(
             job,
             pending.boot_epoch,
@@ -298,7 +304,7 @@ class QueueLeader(Component):
     def on_quota_usage(self, fx: Effects, home: str, usage: QuotaUsage) -> None:
         """Record a home's quota usage. A report from before the home's current boot is ignored."""
         if self.leading and self._view.alive(home) and usage.boot_epoch >= self._view.boot_epoch(home):
-            self.waitlist.quotas.on_quota_usage(home, usage)
+            self.waitlist.quotas.on_quota_usage(home, usage, fx.now)
             fx.send(home, QuotaUsageAck(usage.quota, usage.version))
             self._changed = True
 
@@ -348,7 +354,7 @@ class QueueLeader(Component):
             return
         entry = self.waitlist.entries.get(directive.job)
         if entry is not None and entry.directives.pop(number, None) is not None:
-            self.waitlist.update_queue(directive.job, entry)
+            self.waitlist.update_queue(directive.job)
         self._changed = True
 
     def on_hold_ack(self, node: str, ack: HoldAck) -> None:
@@ -480,20 +486,19 @@ class QueueLeader(Component):
     def _send_positions(self, fx: Effects) -> None:
         """Send home nodes the queue positions of their jobs, where these have changed.
 
-        To bound the message rate, each call covers the first `POSITIONS_SENT_MAX` jobs and one batch of the others.
+        To bound the message rate, each call covers the first `POSITIONS_SENT_MAX` jobs, the jobs with reservations, and
+        one batch of the others.
         """
-        for position, job_id in enumerate(self.waitlist.queue.first(POSITIONS_SENT_MAX)):
-            entry = self.waitlist.entries[job_id]
-            start_s = self._start_s(job_id) if position < len(self._plan.reservations) else inf
+        due = self._positions_due = self._positions_due or list(self.waitlist.entries)
+        keys = (*self.waitlist.queue.first(POSITIONS_SENT_MAX), *self._plan.reservations, *due[-POSITIONS_SENT_MAX:])
+        starts_s = self.expected_starts_s()
+        for job_id in dict.fromkeys(map(job_of, keys)):
+            if (entry := self.waitlist.entries.get(job_id)) is None:
+                continue
+            start_s = starts_s.get(job_id, inf)
             moved = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S
-            if entry.position_sent != position or moved:
+            status = self.position(job_id), self.waitlist.limit_of(job_id)
+            if moved or status != (entry.position_sent, entry.limit_sent):
                 entry.start_sent_s = start_s
                 self._send_status(fx, entry)
-        due = self._positions_due = self._positions_due or list(self.waitlist.entries)
-        for job_id in due[-POSITIONS_SENT_MAX:]:
-            if (other := self.waitlist.entries.get(job_id)) and (other.position_sent, other.limit_sent) != (
-                self.position(job_id),
-                self.waitlist.over_quota.limit_of(job_id),
-            ):
-                self._send_status(fx, other)
         del due[-POSITIONS_SENT_MAX:]

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from sortedcontainers import SortedList
 
 from scheduler.model.messages import Draws
-from scheduler.queue.priority_queue import EquivalenceClass
+from scheduler.queue.equivalence import EquivalenceClass
 from scheduler.queue.quotas import QuotaTracker
 from scheduler.queue.rank import Rank
 
@@ -55,6 +55,11 @@ class OverQuota:
         """Whether `release` may return any jobs."""
         return bool(self._due or self._quotas.relaxed)
 
+    @property
+    def is_blocking_relaxed(self) -> bool:
+        """Whether a quota that blocks a job has been relaxed since the last `release`."""
+        return any(name in self._by_quota for name in self._quotas.relaxed)
+
     def limit_of(self, job: int) -> tuple[str, str]:
         """Return the quota and the dimension that block a job. Both are empty if the job is not blocked."""
         known = self._jobs.get(job)
@@ -95,7 +100,8 @@ class OverQuota:
             due.update(self._by_quota.get(name, ()))
         self._quotas.relaxed.clear()
         for group in due:
-            units, quota, dimension = self._quotas.headroom(group.key[0])
+            draws, eq_class = group.key
+            units, quota, dimension = self._quotas.headroom(draws, group.ranks[0], eq_class.estimate_s)
             if units < len(group.ranks):
                 self._set_limit(group, (quota, dimension))
             for rank in group.ranks[:units] if units else ():

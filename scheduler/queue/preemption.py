@@ -1,4 +1,4 @@
-"""Choose the nodes on which lower-tier tasks are preempted for the head of the queue.
+"""Choose the nodes on which lower-tier tasks are preempted for the heads of the queue.
 
 As with Slurm's preemption by partition priority, only a strictly higher tier preempts, so two jobs never preempt each
 other in turn. The job's reservation is first pinned to the chosen nodes, and a node preempts only while it holds
@@ -24,10 +24,11 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
 from scheduler.placement.choice import unmet_preferences
 from scheduler.placement.components import assign_nodes
-from scheduler.placement.fit import first_unmet, fits
-from scheduler.placement.node import Node
+from scheduler.placement.fit import fits
+from scheduler.placement.node import UNKNOWN, Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
-from scheduler.queue.backfill import BackfillPlan, QueuedJob
+from scheduler.queue.backfill import BackfillPlan
+from scheduler.queue.equivalence import ANY_QOS, QueuedJob
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.settings.shared import Component, Shared
 
@@ -54,12 +55,14 @@ class _Preemption:
     number: int
     nodes: dict[str, bool]
     """Maps each chosen node to whether tasks must be preempted on it."""
+    amounts: dict[str, Resources]
+    """The capacity that must become free on each node, including any that is held for better-ranked jobs."""
     since_s: float
     until_s: float
 
 
 class PreemptionPlanner(Component):
-    """Plans preemptions. It does no work while preemption is off or the head of the queue has the lowest tier."""
+    """Plans preemptions. It does no work while preemption is off or all heads have the lowest tier."""
 
     def __init__(self, shared: Shared, plan: BackfillPlan, directives: PlacementDirectives) -> None:
         super().__init__(shared)
@@ -67,8 +70,13 @@ class PreemptionPlanner(Component):
         self._directives = directives
         self._preemptions: dict[int, _Preemption] = {}
         self._paused: dict[str, float] = {}
-        self._failed_search: tuple[int, float] = 0, 0.0
+        self._failed_searches: dict[int, float] = {}
+        """The time of the next search, by queue key."""
         self._requests = self._retransmitter("preempt_messages", self._send_pending, QUICK_RETRY_S)
+
+    @property
+    def is_on(self) -> bool:
+        return self._settings.preemption.mode is not PreemptMode.OFF
 
     def preempting_node_count(self, job: int) -> int:
         """Return the number of nodes on which tasks are being preempted for a job."""
@@ -76,29 +84,29 @@ class PreemptionPlanner(Component):
         return sum(preemption.nodes.values()) if preemption is not None else 0
 
     def try_preempt(self, fx: Effects, queued: QueuedJob, count: int, due_s: float) -> bool:
-        """Start a preemption for the head of the queue if that is allowed, necessary and possible. Return whether it
-        started.
+        """Start a preemption for a head if that is allowed, necessary and possible. Return whether it started.
 
         `count` is the job's number of waiting tasks, or 1 for a gang. `due_s` is its expected start time without
         preemption.
         """
-        self._expire(fx.now)
-        tier = -int(queued.rank.order)
-        if self._settings.preemption.mode is PreemptMode.OFF or tier <= 0:
+        if not self.is_on:
             return False
         self._timers.set_if_unset(("preemption_retry", None), fx.now + PAUSE_S)
         patience_s = self._settings.preemption.patience_s
         soon = fx.now - patience_s < due_s <= fx.now + patience_s
-        job, until_s = self._failed_search
-        if queued.job in self._preemptions or due_s == -inf or soon or (job == queued.job and fx.now < until_s):
+        if queued.job in self._preemptions or due_s == -inf or soon or queued.key in self._failed_searches:
             return False
-        nodes = self._choose(queued, tier, count, fx.now)
+        nodes = self._choose(queued, count, fx.now)
         if not any(nodes.values()):
-            self._failed_search = queued.job, fx.now + PAUSE_S
+            self._failed_searches[queued.key] = fx.now + PAUSE_S
             return False
         number = next(self._directives.numbers)
-        self._preemptions[queued.job] = _Preemption(queued, number, nodes, fx.now, fx.now + RESPONSE_TIMEOUT_S)
-        self._plan.pin(queued.job, tuple(nodes), fx.now)
+        amounts = {
+            name: self._plan.needed_free(queued, amount, self._view.get(name) or UNKNOWN, fx.now)
+            for name, amount in queued.eq_class.amounts_on(nodes).items()
+        }
+        self._preemptions[queued.job] = _Preemption(queued, number, nodes, amounts, fx.now, fx.now + RESPONSE_TIMEOUT_S)
+        self._plan.pin(queued.key, tuple(nodes), fx.now)
         for node in [node for node, must_preempt in nodes.items() if must_preempt]:
             self._requests.send(node, queued.job)
         return True
@@ -117,7 +125,7 @@ class PreemptionPlanner(Component):
     def forget(self, job: int) -> None:
         preemption = self._preemptions.pop(job, None)
         if preemption is not None:
-            self._plan.pin(job, (), 0.0)
+            self._plan.pin(preemption.queued.key, (), 0.0)
             for node in preemption.nodes:
                 self._requests.acknowledge(node, job)
 
@@ -126,6 +134,7 @@ class PreemptionPlanner(Component):
         for job in list(self._preemptions):
             self.forget(job)
         self._paused.clear()
+        self._failed_searches.clear()
         self._timers.cancel(("preemption_retry", None))
 
     def on_preempt_response(self, fx: Effects, node: str, response: PreemptResponse) -> None:
@@ -150,26 +159,28 @@ class PreemptionPlanner(Component):
         """
         self._requests.flush(fx)
 
-    # --- Helpers
-
-    def _expire(self, now: float) -> None:
+    def expire(self, now: float) -> None:
+        """Drop the preemptions and the backoffs that have timed out."""
         for job in [job for job, preemption in self._preemptions.items() if preemption.until_s <= now]:
             for node in self._preemptions[job].nodes:
                 self._paused[node] = now + PAUSE_S
             self.forget(job)
         self._paused = {node: until_s for node, until_s in self._paused.items() if until_s > now}
+        self._failed_searches = {key: until_s for key, until_s in self._failed_searches.items() if until_s > now}
+
+    # --- Helpers
 
     def _drop_node(self, preemption: _Preemption, node: str) -> None:
         del preemption.nodes[node]
         self._requests.acknowledge(node, preemption.queued.job)
         if any(preemption.nodes.values()):
-            self._plan.pin(preemption.queued.job, tuple(preemption.nodes), preemption.since_s)
+            self._plan.pin(preemption.queued.key, tuple(preemption.nodes), preemption.since_s)
         else:
             self.forget(preemption.queued.job)
 
-    def _choose(self, queued: QueuedJob, tier: int, count: int, now: float) -> dict[str, bool]:
-        """Choose the nodes for a job of `tier`. The replay simulator overrides this method."""
-        return self.choose_nodes(queued, count, partial(self._cost, tier))
+    def _choose(self, queued: QueuedJob, count: int, now: float) -> dict[str, bool]:
+        """Choose the nodes for a job. The replay simulator overrides this method."""
+        return self.choose_nodes(queued, count, partial(self._cost, queued, now))
 
     def choose_nodes(self, queued: QueuedJob, count: int, cost_of: CostFunction) -> dict[str, bool]:
         """Choose the nodes with the lowest preemption cost for up to `count` tasks, one on each, or for a whole gang.
@@ -177,9 +188,7 @@ class PreemptionPlanner(Component):
         The result maps each node to whether tasks must be preempted on it. It is empty if there are too few nodes.
         """
         candidates: list[tuple[tuple[int, tuple[bool, ...], int, int], str]] = []
-        for node in self._view.nodes():
-            if not node.usable or first_unmet(queued.eq_class.constraints, node.labels) is not None:
-                continue
+        for node in self._plan.eligible_nodes(queued.eq_class.constraints).values():
             cost = cost_of(queued.eq_class.amount, node)
             if cost is not None:
                 unmet = unmet_preferences(queued.eq_class.constraints, node)
@@ -199,20 +208,21 @@ class PreemptionPlanner(Component):
     def _choose_for_components(self, queued: QueuedJob, cost_of: CostFunction, nodes: list[Node]) -> dict[str, bool]:
         members = queued.eq_class.members
         chosen = assign_nodes(members, nodes, lambda size, node: cost_of(size, node) is not None)
-        return {node.name: not fits(size, node.free) for size, node in zip(members, chosen, strict=False)}
+        return {node.name: cost_of(size, node) != NO_COST for size, node in zip(members, chosen, strict=False)}
 
-    def _cost(self, tier: int, amount: Resources, node: Node) -> Cost | None:
+    def _cost(self, queued: QueuedJob, now: float, amount: Resources, node: Node) -> Cost | None:
         """Return the cost of using a node, as (highest tier to preempt, CPU shortfall).
 
         The tier is -1 if the job fits without preemption. Return None if the job cannot run on the node.
         """
         if node.report is None or node.name in self._paused:
             return None
+        amount = self._plan.needed_free(queued, amount, node, now)
         if fits(amount, node.free):
             return NO_COST
-        for each in self._tiers(node):
-            if each.tier < tier and fits(amount, each.free - node.claimed):
-                return each.tier, max(0, amount.cpu_milli - node.free.cpu_milli)
+        for capacity in self._tiers(node):
+            if may_preempt(queued, capacity.tier, capacity.qos) and fits(amount, capacity.free - node.claimed):
+                return capacity.tier, max(0, amount.cpu_milli - node.free.cpu_milli)
         return None
 
     def _tiers(self, node: Node) -> Iterable[PreemptibleCapacity]:
@@ -227,5 +237,12 @@ class PreemptionPlanner(Component):
                 continue
             queued = preemption.queued
             tier = -int(queued.rank.order)
-            amount = queued.eq_class.amounts_on(preemption.nodes).get(node, queued.eq_class.amount)
-            fx.send(node, Preempt(self._directives.epoch, preemption.number, job, tier, amount))
+            amount = preemption.amounts[node]
+            victims = () if queued.eq_class.victims == ANY_QOS else queued.eq_class.victims
+            fx.send(node, Preempt(self._directives.epoch, preemption.number, job, tier, amount, victims))
+
+
+def may_preempt(queued: QueuedJob, tier: int, qos: tuple[str, ...]) -> bool:
+    """Return whether a job may preempt tasks of this tier and of all these QOS."""
+    victims = queued.eq_class.victims
+    return tier < -queued.rank.order and (victims == ANY_QOS or all(name in victims for name in qos))

@@ -4,55 +4,30 @@ Jobs with identical requests form one class. If the first job of a class does no
 scheduling pass tries classes rather than jobs. A class becomes *active* when a job joins it, or when enough capacity
 for it becomes free. After a failed try, it stays inactive until one of those things happens. A pass therefore does no
 work for 100,000 waiting jobs unless something relevant has changed.
+
+Classes with the same scope form a *lane*. A change on a node concerns only the lanes that include the node. A job with
+several partitions has one key in each, and its position in the queue is that of its best rank.
 """
 
 from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator
-from itertools import islice, repeat
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from operator import attrgetter
-from typing import NamedTuple
 
 from sortedcontainers import SortedKeyList, SortedList
 
-from scheduler.model.job import Constraint
-from scheduler.model.messages import PendingJob
 from scheduler.model.resources import Resources
-from scheduler.placement.components import Members, members_in
 from scheduler.placement.fit import fits
-from scheduler.queue.rank import Rank
+from scheduler.queue.equivalence import EquivalenceClass
+from scheduler.queue.rank import Rank, job_of
+from scheduler.queue.scopes import NodeSet, Scope
 
 HEAP_SLACK = 64
 SORTED_LIST_MIN = 1000
 """The size above which a class uses a `SortedList`. In a plain list, each change moves half of the entries."""
-
-
-class EquivalenceClass(NamedTuple):
-    """The request that the jobs of one class share.
-
-    `amount` is needed on one node or, for a gang, on each of `nodes` different nodes. `nodes` is 0 for other jobs.
-    """
-
-    amount: Resources
-    constraints: tuple[Constraint, ...]
-    nodes: int
-    estimate_s: float
-
-    @property
-    def members(self) -> Members:
-        """The different requests of a heterogeneous gang's nodes. `amount` is a lower bound for them."""
-        return members_in(self.constraints) if self.nodes else ()
-
-    def amounts_on(self, nodes: Iterable[str]) -> dict[str, Resources]:
-        """Map the nodes that were chosen for a job, in rank order, to the amount that it needs on each."""
-        return dict(zip(nodes, self.members or repeat(self.amount), strict=False))
-
-
-def equivalence_class(pending: PendingJob) -> EquivalenceClass:
-    amount = pending.request * pending.per_node if pending.nodes else pending.request
-    return EquivalenceClass(amount, pending.constraints, pending.nodes, pending.estimate_s)
 
 
 class _JobGroup:
@@ -61,9 +36,10 @@ class _JobGroup:
     `active` is the rank at which the class is due for a try, or None.
     """
 
-    __slots__ = ("active", "cpu_milli", "eq_class", "extra", "key", "members", "memory_bytes", "serial")
+    __slots__ = ("active", "cpu_milli", "eq_class", "extra", "key", "lane", "members", "memory_bytes", "serial")
 
-    def __init__(self, eq_class: EquivalenceClass, serial: int) -> None:
+    def __init__(self, eq_class: EquivalenceClass, serial: int, lane: Lane) -> None:
+        self.lane = lane
         self.eq_class = eq_class
         self.serial = serial
         self.cpu_milli = eq_class.amount.cpu_milli
@@ -72,6 +48,10 @@ class _JobGroup:
         self.key = (self.cpu_milli, serial)
         self.members: list[Rank] | SortedList[Rank] = []
         self.active: Rank | None = None
+
+    @property
+    def first(self) -> Rank | None:
+        return self.members[0] if self.members else None
 
     def add(self, rank: Rank) -> None:
         if isinstance(self.members, list):
@@ -88,16 +68,48 @@ class _JobGroup:
             self.members.remove(rank)
 
 
+class Lane:
+    """The classes that have the same scope."""
+
+    __slots__ = ("_fronts", "by_size", "first", "scope")
+
+    def __init__(self, scope: Scope) -> None:
+        self.scope = scope
+        self.by_size: SortedKeyList[_JobGroup] = SortedKeyList(key=attrgetter("key"))
+        self._fronts: SortedList[Rank] = SortedList()
+        self.first: Rank | None = None
+
+    def front(self, position: int) -> Rank | None:
+        """Return the best rank of the class at `position` in rank order, or None if there are too few classes."""
+        if not position:
+            return self.first
+        return self._fronts[position] if position < len(self._fronts) else None
+
+    def replace_front(self, old: Rank | None, new: Rank | None) -> None:
+        """Record that the best rank of a class has changed. None stands for a class that is not in the lane."""
+        if old is new:
+            return
+        if old is not None:
+            self._fronts.remove(old)
+        if new is not None:
+            self._fronts.add(new)
+        self.first = self._fronts[0] if self._fronts else None
+
+
 class PriorityQueue:
     """The waiting jobs. Adding and removing take O(log n), and activation takes time proportional to the affected
     classes.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, scope_of: Callable[[EquivalenceClass], Scope]) -> None:
+        self._scope_of = scope_of
+        self.lanes: dict[Scope, Lane] = {}
         self._order: SortedList[Rank] = SortedList()
+        """The best rank of each job."""
+        self._ranks: dict[int, tuple[Rank, ...]] = {}
+        """The sorted ranks of each job, by job ID."""
         self._entries: dict[int, tuple[Rank, _JobGroup]] = {}
         self._groups: dict[EquivalenceClass, _JobGroup] = {}
-        self._sizes: SortedKeyList[_JobGroup] = SortedKeyList(key=lambda group: group.key)
         self._serial = 0
         self._active_count = self._budget = 0
         self._heap: list[tuple[Rank, int, _JobGroup]] = []
@@ -107,8 +119,11 @@ class PriorityQueue:
     def __len__(self) -> int:
         return len(self._order)
 
-    def __contains__(self, job: object) -> bool:
-        return job in self._entries
+    def __contains__(self, key: object) -> bool:
+        return key in self._entries
+
+    def has_job(self, job: int) -> bool:
+        return job in self._ranks
 
     def jobs(self) -> Iterator[int]:
         yield from (rank.job for rank in self._order)
@@ -117,9 +132,9 @@ class PriorityQueue:
         return [rank.job for rank in islice(self._order, count)]
 
     def position(self, job: int) -> int:
-        """Return a job's position, where 0 is the head, or -1 if the job is not queued."""
-        entry = self._entries.get(job)
-        return int(self._order.index(entry[0])) if entry is not None else -1
+        """Return a job's position, where 0 is the first, or -1 if the job is not queued."""
+        ranks = self._ranks.get(job)
+        return int(self._order.index(ranks[0])) if ranks else -1
 
     def oldest_since_s(self) -> float | None:
         """Return the time since which the oldest job has been waiting, or None if the queue is empty."""
@@ -138,11 +153,14 @@ class PriorityQueue:
         group = self._groups.get(eq_class)
         if group is None:
             self._serial += 1
-            group = self._groups[eq_class] = _JobGroup(eq_class, self._serial)
-            self._sizes.add(group)
-        self._order.add(rank)
+            lane = self._lane(self._scope_of(eq_class))
+            group = self._groups[eq_class] = _JobGroup(eq_class, self._serial, lane)
+            lane.by_size.add(group)
+        self._set_ranks(job_of(job), (*self._ranks.get(job_of(job), ()), rank))
         self._entries[job] = (rank, group)
+        former_first = group.first
         group.add(rank)
+        group.lane.replace_front(former_first, group.first)
         self._activate(group)
         if entry is None or entry[0].since_s != rank.since_s:
             self._note_age(job, rank.since_s)
@@ -166,27 +184,65 @@ class PriorityQueue:
             heapq.heappop(self._ages)
 
     def _unlink(self, rank: Rank, group: _JobGroup) -> None:
-        self._order.remove(rank)
+        job = job_of(rank.job)
+        self._set_ranks(job, [other for other in self._ranks[job] if other is not rank])
+        former_first = group.first
         group.remove(rank)
+        group.lane.replace_front(former_first, group.first)
         if not group.members:
             del self._groups[group.eq_class]
-            self._sizes.remove(group)
+            self._leave_lane(group)
             self._deactivate(group)
+
+    def _set_ranks(self, job: int, ranks: Iterable[Rank]) -> None:
+        if old := self._ranks.pop(job, ()):
+            self._order.remove(old[0])
+        if new := tuple(sorted(ranks)):
+            self._ranks[job] = new
+            self._order.add(new[0])
 
     def _waits_since(self, since_s: float, job: int) -> bool:
         entry = self._entries.get(job)
         return entry is not None and entry[0].since_s == since_s
 
+    # --- Lanes
+
+    def update_scopes(self, is_affected: Callable[[Resources], bool]) -> None:
+        """Move the classes whose scope has changed to their new lanes. Only the affected requests are examined."""
+        for group in self._groups.values():
+            if is_affected(group.eq_class.amount) and (scope := self._scope_of(group.eq_class)) != group.lane.scope:
+                self._leave_lane(group)
+                group.lane = self._lane(scope)
+                group.lane.by_size.add(group)
+                group.lane.replace_front(None, group.first)
+
+    def _lane(self, scope: Scope) -> Lane:
+        if scope not in self.lanes:
+            self.lanes[scope] = Lane(scope)
+        return self.lanes[scope]
+
+    def _leave_lane(self, group: _JobGroup) -> None:
+        lane = group.lane
+        lane.replace_front(group.first, None)
+        lane.by_size.remove(group)
+        if not lane.by_size:
+            del self.lanes[lane.scope]
+
     # --- Active classes
 
-    def activate_fitting(self, free: Iterable[Resources]) -> None:
-        """Mark the classes of identical jobs that fit on some node, so that the next scheduling pass tries them.
+    def activate_fitting(self, nodes: NodeSet, free_on: Callable[[NodeSet], Iterable[Resources]]) -> None:
+        """Mark the classes that fit on one of `nodes`, so that the next scheduling pass tries them.
 
-        Each amount in `free` is the free capacity of one node.
+        `free_on` returns the free capacity of each node in a set.
         """
+        for lane in self.lanes.values() if nodes else ():
+            if common := nodes & lane.scope.nodes:
+                self._activate_lane(lane, free_on(common))
+
+    def _activate_lane(self, lane: Lane, free: Iterable[Resources]) -> None:
         for largest in _pareto_front(free):
             memory_bytes = largest.memory_bytes
-            for group in self._sizes.irange_key(max_key=(largest.cpu_milli, self._serial)):
+            for group in lane.by_size.irange_key(max_key=(largest.cpu_milli, self._serial)):
                 if group.memory_bytes > memory_bytes or group.active == group.members[0]:
                     continue
                 if not group.extra or fits(group.eq_class.amount, largest):
@@ -200,14 +256,13 @@ class PriorityQueue:
         """Start a scheduling pass that may examine up to `budget` classes of identical jobs."""
         self._budget = budget
 
-    def next_active(self, largest: Resources) -> int | None:
-        """Return the ID of the next job that the scheduling pass should try, or None if no job or no budget remains.
+    def next_active(self, largest_free: Callable[[NodeSet], Resources]) -> int | None:
+        """Return the key of the next job that the pass should try, or None if no job or no budget remains.
 
         Jobs with identical requests form a class, and only the best-ranked job of an active class is returned. A class
         becomes active when it gains a job or may fit, and this call deactivates it. Classes that request more CPU or
-        memory than `largest` are deactivated and skipped.
+        memory than `largest_free` returns for their scope are deactivated and skipped.
         """
-        cpu_milli, memory_bytes = largest.cpu_milli, largest.memory_bytes
         while self._heap and self._budget > 0:
             rank, _, group = heapq.heappop(self._heap)
             if group.active != rank:
@@ -216,7 +271,9 @@ class PriorityQueue:
             self._deactivate(group)
             if group.members[0] != rank:
                 self._activate(group)
-            elif group.cpu_milli <= cpu_milli and group.memory_bytes <= memory_bytes:
+                continue
+            largest = largest_free(group.lane.scope.nodes)
+            if group.cpu_milli <= largest.cpu_milli and group.memory_bytes <= largest.memory_bytes:
                 return rank.job
         return None
 

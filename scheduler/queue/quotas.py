@@ -10,10 +10,23 @@ Quotas provide fairness, and safety does not depend on them.
 
 from __future__ import annotations
 
+from math import inf
+from typing import NamedTuple
+
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.settings.quotas import UNBOUNDED, UNKNOWN_USAGE, units_within
+from scheduler.model.settings import TASKS
+from scheduler.queue.rank import Rank, job_of
+from scheduler.settings.quotas import UNBOUNDED, UNKNOWN_USAGE, quota_limits, units_within
 from scheduler.settings.store import ClusterSettings
+
+
+class LicenceHold(NamedTuple):
+    """The units of a licence that must stay free for the job with `rank` (see `licences.py`)."""
+
+    rank: Rank
+    shadow_s: float
+    units: int
 
 
 class QuotaTracker:
@@ -22,6 +35,10 @@ class QuotaTracker:
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
         self._usage: dict[str, dict[str, tuple[tuple[int, int], Resources]]] = {}
+        self._releases: dict[str, dict[str, list[tuple[float, int]]]] = {}
+        """The expected releases as (time, count), by licence and home."""
+        self.holds: dict[str, LicenceHold] = {}
+        self._planned_s = 0.0
         self._unconfirmed: dict[str, set[str]] = {}
         self._in_flight_by_job: dict[int, tuple[Draws, int]] = {}
         self.totals: dict[str, Resources] = {}
@@ -34,6 +51,8 @@ class QuotaTracker:
     def clear(self) -> None:
         """Discard all quota usage when this node becomes the queue leader or steps down. The homes report it again."""
         self._usage.clear()
+        self._releases.clear()
+        self.holds.clear()
         self._unconfirmed.clear()
         self._in_flight_by_job.clear()
         self.totals.clear()
@@ -59,7 +78,7 @@ class QuotaTracker:
         for name in sorted(self._unconfirmed.pop(home, ())):
             self._release(name, home)
 
-    def on_quota_usage(self, home: str, usage: QuotaUsage) -> None:
+    def on_quota_usage(self, home: str, usage: QuotaUsage, now: float = 0.0) -> None:
         """Record a home's usage of a quota. A report that is older than the stored one is ignored."""
         homes = self._usage.setdefault(usage.quota, {})
         version, known = (usage.boot_epoch, usage.version), homes.get(home)
@@ -67,6 +86,9 @@ class QuotaTracker:
             self._unconfirmed[home].discard(usage.quota)
         if known is None or known[0] < version:
             homes[home] = (version, usage.amount)
+            if usage.releases or usage.quota in self._releases:
+                releases = [(now + in_s, count) for in_s, count in usage.releases]
+                self._releases.setdefault(usage.quota, {})[home] = releases
             self._add(usage.quota, usage.amount - known[1] if known is not None else usage.amount)
 
     def replace_usage(self, home: str, draws: Draws) -> None:
@@ -91,16 +113,62 @@ class QuotaTracker:
         for name, amount in draws if units else ():
             self._add(name, amount * units)
 
-    def units_left(self, draws: Draws) -> int:
-        """Return how many more tasks or gangs the quotas allow, if each uses the (quota, amount) pairs in `draws`."""
-        return self.headroom(draws)[0] if draws else UNBOUNDED
+    def units_left(self, draws: Draws, rank: Rank | None = None, run_s: float = inf) -> int:
+        """Return how many more tasks or gangs the quotas allow, if each uses the (quota, amount) pairs in `draws`.
 
-    def headroom(self, draws: Draws) -> tuple[int, str, str]:
+        With a `rank`, the licences that better-ranked jobs need within `run_s` count as used.
+        """
+        return self.headroom(draws, rank, run_s)[0] if draws else UNBOUNDED
+
+    def headroom(self, draws: Draws, rank: Rank | None = None, run_s: float = inf) -> tuple[int, str, str]:
         """Return `units_left`, followed by the quota and the dimension that limit it."""
-        limit = units_within(self._settings, self.totals, draws)
+        used = self.totals
+        if self.holds and rank is not None:
+            used = {name: self.totals.get(name, NOTHING) + self._held(name, rank, run_s) for name, _ in draws}
+        limit = units_within(self._settings, used, draws)
         return limit if self.is_complete or not (draws and limit[0]) else (0, draws[0][0], UNKNOWN_USAGE)
 
+    # --- Licences
+
+    def set_holds(self, now: float, holds: dict[str, LicenceHold]) -> None:
+        for name, old in self.holds.items():
+            if holds.get(name) != old:
+                self.relaxed[name] = None
+        self.holds = holds
+        self._planned_s = now
+
+    def earliest_free_s(self, licence: str, count: int) -> float:
+        """Return when `count` units are expected to be free: -inf for now, and inf for never.
+
+        Placements in flight have no release time yet. They are ignored, so that they cannot cancel a hold.
+        """
+        used = sum(amount.get(TASKS) for _, amount in self._usage.get(licence, {}).values())
+        missing = used + count - quota_limits(self._settings, licence)[TASKS]
+        if missing <= 0:
+            return -inf
+        for time_s, released in sorted(self._releases_of(licence)):
+            missing -= released
+            if missing <= 0:
+                return time_s
+        return inf
+
+    def released_by(self, licence: str, now: float, until_s: float) -> int:
+        """Return the units that will be released by `until_s`. Overdue tasks may never exit, and do not count."""
+        return sum(count for time_s, count in self._releases_of(licence) if now < time_s <= until_s)
+
+    def _releases_of(self, licence: str) -> list[tuple[float, int]]:
+        return [release for releases in self._releases.get(licence, {}).values() for release in releases]
+
+    def _held(self, name: str, rank: Rank, run_s: float) -> Resources:
+        hold = self.holds.get(name)
+        if hold is None or rank < hold.rank or job_of(rank.job) == job_of(hold.rank.job):
+            return NOTHING
+        return Resources(extra=((TASKS, hold.units),)) if self._planned_s + run_s > hold.shadow_s else NOTHING
+
+    # --- Totals
+
     def _release(self, name: str, home: str) -> None:
+        self._releases.get(name, {}).pop(home, None)
         if (known := self._usage[name].pop(home, None)) is not None:
             self._add(name, known[1] * -1)
 

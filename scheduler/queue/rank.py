@@ -19,6 +19,16 @@ from typing import NamedTuple
 from scheduler.model.settings import Ranking
 
 DEFAULT = Ranking()
+JOB_ID_BITS = 64
+
+
+def queue_key(job: int, option: int) -> int:
+    """Return the key under which a job waits in one of its partitions. For option 0, the key is the job's ID."""
+    return job + (option << JOB_ID_BITS)
+
+
+def job_of(key: int) -> int:
+    return key % (1 << JOB_ID_BITS)
 
 
 class Rank(NamedTuple):
@@ -31,6 +41,11 @@ class Rank(NamedTuple):
     score: float
     since_s: float
     job: int
+    """The job's `queue_key`."""
+
+    @property
+    def wire_form(self) -> tuple[float, ...]:
+        return self.order, self.score, self.since_s, job_of(self.job)
 
 
 def rank(

@@ -1,6 +1,6 @@
-"""Run one scheduling pass: place jobs in rank order, reserve capacity for the first blocked jobs, and backfill.
+"""Run one scheduling pass: place the heads of the queue, reserve capacity for those that must wait, and backfill.
 
-The first feasible job that does not fit gets a reservation, which holds enforce on the nodes. Later jobs may start
+A head (see `heads.py`) that does not fit gets a reservation, which holds enforce on the nodes. Later jobs may start
 where they do not delay it (see `backfill.py`). A pass places a bounded number of tasks and makes a bounded number of
 tries, so that the agent stays responsive. The next pass continues with the remaining work.
 """
@@ -8,16 +8,21 @@ tries, so that the agent stays responsive. The next pass continues with the rema
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from operator import attrgetter
 
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.model.messages import PlaceGang, PlaceTasks
-from scheduler.placement.node import Node
 from scheduler.placement.reasons import backfilled_past, chosen_by_policy
-from scheduler.queue.backfill import BackfillPlan, QueuedJob
+from scheduler.queue.backfill import BackfillPlan
+from scheduler.queue.equivalence import QueuedJob
+from scheduler.queue.heads import HeadSearch
 from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
+from scheduler.queue.scopes import Scope
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.shared import Component, Shared
@@ -53,11 +58,14 @@ class SchedulingPass(Component):
         self._preemption = preemption
         self._yields = yields
         self._send_status = send_status
-        self._grown: dict[str, Node] = {}
+        self._heads: dict[int, QueuedJob] = {}
+        """The heads that must wait, by queue key and in rank order."""
+        self._budget = 0
+        self._must_repeat = False
         self._idle = False
 
     def clear(self) -> None:
-        self._grown.clear()
+        self._heads.clear()
         self._idle = False
 
     @property
@@ -70,57 +78,119 @@ class SchedulingPass(Component):
         if self.is_idle:
             return False
         fx.count(Count.SCHEDULING_PASS)
+        self._budget = self._config.order_batch
+        self._must_repeat = False
         self._refresh()
+        self._plan.drop_unused_estimates()
         self._waitlist.retry_unschedulable()
-        more = self._place_head(fx)
-        self._refresh()  # The placements may move the next job's reservation.
-        self._idle = not self._waitlist.queue
-        if self._config.queue_policy == "fcfs" or more:
-            return more
-        holds_relaxed = self._plan.reserve(fx.now, self._to_reserve())
-        if not self._waitlist.queue:
-            self._grown.clear()
-            self._holds.update(fx, self._plan.holds, self._home_of)
+        self._plan_licences(fx)
+        self._waitlist.retry_over_quota()
+        if self._config.queue_policy == "fcfs":
+            self._place_in_order(fx)
+        else:
+            self._place_heads(fx)
+        self._set_aside_infeasible(fx)
+        queue = self._waitlist.queue
+        self._idle = not queue
+        if queue and (self._budget <= 0 or self._must_repeat):
+            return True
+        if self._config.queue_policy == "fcfs":
             return False
-        if self._try_preempt(fx):
-            holds_relaxed = self._plan.reserve(fx.now, self._to_reserve()) or holds_relaxed
-        grown, self._grown = self._grown, {}
-        nodes = self._plan.free_nodes if holds_relaxed else grown
-        self._waitlist.queue.activate_fitting([node.free for node in nodes.values()])
-        self._holds.update(fx, self._plan.holds, self._home_of)
-        return self._backfill(fx)
+        self._reserve(fx)
+        queue.activate_fitting(self._plan.take_opened(), self._plan.free_on)
+        self._holds.update(fx, self._plan.take_changed_holds(), self._home_of)
+        return self._backfill(fx) or self._must_repeat
 
     def _refresh(self) -> None:
+        if not self._view.changed:
+            return
         changed, self._view.changed = self._view.changed, {}
-        self._grown.update((node.name, node) for node in self._plan.refresh(changed))
+        if (is_affected := self._plan.refresh(changed)) is not None:
+            self._waitlist.queue.update_scopes(is_affected)
 
-    # --- The head of the queue
+    def _plan_licences(self, fx: Effects) -> None:
+        if not self._waitlist.licences.is_idle and self._config.queue_policy != "fcfs":
+            self._refresh()
+            self._waitlist.licences.plan(fx.now, partial(self._plan.earliest_start_s, fx.now))
 
-    def _place_head(self, fx: Effects) -> bool:
-        """Place jobs in rank order while they fit. Return whether the pass ran out of budget first."""
-        budget = self._config.order_batch
-        while self._waitlist.queue and budget > 0:
+    # --- The heads of the queue
+
+    def _place_in_order(self, fx: Effects) -> None:
+        """Place jobs in rank order until one does not fit."""
+        while self._waitlist.queue and self._budget > 0:
             entry = self._waitlist.first()
+            if not (self._set_aside(fx, entry) or self._place_head(fx, entry, is_contested=False)):
+                return
+
+    def _place_heads(self, fx: Effects) -> None:
+        """Place the heads that fit, and collect the others in `_heads`."""
+        former, self._heads = self._heads, {}
+        lanes = self._waitlist.queue.lanes.values()
+        search = HeadSearch(lanes, self._plan.scopes.usable, preempts=self._preemption.is_on)
+        held_count = 0
+        for key, scope in search:
+            if self._budget <= 0 or self._must_repeat:
+                return
+            entry = self._waitlist.entry(key)
             if self._mark_over_quota(fx, entry):
                 continue
-            reservations = self._plan.reservations
-            if reservations and reservations[0].queued == entry.queued and not reservations[0].ready:
-                return False
-            count = min(entry.remaining, budget, self._waitlist.quotas.units_left(entry.pending.draws))
-            placed = self._issue(fx, entry, self._choose_for_head(fx, entry.queued, count))
-            budget -= max(placed, 1)
-            if placed < count and not placed and not self._plan.is_feasible(entry.queued.eq_class):
-                self._waitlist.mark_unschedulable(entry.queued.job)
-            elif placed < count:
-                return False
-        return bool(self._waitlist.queue)
+            if key not in former or self._plan.may_start(fx.now, entry.queued):
+                is_contested = bool(scope.nodes & search.protected)
+                if is_contested:
+                    self._hold_for_heads(fx, held_count)
+                    held_count = len(self._heads)
+                if self._place_head(fx, entry, is_contested=is_contested):
+                    continue
+            self._add_head(fx, search, entry, scope)
 
-    def _choose_for_head(self, fx: Effects, queued: QueuedJob, count: int) -> dict[str, int]:
-        """Choose nodes for up to `count` tasks of the first job in the queue, which may use reserved capacity."""
+    def _hold_for_heads(self, fx: Effects, start: int) -> None:
+        self._refresh()
+        for queued in islice(self._heads.values(), start, None):
+            self._plan.hold(fx.now, queued)
+
+    def _add_head(self, fx: Effects, search: HeadSearch, entry: WaitlistEntry, scope: Scope) -> None:
+        """Protect the nodes that a job is waiting for. A job without a start time protects none, but may preempt."""
+        queued = entry.queued
+        if nodes := self._plan.awaited_nodes(fx.now, queued, scope):
+            search.protect(scope, nodes)
+        elif self._set_aside(fx, entry):
+            return
+        else:
+            search.skip()
+        self._heads[queued.key] = queued
+
+    def _place_head(self, fx: Effects, entry: WaitlistEntry, *, is_contested: bool) -> bool:
+        """Place a head's tasks, and return whether all fit that its quotas and the pass's budget allow.
+
+        `is_contested` means that better-ranked heads are waiting for some of its nodes.
+        """
+        queued = entry.queued
         eq_class = queued.eq_class
-        if eq_class.nodes:
-            return self._plan.place(queued, 1, fx.now)
-        return self._view.place(eq_class.amount, eq_class.constraints, count, queued.job, queued.images)
+        count = min(self._budget, self._waitlist.units_left(entry))
+        if eq_class.nodes or is_contested:
+            placements = self._plan.place(queued, count, fx.now)
+        else:
+            placements = self._view.place(eq_class.amount, eq_class.constraints, count, queued.job, queued.images)
+        placed = self._issue(fx, entry, placements, is_backfill=is_contested)
+        self._budget -= placed
+        return placed == count
+
+    def _set_aside_infeasible(self, fx: Effects) -> None:
+        """Clear the front of the queue of jobs that fit on no node, so that they do not count as waiting."""
+        while self._waitlist.queue and self._budget > 0:
+            entry = self._waitlist.first()
+            if entry.queued.key in self._heads or not self._set_aside(fx, entry):
+                return
+
+    def _set_aside(self, fx: Effects, entry: WaitlistEntry) -> bool:
+        """If a job is over quota or would not fit in an empty cluster, take it out of the queue and return True."""
+        if self._mark_over_quota(fx, entry):
+            return True
+        if self._plan.is_feasible(entry.queued.eq_class):
+            return False
+        self._waitlist.mark_unschedulable(entry.queued.key)
+        self._budget -= 1
+        return True
 
     def _mark_over_quota(self, fx: Effects, entry: WaitlistEntry) -> bool:
         """If one of a job's quotas is exhausted, take the job out of the queue, notify its home and return True."""
@@ -131,24 +201,26 @@ class SchedulingPass(Component):
 
     # --- Reservations
 
-    def _to_reserve(self) -> list[QueuedJob]:
-        depth = 1 if self._config.queue_policy == "easy" else self._config.reservations_max
-        queue = self._waitlist.queue
-        jobs = queue.first(depth)
-        if self._yields.pinned:  # Without a hold, a worker's replacement would take the capacity that it has freed.
-            jobs += sorted((job for job in self._yields.pinned if job in queue and job not in jobs), key=queue.position)
-        return [self._waitlist.entries[job_id].queued for job_id in jobs]
+    def _reserve(self, fx: Effects) -> None:
+        """Plan the reservations, and preempt lower-tier tasks for each head that needs it."""
+        self._refresh()  # The placements may have moved the reservations.
+        jobs = self._to_reserve()
+        self._plan.reserve(fx.now, jobs)
+        self._preemption.expire(fx.now)
+        for key, queued in self._heads.items():
+            if queued.eq_class.victims and key in self._plan.reservations:
+                entry = self._waitlist.entry(key)
+                if self._preemption.try_preempt(fx, queued, entry.remaining, self._plan.reservations[key].due_s):
+                    self._send_status(fx, entry)
+                    self._plan.reserve(fx.now, jobs)
 
-    def _try_preempt(self, fx: Effects) -> bool:
-        """Try to preempt lower-tier tasks for the head of the queue. Return whether a preemption started."""
-        if not self._plan.reservations:
-            return False
-        first = self._plan.reservations[0]
-        entry = self._waitlist.entries[first.queued.job]
-        started = self._preemption.try_preempt(fx, first.queued, entry.remaining, first.due_s)
-        if started:
-            self._send_status(fx, entry)
-        return started
+    def _to_reserve(self) -> list[QueuedJob]:
+        queue = self._waitlist.queue
+        # Without a hold, a worker's replacement would take the capacity that it has freed.
+        keys = {*self._heads, *self._yields.pinned}
+        if self._config.queue_policy != "easy":
+            keys.update(queue.first(self._config.reservations_max))
+        return sorted((self._waitlist.entry(key).queued for key in keys if key in queue), key=attrgetter("rank"))
 
     def _home_of(self, job_id: int) -> tuple[str, int]:
         entry = self._waitlist.entries[job_id]
@@ -161,32 +233,26 @@ class SchedulingPass(Component):
         queue = self._waitlist.queue
         if not self._plan.free_nodes or not queue.has_active:
             return False
-        largest = self._plan.largest_free()
         queue.begin_pass(SKIPS_PER_TRY * TRIES_PER_PASS)
         for _ in range(TRIES_PER_PASS):
-            job_id = queue.next_active(largest)
-            if job_id is None:
+            if self._must_repeat or (key := queue.next_active(self._plan.largest_free)) is None:
                 break
-            entry = self._waitlist.entries[job_id]
+            entry = self._waitlist.entry(key)
             if self._mark_over_quota(fx, entry):
                 queue.activate(entry.queued.eq_class)
                 continue
-            units_left = self._waitlist.quotas.units_left(entry.pending.draws)
-            count = min(entry.remaining, self._config.order_batch, units_left)
-            placements = self._plan.place(entry.queued, count, fx.now)
-            if placements:
-                self._issue(fx, entry, placements)
+            count = min(self._config.order_batch, self._waitlist.units_left(entry))
+            if self._issue(fx, entry, self._plan.place(entry.queued, count, fx.now), is_backfill=True):
                 queue.activate(entry.queued.eq_class)
-                largest = self._plan.largest_free()
         return queue.has_active
 
     # --- Directives
 
-    def _issue(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int]) -> int:
+    def _issue(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], *, is_backfill: bool) -> int:
         """Send the job's home directives for these placements. Return the number of tasks, where a gang counts as 1."""
         if not placements:
             return 0
-        reason = self._reason(entry, placements)
+        reason = self._reason(entry, placements, is_backfill=is_backfill)
         if entry.queued.eq_class.nodes:
             self._issue_gang(fx, entry, placements, reason)
             placed = 1
@@ -194,20 +260,29 @@ class SchedulingPass(Component):
             for node, count in placements.items():
                 self._issue_tasks(fx, entry, node, count, reason)
             placed = sum(placements.values())
-        self._plan.started(entry.queued.job)
-        self._waitlist.update_queue(entry.queued.job, entry)
+        self._on_placed(fx, entry)
         return placed
 
-    def _reason(self, entry: WaitlistEntry, placements: dict[str, int]) -> str:
+    def _on_placed(self, fx: Effects, entry: WaitlistEntry) -> None:
+        """Pass a placed job's nodes and licences on to the next heads, before any other job can take them."""
+        for option in self._waitlist.entries_of(entry.queued.job):
+            self._plan.drop(option.queued.key)
+            self._must_repeat |= option.queued.key in self._heads
+        needs_licence = entry.queued.key in self._waitlist.licences
+        self._waitlist.on_placed(entry)
+        if needs_licence:
+            self._plan_licences(fx)
+            self._must_repeat |= self._waitlist.over_quota.is_blocking_relaxed
+
+    def _reason(self, entry: WaitlistEntry, placements: dict[str, int], *, is_backfill: bool) -> str:
         """Return the explanation of a placement. It is empty unless the job has a single waiting task or is a gang."""
         job, _, eq_class, images = entry.queued
         if entry.pending.wanted != 1:
             return ""
-        first = self._waitlist.queue.first(1)[0]
-        usable = self._plan.usable if first != job or eq_class.nodes else None
+        usable = self._plan.usable if is_backfill or eq_class.nodes else None
         others = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements, usable)
-        if first != job:
-            return backfilled_past(first, others)
+        if is_backfill and (overtaken := self._plan.first_waiting_for(placements, entry.queued)) is not None:
+            return backfilled_past(overtaken, others)
         return chosen_by_policy(self._config.policy, others, eq_class.constraints)
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
@@ -216,7 +291,9 @@ class SchedulingPass(Component):
             fx, job, count, {node: eq_class.amount}, {node: count}, eq_class.estimate_s, entry.pending.tags
         )
         self._record_directive(entry, number, count, (node,))
-        message = PlaceTasks(self._directives.epoch, number, job, node, count, tuple(rank), reason)
+        message = PlaceTasks(
+            self._directives.epoch, number, job, node, count, rank.wire_form, reason, entry.pending.partition
+        )
         self._directives.send(number, entry.home, message)
 
     def _issue_gang(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], reason: str) -> None:
@@ -225,7 +302,9 @@ class SchedulingPass(Component):
         requests = eq_class.amounts_on(tasks) if eq_class.members else dict.fromkeys(tasks, entry.pending.request)
         number = self._directives.issue(fx, job, 1, requests, tasks, eq_class.estimate_s, entry.pending.tags)
         self._record_directive(entry, number, 1, tuple(placements))
-        message = PlaceGang(self._directives.epoch, number, job, tuple(placements), tuple(rank), reason)
+        message = PlaceGang(
+            self._directives.epoch, number, job, tuple(placements), rank.wire_form, reason, entry.pending.partition
+        )
         self._directives.send(number, entry.home, message)
 
     def _record_directive(self, entry: WaitlistEntry, number: int, units: int, nodes: tuple[str, ...]) -> None:

@@ -2,6 +2,9 @@
 
 A job is unschedulable if it would not fit even in an empty cluster, or if the tasks that it must be near are not
 running. It is over quota if one of its quotas is exhausted. Such jobs are set aside, so that they block no others.
+
+A job with several partitions has an entry for each, with that partition's rank, nodes and quotas. The first directive
+selects one of them, and the others leave the queue.
 """
 
 from __future__ import annotations
@@ -10,28 +13,32 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 
+from msgspec.structs import asdict, replace
+
 from scheduler.model.messages import PendingJob
 from scheduler.model.settings import Ranking
 from scheduler.placement.affinity import requires_other_tasks
-from scheduler.queue.backfill import QueuedJob
+from scheduler.queue.equivalence import EquivalenceClass, QueuedJob, equivalence_class
 from scheduler.queue.fair_share import RERANK_THRESHOLD, FairShare
+from scheduler.queue.licences import LicencePlanner
 from scheduler.queue.over_quota import NOT_BLOCKED, OverQuota
-from scheduler.queue.priority_queue import EquivalenceClass, PriorityQueue, equivalence_class
+from scheduler.queue.priority_queue import PriorityQueue
 from scheduler.queue.quotas import QuotaTracker
-from scheduler.queue.rank import Rank, rank
+from scheduler.queue.rank import Rank, job_of, queue_key, rank
+from scheduler.queue.scopes import Scope
 from scheduler.settings.shared import Component, Shared
 
 
 @dataclass(slots=True)
 class WaitlistEntry:
-    """A waiting job."""
+    """A job that waits in one partition."""
 
     home: str
     pending: PendingJob
     queued: QueuedJob
     directives: dict[int, int] = field(default_factory=dict)
     """The number of units of each directive that the home's latest report does not account for yet, by directive
-    number.
+    number. All entries of a job share this dictionary.
     """
     position_sent: int = -1
     start_sent_s: float = inf
@@ -46,17 +53,31 @@ class WaitlistEntry:
 class Waitlist(Component):
     """All waiting jobs. `is_feasible` returns whether the cluster could run a job class if it were empty."""
 
-    def __init__(self, shared: Shared, is_feasible: Callable[[EquivalenceClass], bool]) -> None:
+    def __init__(
+        self,
+        shared: Shared,
+        is_feasible: Callable[[EquivalenceClass], bool],
+        scope_of: Callable[[EquivalenceClass], Scope],
+    ) -> None:
         super().__init__(shared)
+        self._scope_of = scope_of
         self._is_feasible = is_feasible
         self.entries: dict[int, WaitlistEntry] = {}
-        self.queue = PriorityQueue()
+        """The first entry of each job."""
+        self._others: dict[int, WaitlistEntry] = {}
+        """The entries for further partitions, by queue key."""
+        self._selected: dict[int, str] = {}
+        """The partition of the latest directive for each job."""
+        self._set_aside: set[int] = set()
+        """The jobs that are unschedulable or over quota in all their partitions."""
+        self.queue = PriorityQueue(self._scope_of)
         self.quotas = QuotaTracker(shared.settings)
         self.shares = FairShare(shared.settings)
         self._unschedulable: dict[int, None] = {}
         self._awaiting_tasks: dict[EquivalenceClass, None] = {}
         """The classes of the unschedulable jobs that another task's start or exit can make schedulable."""
         self.over_quota = OverQuota(self.quotas)
+        self.licences = LicencePlanner(self.quotas)
         self._clocks: dict[tuple[str, int], float] = {}
         self._capacity_version = -1
         self._moved = False
@@ -64,12 +85,12 @@ class Waitlist(Component):
     @property
     def waiting(self) -> int:
         """The number of waiting jobs, excluding those that exceed a quota or the cluster's capacity."""
-        return len(self.entries) - len(self._unschedulable) - len(self.over_quota)
+        return len(self.entries) - len(self._set_aside)
 
     @property
     def is_idle(self) -> bool:
         """Whether no job is queued or awaits other tasks, and capacity and quotas are as at the last check."""
-        if self.queue or self._awaiting_tasks:
+        if self.queue or self._awaiting_tasks or not self.licences.is_idle:
             return False
         return self._capacity_version == self._view.capacity_version and not self.over_quota.has_work
 
@@ -85,21 +106,46 @@ class Waitlist(Component):
 
     def in_order(self) -> Iterator[tuple[int, WaitlistEntry]]:
         """Yield the queued jobs in rank order, then those that are over quota, unschedulable or already placed."""
-        yield from ((job_id, self.entries[job_id]) for job_id in self.queue.jobs())
+        yield from ((job_of(key), self.entry(key)) for key in self.queue.jobs())
         if len(self.queue) < len(self.entries):
-            yield from (pair for pair in self.entries.items() if pair[0] not in self.queue)
+            yield from (pair for pair in self.entries.items() if not self.queue.has_job(pair[0]))
 
     def first(self) -> WaitlistEntry:
-        return self.entries[self.queue.first(1)[0]]
+        return self.entry(self.queue.first(1)[0])
+
+    def entry(self, key: int) -> WaitlistEntry:
+        return self.entries.get(key) or self._others[key]
+
+    def entries_of(self, job_id: int) -> list[WaitlistEntry]:
+        """Return a job's entry in each of its partitions."""
+        entries = [self.entries[job_id]] if job_id in self.entries else []
+        while self._others and (other := self._others.get(queue_key(job_id, len(entries)))) is not None:
+            entries.append(other)
+        return entries
+
+    def limit_of(self, job_id: int) -> tuple[str, str]:
+        """Return the quota and the dimension that block a job. Both are empty if any of its partitions allows it."""
+        if job_id not in self._set_aside:
+            return NOT_BLOCKED
+        return max(self.over_quota.limit_of(entry.queued.key) for entry in self.entries_of(job_id))
+
+    def units_left(self, entry: WaitlistEntry) -> int:
+        """Return how many of a job's waiting tasks its quotas allow now. A gang counts as 1."""
+        allowed = self.quotas.units_left(entry.pending.draws, entry.queued.rank, entry.pending.estimate_s)
+        return min(entry.remaining, allowed)
 
     def clear(self) -> None:
         self.entries.clear()
-        self.queue = PriorityQueue()
+        self._others.clear()
+        self._selected.clear()
+        self._set_aside.clear()
+        self.queue = PriorityQueue(self._scope_of)
         self.quotas.clear()
         self.shares = FairShare(self._settings)
         self._unschedulable.clear()
         self._awaiting_tasks.clear()
         self.over_quota = OverQuota(self.quotas)
+        self.licences = LicencePlanner(self.quotas)
         self._clocks.clear()
         self._moved = False
 
@@ -114,9 +160,8 @@ class Waitlist(Component):
         entry = self.entries.get(pending.job)
         # The first report of a home fixes its clock offset, so that its jobs keep their relative order.
         offset_s = self._clocks.setdefault((home, pending.boot_epoch), now - pending.clock_s)
-        queued = QueuedJob(
-            pending.job, self._rank(pending, pending.since_s + offset_s), equivalence_class(pending), pending.images
-        )
+        since_s = pending.since_s + offset_s
+        queued = self._queued(pending, since_s, pending.job)
         if entry is not None and entry.pending.account != pending.account:  # An operator changed the accounts.
             self.shares.leave(entry.pending.account, entry.pending.owner, pending.job)
         if entry is None:
@@ -134,19 +179,45 @@ class Waitlist(Component):
         for number in acknowledged:
             del entry.directives[number]
         self.shares.enter(pending.account, pending.owner, pending.job)
-        self.update_queue(pending.job, entry)
+        self._enter_other_partitions(entry, since_s)
+        self.update_queue(pending.job)
         return acknowledged
 
+    def _queued(self, pending: PendingJob, since_s: float, key: int) -> QueuedJob:
+        return QueuedJob(pending.job, self._rank(pending, since_s, key), equivalence_class(pending), pending.images)
+
+    def _enter_other_partitions(self, first: WaitlistEntry, since_s: float) -> None:
+        job_id = first.pending.job
+        for entry in self.entries_of(job_id)[1:]:
+            self._discard(entry)
+        for number, option in enumerate(first.pending.other_partitions, 1):
+            key = queue_key(job_id, number)
+            pending = replace(first.pending, **asdict(option))
+            queued = self._queued(pending, since_s, key)
+            self._others[key] = WaitlistEntry(first.home, pending, queued, first.directives)
+
     def remove(self, job_id: int) -> WaitlistEntry | None:
-        entry = self.entries.pop(job_id, None)
-        if entry is not None:
-            self.queue.remove(job_id)
-            self.shares.leave(entry.pending.account, entry.pending.owner, job_id)
-            self._unschedulable.pop(job_id, None)
-            self.over_quota.remove(job_id)
-            self._recheck_group(entry)
+        for entry in self.entries_of(job_id):
+            self._discard(entry)
+        first = self.entries.pop(job_id, None)
+        if first is not None:
+            self.shares.leave(first.pending.account, first.pending.owner, job_id)
+            self._selected.pop(job_id, None)
+            self._set_aside.discard(job_id)
             self.quotas.set_in_flight(job_id, (), 0)
-        return entry
+        return first
+
+    def _discard(self, entry: WaitlistEntry) -> None:
+        self._dequeue(entry)
+        self._unschedulable.pop(entry.queued.key, None)
+        self._others.pop(entry.queued.key, None)
+
+    def _dequeue(self, entry: WaitlistEntry) -> None:
+        key = entry.queued.key
+        self.queue.remove(key)
+        self.over_quota.remove(key)
+        self.licences.remove(key)
+        self._recheck_group(entry)
 
     def of_home(self, home: str) -> list[int]:
         return [job_id for job_id, entry in self.entries.items() if entry.home == home]
@@ -158,9 +229,9 @@ class Waitlist(Component):
 
     # --- Ranking and setting aside
 
-    def _rank(self, pending: PendingJob, since_s: float) -> Rank:
+    def _rank(self, pending: PendingJob, since_s: float, key: int) -> Rank:
         factor = self.shares.relative_factor(pending.account, pending.owner)
-        return rank(pending.priority, since_s, pending.job, factor, self._settings.ranking, pending.tier)
+        return rank(pending.priority, since_s, key, factor, self._settings.ranking, pending.tier)
 
     def rerank_batch(self) -> bool:
         """Re-rank one batch of jobs whose fair share changed.
@@ -170,71 +241,94 @@ class Waitlist(Component):
         """
         threshold_s = RERANK_THRESHOLD * self._settings.ranking.share_s
         for job_id in self.shares.next_stale():
-            entry = self.entries[job_id]
-            old = entry.queued.rank
-            new = self._rank(entry.pending, old.since_s)
-            if abs(new.score - old.score) > threshold_s:
-                entry.queued = entry.queued._replace(rank=new)
-                self._recheck_group(entry)
-                self.update_queue(job_id, entry)
-                self._moved = True
+            for entry in self.entries_of(job_id):
+                old = entry.queued.rank
+                new = self._rank(entry.pending, old.since_s, old.job)
+                if abs(new.score - old.score) > threshold_s:
+                    entry.queued = entry.queued._replace(rank=new)
+                    self._recheck_group(entry)
+                    self._update_entry(entry)
+                    self._moved = True
         if self.shares.stale:
             return False
         moved, self._moved = self._moved, False
         return moved
 
-    def update_queue(self, job_id: int, entry: WaitlistEntry) -> None:
+    def on_placed(self, entry: WaitlistEntry) -> None:
+        """Update a job after a directive for `entry`. It waits only in that partition until its home responds."""
+        self._selected[entry.pending.job] = entry.pending.partition
+        self.update_queue(entry.pending.job)
+
+    def update_queue(self, job_id: int) -> None:
         """Keep a job in the queue while it has unplaced tasks, unless it is unschedulable or over quota."""
-        self.quotas.set_in_flight(job_id, entry.pending.draws, sum(entry.directives.values()))
-        if entry.remaining <= 0:
-            self.queue.remove(job_id)
-            self.over_quota.remove(job_id)
-            self._recheck_group(entry)
-        elif job_id not in self._unschedulable:
-            self.over_quota.remove(job_id)
+        entries = self.entries_of(job_id)
+        placed = next(filter(self._is_selectable, entries), entries[0])
+        self.quotas.set_in_flight(job_id, placed.pending.draws, sum(placed.directives.values()))
+        for entry in entries:
+            self._update_entry(entry)
+
+    def _is_selectable(self, entry: WaitlistEntry) -> bool:
+        partition = entry.pending.partition
+        return not entry.directives or self._selected.get(entry.pending.job, partition) == partition
+
+    def _update_entry(self, entry: WaitlistEntry) -> None:
+        key = entry.queued.key
+        if entry.remaining <= 0 or not self._is_selectable(entry):
+            self._dequeue(entry)
+        elif key not in self._unschedulable:
+            self.over_quota.remove(key)
+            self.licences.add(entry.queued, entry.pending.draws)
             # A queued job is checked by the scheduling pass, which also notifies its home.
-            if job_id in self.queue or not self.mark_over_quota(entry):
-                self.queue.add(job_id, entry.queued.rank, entry.queued.eq_class)
+            if key in self.queue or not self.mark_over_quota(entry):
+                self.queue.add(key, entry.queued.rank, entry.queued.eq_class)
+        self._recount(entry.pending.job)
+
+    def _recount(self, job_id: int) -> None:
+        for entry in self.entries_of(job_id):
+            key = entry.queued.key
+            if key not in self._unschedulable and key not in self.over_quota:
+                self._set_aside.discard(job_id)
+                return
+        self._set_aside.add(job_id)
 
     def mark_over_quota(self, entry: WaitlistEntry) -> bool:
         """If one of a job's quotas is exhausted, take the job out of the queue until it fits, and return True."""
         draws = entry.pending.draws
         if not draws:
             return False
-        units, quota, dimension = self.quotas.headroom(draws)
+        units, quota, dimension = self.quotas.headroom(draws, entry.queued.rank, entry.pending.estimate_s)
         if not units:
             self.over_quota.add((draws, entry.queued.eq_class), entry.queued.rank, (quota, dimension))
-            self.queue.remove(entry.queued.job)
+            self.queue.remove(entry.queued.key)
+            self._recount(entry.pending.job)
         return not units
 
     def _recheck_group(self, entry: WaitlistEntry) -> None:
         if entry.pending.draws:
             self.over_quota.recheck((entry.pending.draws, entry.queued.eq_class))
 
-    def mark_unschedulable(self, job_id: int) -> None:
-        self._unschedulable[job_id] = None
-        self.queue.remove(job_id)
-        eq_class = self.entries[job_id].queued.eq_class
+    def mark_unschedulable(self, key: int) -> None:
+        self._unschedulable[key] = None
+        self.queue.remove(key)
+        self.licences.remove(key)
+        self._recount(job_of(key))
+        eq_class = self.entry(key).queued.eq_class
         if requires_other_tasks(eq_class.constraints):
             self._awaiting_tasks[eq_class] = None
 
     def retry_unschedulable(self) -> None:
-        """Requeue the unschedulable and over-quota jobs if the cluster's capacity or the quotas now allow them."""
-        self._retry_unschedulable()
-        self._retry_over_quota()
-
-    def _retry_unschedulable(self) -> None:
+        """Requeue the unschedulable jobs that the cluster could now run."""
         if not self._must_recheck():
             return
         self._capacity_version = self._view.capacity_version
         self._awaiting_tasks.clear()
-        for job_id in list(self._unschedulable):
-            entry = self.entries[job_id]
+        for key in list(self._unschedulable):
+            entry = self.entry(key)
             if self._is_feasible(entry.queued.eq_class):
-                del self._unschedulable[job_id]
-                self.update_queue(job_id, entry)
+                del self._unschedulable[key]
+                self._update_entry(entry)
             else:
-                self.mark_unschedulable(job_id)
+                self.mark_unschedulable(key)
 
     def _must_recheck(self) -> bool:
         if self._capacity_version != self._view.capacity_version:
@@ -242,7 +336,9 @@ class Waitlist(Component):
         has_stale_classes = len(self._awaiting_tasks) > len(self._unschedulable)
         return has_stale_classes or any(map(self._is_feasible, self._awaiting_tasks))
 
-    def _retry_over_quota(self) -> None:
-        for job_id in self.over_quota.release() if self.over_quota.has_work else ():
-            queued = self.entries[job_id].queued
-            self.queue.add(job_id, queued.rank, queued.eq_class)
+    def retry_over_quota(self) -> None:
+        """Requeue the jobs that their quotas now allow."""
+        for key in self.over_quota.release() if self.over_quota.has_work else ():
+            queued = self.entry(key).queued
+            self.queue.add(key, queued.rank, queued.eq_class)
+            self._set_aside.discard(queued.job)

@@ -20,9 +20,10 @@ from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.placement.victims import minimal_subset
-from scheduler.queue.backfill import BackfillPlan, QueuedJob
+from scheduler.queue.backfill import BackfillPlan
+from scheduler.queue.equivalence import QueuedJob
 from scheduler.queue.preemption import NO_COST, Cost, PreemptionPlanner
-from scheduler.queue.rank import rank
+from scheduler.queue.rank import job_of, rank
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.settings.quotas import units_within
 from scheduler.settings.shared import Component, Shared
@@ -60,7 +61,7 @@ class YieldPlanner(Component):
         self._requested: dict[AllocationId, tuple[int, float]] = {}
         """For each worker that was requested to yield, the waiting job and the time of the first request."""
         self.pinned: dict[int, tuple[str, ...]] = {}
-        """The nodes on which the freed capacity is held, by waiting job."""
+        """The nodes on which the freed capacity is held, by queue key."""
         self._timers.handle(worker_yields=self._on_timer)
 
     def on_pool_workers(self, fx: Effects, node: str, report: PoolWorkers) -> None:
@@ -90,10 +91,10 @@ class YieldPlanner(Component):
             self._timers.set(_TIMER, fx.now + YIELD_INTERVAL_S)
 
     def _pin(self, pins: dict[int, tuple[str, ...]], now: float) -> None:
-        for job in self.pinned | pins:
-            nodes = pins.get(job, ())
-            if nodes != self.pinned.get(job) and not self._preemption.preempting_node_count(job):
-                self._plan.pin(job, nodes, now)
+        for key in self.pinned | pins:
+            nodes = pins.get(key, ())
+            if nodes != self.pinned.get(key) and not self._preemption.preempting_node_count(job_of(key)):
+                self._plan.pin(key, nodes, now)
         self.pinned = pins
 
     def _request_yields(self, fx: Effects, workers: Workers) -> dict[int, tuple[str, ...]]:
@@ -115,7 +116,7 @@ class YieldPlanner(Component):
             if not any(victims.values()):
                 hopeless.add(kind)
                 continue
-            pins[pending.job] = tuple(victims)
+            pins[entry.queued.key] = tuple(victims)
             self._send(fx, entry, victims, behind)
             for node in victims:
                 workers.pop(node, None)
@@ -123,8 +124,8 @@ class YieldPlanner(Component):
 
     def _waiting_jobs(self) -> list[WaitlistEntry]:
         waitlist = self._waitlist
-        jobs = [*waitlist.queue.first(JOBS_SCANNED_MAX), *islice(waitlist.over_quota, JOBS_SCANNED_MAX)]
-        return sorted((waitlist.entries[job] for job in jobs), key=lambda entry: entry.queued.rank)
+        keys = [*waitlist.queue.first(JOBS_SCANNED_MAX), *islice(waitlist.over_quota, JOBS_SCANNED_MAX)]
+        return sorted(map(waitlist.entry, keys), key=lambda entry: entry.queued.rank)
 
     def _behind(
         self, now: float, entry: WaitlistEntry, workers: Workers, exempt: Collection[tuple[str, str]]
@@ -171,7 +172,7 @@ class YieldPlanner(Component):
             victims[node.name, amount] = chosen
             return (max(self._delay(now, worker) for worker in chosen), len(chosen)) if chosen else NO_COST
 
-        count = min(entry.remaining, self._waitlist.quotas.units_left(entry.pending.draws))
+        count = self._waitlist.units_left(entry)
         nodes = self._preemption.choose_nodes(queued, max(1, count), cost)
         if nodes and not count:
             return self._victims_for_quota(now, entry, behind)
@@ -225,7 +226,7 @@ class YieldPlanner(Component):
 
     def _is_enough_alone(self, now: float, entry: WaitlistEntry, name: str, worker: PoolWorker) -> bool:
         queued = entry.queued
-        if queued.job in self._waitlist.over_quota:
+        if queued.key in self._waitlist.over_quota:
             return bool(self._victims_for_quota(now, entry, {name: [worker]}))
         node = self._view.get(name)
         if node is None or queued.eq_class.nodes > 1:

@@ -359,6 +359,13 @@ class JobPolicy:
         partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
         return (partition.tier if partition is not None else 0) + qos_tier(self.settings, spec.queueing.qos)
 
+    def victims(self, spec: JobSpec) -> tuple[str, ...] | None:
+        """Return the QOS whose tasks the job may preempt, or None if the tiers alone decide."""
+        if not self.settings.preemption.by_qos:
+            return None
+        qos = qos_setting(self.settings, spec.queueing.qos)
+        return qos.preempts if qos is not None else ()
+
     def is_preemptible(self, spec: JobSpec) -> bool:
         """Return whether the job's partition lets jobs of a higher tier preempt it."""
         return (self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION).preemptible

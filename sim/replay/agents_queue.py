@@ -24,7 +24,7 @@ from scheduler.model.job_id import make_job_id, split_job_id
 from scheduler.model.messages import Draws, PendingJob, QuotaUsage
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, Resources
-from scheduler.model.settings import Reservation
+from scheduler.model.settings import DEFAULT_QOS, Reservation
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
@@ -32,6 +32,7 @@ from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.waitlist import Waitlist
 from scheduler.queue.yielding import YieldPlanner
+from scheduler.settings.licence_releases import LicenceReleases
 from scheduler.settings.quotas import (
     MINUTES,
     UNTIMED_S,
@@ -73,6 +74,7 @@ class AgentsQueue(JobResolver):
         self._usage_reported_s = -inf
         self._versions = 0
         self._used: dict[str, Resources] = {}
+        self._licences = LicenceReleases()
         self._jobs: dict[int, tuple[ResolvedJob, float]] = {}
         self._waiting: dict[int, None] = {}
         self._running: dict[int, RunningJob] = {}
@@ -85,13 +87,16 @@ class AgentsQueue(JobResolver):
 
     def _build(self, shared: Shared, *, pool: bool) -> None:
         """Assemble the components of a queue leader."""
+        is_conservative = self.config.queue_policy == "conservative"
         if pool:
             orders = PoolOrders(shared)
-            plan: BackfillPlan = PoolPlan(self._view, PoolReleases(self._view, orders.releases))
+            releases = PoolReleases(self._view, orders.releases)
+            plan: BackfillPlan = PoolPlan(self._view, releases, is_conservative=is_conservative)
             self._orders: InstantOrders = orders
         else:
-            self._orders, plan = InstantOrders(shared), BackfillPlan(self._view, ReleaseEstimates(self._view))
-        self._waitlist = Waitlist(shared, plan.is_feasible)
+            self._orders = InstantOrders(shared)
+            plan = BackfillPlan(self._view, ReleaseEstimates(self._view), is_conservative=is_conservative)
+        self._waitlist = Waitlist(shared, plan.is_feasible, plan.scopes.scope)
         self._preemption = InstantPreemption(shared, plan, self._orders, self._running, self.preempted)
         holds = NoHolds(shared, self._orders.numbers)
         yields = YieldPlanner(shared, self._waitlist, plan, self._preemption, lambda _fx: None)
@@ -174,6 +179,7 @@ class AgentsQueue(JobResolver):
             owner=resolved.owner,
             account=resolved.account,
             tier=resolved.tier,
+            victims=self.policy.victims(spec),
         )
         self._waitlist.enter(now_s, HOME, pending, 1)
 
@@ -229,8 +235,11 @@ class AgentsQueue(JobResolver):
 
     def _start(self, now_s: float, job: int, number: int, nodes: tuple[str, ...]) -> None:
         resolved, _ = self._jobs[job]
-        is_preemptible = self.policy.is_preemptible(resolved.spec)
-        self._running[job] = RunningJob(number, now_s, nodes, resolved.spec.request, resolved.tier, is_preemptible)
+        spec = resolved.spec
+        is_preemptible = self.policy.is_preemptible(spec)
+        qos = spec.queueing.qos or DEFAULT_QOS
+        self._running[job] = RunningJob(number, now_s, nodes, spec.request, resolved.tier, qos, is_preemptible)
+        self._licences.add(job, resolved.held, now_s + (spec.time_limit_s or 0.0))
         self._draw(resolved.held, 1)
         self._preemption.started(now_s)
         if self._rules.on_start is not None:
@@ -240,6 +249,7 @@ class AgentsQueue(JobResolver):
         resolved, _ = self._jobs[job]
         run = self._running.pop(job)
         self._orders.expire(run.order)
+        self._licences.remove(job, resolved.held)
         self._draw(resolved.held, -1)
         self._spend(resolved, now_s - run.since_s)
         self._charges.add(now_s, (resolved.account, resolved.owner), resolved.billing * (now_s - run.since_s))
@@ -269,7 +279,8 @@ class AgentsQueue(JobResolver):
         for name, amount in draws:
             self._versions += 1
             used = self._used[name] = self._used.get(name, Resources()) + amount * sign
-            self._waitlist.quotas.on_quota_usage(HOME, QuotaUsage(name, 1, self._versions, used))
+            usage = QuotaUsage(name, 1, self._versions, used, self._licences.expected(name, now=0.0))
+            self._waitlist.quotas.on_quota_usage(HOME, usage, now=0.0)
 
     def _spend(self, resolved: ResolvedJob, run_s: float) -> None:
         """Count a finished run against its budgets. In a replay, the spent part of a budget does not decay."""

@@ -13,9 +13,9 @@ from scheduler.core.effects import Effects
 from scheduler.model.messages import PlaceGang, PlaceTasks
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.cluster_view import claim_key
-from scheduler.queue.backfill import NodeReservation
 from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import Directive, PlacementDirectives
+from scheduler.queue.reservation import NodeReservation
 from scheduler.queue.scheduling_pass import SchedulingPass
 from scheduler.queue.waitlist import WaitlistEntry
 from scheduler.settings.shared import Shared
@@ -95,5 +95,5 @@ class NoHolds(HoldSender):
 class InstantPass(SchedulingPass):
     """A scheduling pass that does not compute pending reasons, because the replay never reads them."""
 
-    def _reason(self, entry: WaitlistEntry, placements: dict[str, int]) -> str:
+    def _reason(self, entry: WaitlistEntry, placements: dict[str, int], *, is_backfill: bool) -> str:
         return ""

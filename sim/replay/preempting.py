@@ -1,4 +1,4 @@
-"""Select the jobs to preempt for the head of the queue, in a simulation without communication delays.
+"""Select the jobs to preempt for the heads of the queue, in a simulation without communication delays.
 
 The queue leader's planner chooses the nodes. This module chooses the victims on those nodes, by the same rules that
 nodes and homes apply (`scheduler.executor.preemption`, `scheduler.home.requeue`). Jobs are never frozen, because jobs
@@ -19,20 +19,22 @@ from scheduler.model.settings import PreemptMode
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.placement.victims import minimal_subset
-from scheduler.queue.backfill import BackfillPlan, QueuedJob
+from scheduler.queue.backfill import BackfillPlan
+from scheduler.queue.equivalence import QueuedJob
 from scheduler.queue.placement_directives import PlacementDirectives
-from scheduler.queue.preemption import PreemptionPlanner
+from scheduler.queue.preemption import PreemptionPlanner, may_preempt
 from scheduler.settings.shared import Shared
 
 
 class RunningJob(NamedTuple):
-    """A running job's placement order, start time, nodes, resources per node and tier."""
+    """A running job's placement order, start time, nodes, resources per node, tier and QOS."""
 
     order: int
     since_s: float
     nodes: tuple[str, ...]
     share: Resources
     tier: int
+    qos: str
     is_preemptible: bool
 
 
@@ -63,7 +65,8 @@ class InstantPreemption(PreemptionPlanner):
         self._running, self._preempted = running, preempted
         self._preemptible_at: deque[float] = deque()
         self._ready: dict[str, list[_Victim]] = {}
-        self._begun: list[QueuedJob] = []
+        self._begun: list[tuple[int, dict[str, list[_Victim]]]] = []
+        """The jobs whose preemptions have begun, each with its candidates by node."""
         self.next_s = inf
 
     @property
@@ -78,11 +81,13 @@ class InstantPreemption(PreemptionPlanner):
     def try_preempt(self, fx: Effects, queued: QueuedJob, count: int, due_s: float) -> bool:
         begun = super().try_preempt(fx, queued, count, due_s)
         if begun:
-            self._begun.append(queued)
-        elif self.is_enabled and queued.rank.order < 0:
+            self._begun.append((queued.job, self._ready))
+        elif self.is_enabled:
             while self._preemptible_at and self._preemptible_at[0] <= fx.now:
                 self._preemptible_at.popleft()
-            self.next_s = max(self._preemptible_at[0], self._failed_search[1]) if self._preemptible_at else inf
+            if self._preemptible_at:
+                retry_s = max(self._preemptible_at[0], self._failed_searches.get(queued.key, 0.0))
+                self.next_s = min(self.next_s, retry_s)
         return begun
 
     def take_victims(self) -> Iterable[int]:
@@ -91,15 +96,13 @@ class InstantPreemption(PreemptionPlanner):
         A preemption that finds too few victims is dropped and retried later.
         """
         selected: dict[int, None] = {}
-        for queued in self._begun:
-            preemption = self._preemptions.get(queued.job)
-            requested = (
-                [name for name, requested in preemption.nodes.items() if requested] if preemption is not None else []
-            )
-            for name in requested:
-                victims = self._victims(name, queued.eq_class.amount, selected)
+        for job, ready in self._begun:
+            if (preemption := self._preemptions.get(job)) is None:
+                continue
+            for name in [name for name, must_preempt in preemption.nodes.items() if must_preempt]:
+                victims = self._victims(name, preemption.amounts[name], ready.get(name, []), selected)
                 if victims is None:
-                    self.forget(queued.job)
+                    self.forget(job)
                     break
                 selected.update(dict.fromkeys(victims))
         self._begun.clear()
@@ -107,32 +110,35 @@ class InstantPreemption(PreemptionPlanner):
 
     # --- Internals
 
-    def _victims(self, name: str, amount: Resources, selected: Mapping[int, None]) -> list[int] | None:
+    def _victims(
+        self, name: str, amount: Resources, ready: list[_Victim], selected: Mapping[int, None]
+    ) -> list[int] | None:
         node = self._view.get(name)
         assert node is not None, "the planner only chooses nodes that are in the view"
-        jobs = [each.job for each in sorted(self._ready.get(name, ()))]
-        already_selected = [job for job in jobs if job in selected]
+        jobs = [victim.job for victim in sorted(ready)]
+        already_selected = [job for job in selected if name in self._running[job].nodes]
 
         def is_enough(chosen: Sequence[int]) -> bool:
             return fits(amount, sum((self._running[job].share for job in (*already_selected, *chosen)), node.free))
 
         return minimal_subset([job for job in jobs if job not in selected], is_enough)
 
-    def _choose(self, queued: QueuedJob, tier: int, count: int, now: float) -> dict[str, bool]:
+    def _choose(self, queued: QueuedJob, count: int, now: float) -> dict[str, bool]:
         self._ready = {}
-        for victim, nodes in self._preemptible(tier, now):
+        for victim, nodes in self._preemptible(queued, now):
             for name in nodes:
                 self._ready.setdefault(name, []).append(victim)
-        return super()._choose(queued, tier, count, now)
+        return super()._choose(queued, count, now)
 
-    def _preemptible(self, tier: int, now_s: float) -> Iterator[tuple[_Victim, tuple[str, ...]]]:
+    def _preemptible(self, queued: QueuedJob, now_s: float) -> Iterator[tuple[_Victim, tuple[str, ...]]]:
         """Yield the lower-tier jobs that have run for the minimum time and have not reached the preemption limit."""
         rule = self._settings.preemption
         if not self.is_enabled:
             return
         for job, each in self._running.items():
             old_enough = each.since_s + rule.run_min_s <= now_s
-            if each.is_preemptible and each.tier < tier and old_enough and self._preempted.get(job, 0) < rule.times_max:
+            is_allowed = each.is_preemptible and may_preempt(queued, each.tier, (each.qos,))
+            if is_allowed and old_enough and self._preempted.get(job, 0) < rule.times_max:
                 yield _Victim(each.tier, -each.since_s, job), each.nodes
 
     def _tiers(self, node: Node) -> Iterator[PreemptibleCapacity]:

@@ -14,7 +14,8 @@ from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
-from scheduler.queue.backfill import BackfillPlan, QueuedJob
+from scheduler.queue.backfill import BackfillPlan
+from scheduler.queue.equivalence import QueuedJob
 from scheduler.queue.placement_directives import Directive
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.shared import Shared
@@ -68,8 +69,8 @@ class PoolReleases(ReleaseEstimates):
 
 
 class PoolPlan(BackfillPlan):
-    def __init__(self, view: ClusterView, releases: PoolReleases) -> None:
-        super().__init__(view, releases)
+    def __init__(self, view: ClusterView, releases: PoolReleases, *, is_conservative: bool) -> None:
+        super().__init__(view, releases, is_conservative=is_conservative)
         self._pool = releases
 
     def _usable_capacity(self, queued: QueuedJob, now: float, end_s: float) -> dict[str, Resources]:

@@ -204,10 +204,13 @@ def test_incremental_reservations_match_recomputed_ones(
         rules = Rules(details.__getitem__, TIERS[1:], "conservative", outages=[Outage(1, 20_000.0, 30_000.0)])
         return replay_jobs(work, 56, "fofoca", planner=AgentsQueue(hosts, rules)).starts_s
 
-    incremental, planned = conservative(), BackfillPlan._plan_reservation
-    monkeypatch.setattr(
-        BackfillPlan, "_plan_reservation", lambda plan, queued, taken, _: planned(plan, queued, taken, None)
-    )
+    incremental, update_times = conservative(), BackfillPlan._update_times
+
+    def update_all_times(plan, now, reservation):
+        reservation.reset(reservation.scope)
+        update_times(plan, now, reservation)
+
+    monkeypatch.setattr(BackfillPlan, "_update_times", update_all_times)
     assert conservative() == incremental
 
 

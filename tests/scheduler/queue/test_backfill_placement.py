@@ -11,8 +11,8 @@ from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import Resources
 from scheduler.placement.affinity import at_most_constraint
 from scheduler.placement.score import POLICIES
-from scheduler.queue.backfill import BackfillPlan, QueuedJob
-from scheduler.queue.priority_queue import EquivalenceClass
+from scheduler.queue.backfill import BackfillPlan
+from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
 from scheduler.queue.rank import rank
 from scheduler.queue.releases import ReleaseEstimates
 from tests.scheduler.placement.test_cluster_view import CAPACITY, report, view_of

@@ -29,10 +29,12 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
+from scheduler.queue.equivalence import EquivalenceClass
 from scheduler.queue.fair_share import RERANK_BATCH_SIZE
 from scheduler.queue.leader import RERANK_PAUSE_S
-from scheduler.queue.priority_queue import SORTED_LIST_MIN, EquivalenceClass, PriorityQueue
+from scheduler.queue.priority_queue import SORTED_LIST_MIN, PriorityQueue
 from scheduler.queue.rank import Rank, rank
+from scheduler.queue.scopes import Scope
 
 MIB = 1 << 20
 NODE = Resources(1000, 1 << 30)
@@ -156,7 +158,7 @@ def test_array_of_100_000_is_one_record_until_its_tasks_start():
 
 
 def test_queue_tracks_oldest_job_across_adds_and_removes() -> None:
-    rng, queue, since_s = random.Random(1), PriorityQueue(), dict[int, float]()
+    rng, queue, since_s = random.Random(1), PriorityQueue(lambda _: Scope(1)), dict[int, float]()
     job_class = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
     for step in range(5_000):
         job = rng.randrange(100)
@@ -170,7 +172,7 @@ def test_queue_tracks_oldest_job_across_adds_and_removes() -> None:
 
 
 def test_long_queue_stays_sorted_when_ranks_change() -> None:
-    rng, queue, ranks = random.Random(1), PriorityQueue(), dict[int, Rank]()
+    rng, queue, ranks = random.Random(1), PriorityQueue(lambda _: Scope(1)), dict[int, Rank]()
     job_class = EquivalenceClass(Resources(1, 1), (), 0, 1.0)
     for step in range(4 * SORTED_LIST_MIN):
         job = rng.randrange(2 * SORTED_LIST_MIN)
@@ -181,18 +183,18 @@ def test_long_queue_stays_sorted_when_ranks_change() -> None:
     assert len(queue) == len(ranks) > SORTED_LIST_MIN
     assert list(queue.jobs()) == sorted(ranks, key=lambda job: ranks[job])
     queue.begin_pass(1)
-    assert queue.next_active(NODE) == queue.first(1)[0]
+    assert queue.next_active(lambda _: NODE) == queue.first(1)[0]
 
 
 def test_queue_retries_only_jobs_that_fit_freed_capacity():
-    queue = PriorityQueue()
+    queue = PriorityQueue(lambda _: Scope(1))
     for job in range(1000):
         queue.add(job, rank(0, float(job), job), EquivalenceClass(Resources(100 * (1 + job % 10), MIB), (), 0, 60.0))
     queue.begin_pass(1000)
-    while queue.next_active(NODE) is not None:
+    while queue.next_active(lambda _: NODE) is not None:
         pass
-    queue.activate_fitting([Resources(250, MIB)])
-    assert [queue.next_active(NODE) for _ in range(3)] == [0, 1, None]
+    queue.activate_fitting(1, lambda _: [Resources(250, MIB)])
+    assert [queue.next_active(lambda _: NODE) for _ in range(3)] == [0, 1, None]
 
 
 def leader_with_queue(jobs: int, sizes: int, owners: int = 1) -> tuple[Scheduler, list[Report]]:

@@ -26,6 +26,7 @@ from scheduler.model.task import Result
 from scheduler.queue import fair_share, waitlist
 from scheduler.queue.fair_share import ANCHOR_JOBS_MIN, RERANK_BATCH_SIZE, FairShare
 from scheduler.queue.rank import Rank, rank
+from scheduler.queue.scopes import Scope
 from scheduler.settings.store import ClusterSettings
 from sim.faults.plan import draw_plan
 from sim.faults.world import World
@@ -137,7 +138,9 @@ def test_queue_order_matches_fair_share_factors_after_incremental_reranking(
     for module in (fair_share, waitlist):
         monkeypatch.setattr(module, "RERANK_THRESHOLD", 0.0)
     rng, settings = random.Random(seed), ClusterSettings()
-    pending_jobs = waitlist.Waitlist(make_shared(SchedulerConfig(), settings=settings), lambda _: True)
+    pending_jobs = waitlist.Waitlist(
+        make_shared(SchedulerConfig(), settings=settings), lambda _: True, lambda _: Scope(1)
+    )
     owners, version = [("a", "ana"), ("a", "eve"), ("b", "ben")], 0
     for step in range(300):
         account, user = rng.choices(owners, (6, 2, 1))[0]
@@ -185,7 +188,7 @@ def test_reranking_long_queue_does_not_block_scheduling() -> None:
     for job, entry in leader.waitlist.in_order():
         assert job in jobs
         assert entry.queued.rank.score == pytest.approx(
-            leader.waitlist._rank(entry.pending, entry.queued.rank.since_s).score, abs=40
+            leader.waitlist._rank(entry.pending, entry.queued.rank.since_s, job).score, abs=40
         )
 
 

@@ -145,7 +145,9 @@ def test_cost_of_a_released_quota_does_not_depend_on_the_blocked_jobs(monkeypatc
     first, second, *_ = (cluster.submit("n2", TASK) for _ in range(100))
     checks: list[object] = []
     headroom = QuotaTracker.headroom
-    monkeypatch.setattr(QuotaTracker, "headroom", lambda self, draws: checks.append(draws) or headroom(self, draws))
+    monkeypatch.setattr(
+        QuotaTracker, "headroom", lambda self, draws, *rest: checks.append(draws) or headroom(self, draws, *rest)
+    )
     cluster.cancel(first)
     cluster.await_start(second, 15)
     assert len(checks) < 15

@@ -1,0 +1,60 @@
+"""Describe a waiting job by its rank and by its equivalence class, which it shares with all identical requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import repeat
+from typing import NamedTuple
+
+from scheduler.model.job import Constraint
+from scheduler.model.messages import PendingJob
+from scheduler.model.resources import Resources
+from scheduler.placement.components import Members, members_in
+from scheduler.queue.rank import Rank
+
+ANY_QOS = ("",)
+
+
+class EquivalenceClass(NamedTuple):
+    """The request that the jobs of one class share.
+
+    `amount` is needed on one node or, for a gang, on each of `nodes` different nodes. `nodes` is 0 for other jobs.
+    """
+
+    amount: Resources
+    constraints: tuple[Constraint, ...]
+    nodes: int
+    estimate_s: float
+    victims: tuple[str, ...] = ()
+    """The QOS whose lower-tier tasks the jobs may preempt, or `ANY_QOS`."""
+
+    @property
+    def members(self) -> Members:
+        """The different requests of a heterogeneous gang's nodes. `amount` is a lower bound for them."""
+        return members_in(self.constraints) if self.nodes else ()
+
+    def amounts_on(self, nodes: Iterable[str]) -> dict[str, Resources]:
+        """Map the nodes that were chosen for a job, in rank order, to the amount that it needs on each."""
+        return dict(zip(nodes, self.members or repeat(self.amount), strict=False))
+
+
+def equivalence_class(pending: PendingJob) -> EquivalenceClass:
+    amount = pending.request * pending.per_node if pending.nodes else pending.request
+    victims = ANY_QOS if pending.victims is None else pending.victims
+    if pending.tier <= 0:
+        victims = ()
+    return EquivalenceClass(amount, pending.constraints, pending.nodes, pending.estimate_s, victims)
+
+
+class QueuedJob(NamedTuple):
+    """A job as it waits in one partition."""
+
+    job: int
+    rank: Rank
+    eq_class: EquivalenceClass
+    images: tuple[bytes, ...] = ()
+
+    @property
+    def key(self) -> int:
+        """The `queue_key` of the job in this partition."""
+        return self.rank.job

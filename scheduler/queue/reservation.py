@@ -1,0 +1,221 @@
+"""Compute when and where a waiting job is expected to start.
+
+Each node can run its share of the job either now, or once enough of its tasks have finished according to their
+estimates. The *shadow time* is the earliest time at which enough nodes can do so. The job's holds go on the nodes that
+become free last before that time, so that nodes which are free now stay usable.
+
+Where a better-ranked job holds a node, the job runs beside it, after it, or in the *gap* before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from math import inf
+from typing import NamedTuple
+
+from sortedcontainers import SortedList
+
+from scheduler.model.resources import Resources
+from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.components import earliest_assignment
+from scheduler.placement.fit import first_unmet
+from scheduler.placement.node import Node
+from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
+from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
+from scheduler.queue.rank import Rank
+from scheduler.queue.releases import ReleaseEstimates
+from scheduler.queue.scopes import Scope
+
+Window = tuple[float, list[str]]
+"""A shadow time, and the nodes to hold."""
+Slot = tuple[float, str]
+
+SIMULTANEOUS_S = 0.02
+"""Releases within this interval count as simultaneous. A gang's members exit together, apart from message delays."""
+
+_LAST = "\U0010ffff"
+
+
+class NodeReservation(NamedTuple):
+    """The capacity that a reservation holds on one node, starting at its shadow time."""
+
+    job: int
+    rank: Rank
+    shadow_s: float
+    amount: Resources
+    end_s: float
+
+
+class BackfillReservation:
+    """One job's reservation: the time at which each node can run its share, and the nodes to hold.
+
+    `all_holds` has the current holds of all jobs, by node.
+    """
+
+    def __init__(
+        self,
+        queued: QueuedJob,
+        scope: Scope,
+        view: ClusterView,
+        releases: ReleaseEstimates,
+        all_holds: Mapping[str, list[NodeReservation]],
+        *,
+        uses_gaps: bool,
+    ) -> None:
+        self.queued = queued
+        self._view = view
+        self._releases = releases
+        self._all_holds = all_holds
+        self._run_s = queued.eq_class.estimate_s if uses_gaps else inf
+        self.needed = max(1, queued.eq_class.nodes)
+        self.holds: dict[str, NodeReservation] = {}
+        self.held_window: Window | None = None
+        """The window from which `holds` was derived."""
+        self.reset(scope)
+
+    def reset(self, scope: Scope) -> None:
+        """Discard the times of all nodes."""
+        self.scope = scope
+        self.stale = scope.nodes
+        """The nodes whose times must be computed again."""
+        self.valid_until_s = inf
+        """The time at which a gap becomes too short for the job."""
+        self.times: dict[str, float] = {}
+        self._slots: SortedList[Slot] = SortedList()
+        self._gaps: dict[str, float] = {}
+        """The latest start on each node whose time relies on a gap."""
+        self._missed_gaps: set[str] = set()
+        """The nodes with a gap that closes before the other nodes of a gang are free."""
+        self._start_s = -inf
+        self._window: Window | None = None
+
+    def update(self, now: float, names: Iterable[str]) -> None:
+        """Compute the times of these nodes again, and discard the gaps that close before the job can start."""
+        self._start_s = now
+        for name in (*names, *self._missed_gaps):
+            self._update_node(name)
+        self._missed_gaps.clear()
+        while self._gaps:
+            self._start_s = max(self._start_s, self.due_s)
+            missed = [name for name, latest_s in self._gaps.items() if latest_s < self._start_s]
+            if not missed:
+                break
+            self._missed_gaps.update(missed)
+            for name in missed:
+                self._update_node(name)
+        self.valid_until_s = min(self._gaps.values(), default=inf)
+
+    def _update_node(self, name: str) -> None:
+        self._gaps.pop(name, None)
+        node = self._view.get(name)
+        eq_class = self.queued.eq_class
+        if node is None or not node.usable:
+            self._set_time(name, inf)
+        elif self.scope.is_exact or first_unmet(eq_class.constraints, node.labels) is None:
+            self._set_time(name, self._free_s(eq_class.amount, node))
+        else:
+            self._set_time(name, inf)
+
+    def _free_s(self, amount: Resources, node: Node) -> float:
+        """Return when the job can take `amount` on a node without delaying a better-ranked job."""
+        time_s = self._releases.earliest_free_s(node, amount)
+        if node.name not in self._all_holds:
+            return time_s
+        job, rank, *_ = self.queued
+        ahead = [hold for hold in self._all_holds[node.name] if hold.rank < rank and hold.job != job]
+        while ahead and time_s < inf:
+            start_s = max(time_s, self._start_s)
+            overlapping = [hold for hold in ahead if hold.shadow_s - self._run_s < start_s and hold.end_s > time_s]
+            beside_s = self._releases.earliest_free_s(node, sum((hold.amount for hold in overlapping), amount))
+            if beside_s <= time_s:
+                self._note_gaps(node.name, ahead, start_s)
+                break
+            time_s = min(beside_s, *(hold.end_s for hold in overlapping))
+        return time_s
+
+    def _note_gaps(self, name: str, ahead: list[NodeReservation], start_s: float) -> None:
+        for hold in ahead:
+            if start_s <= (latest_s := hold.shadow_s - self._run_s):
+                self._gaps[name] = min(latest_s, self._gaps.get(name, inf))
+
+    def _set_time(self, node: str, time_s: float) -> None:
+        """Record when a node is expected to have capacity for its part of the job. Infinity removes the node."""
+        old = self.times.get(node, inf)
+        if old == time_s:
+            return
+        self._window = None
+        if old < inf:
+            self._slots.remove((old, node))
+        if time_s < inf:
+            self.times[node] = time_s
+            self._slots.add((time_s, node))
+        else:
+            self.times.pop(node, None)
+
+    @property
+    def ready(self) -> bool:
+        """Whether enough nodes have capacity to start the job now."""
+        return self.due_s == -inf
+
+    @property
+    def due_s(self) -> float:
+        """The time at which enough nodes are expected to have capacity for the job, or infinity if never."""
+        return self._slots[self.needed - 1][0] if len(self._slots) >= self.needed else inf
+
+    def shadow_window(self) -> Window:
+        """Return the job's expected start time (the shadow time) and the nodes on which to hold capacity for it.
+
+        The nodes are those that become free last before that time, so that nodes that are free earlier can run other
+        jobs. Nodes that become free within `SIMULTANEOUS_S` of each other count as simultaneous, at the latest of their
+        times.
+        """
+        if self._window is None:
+            self._window = self._find_window()
+        return self._window
+
+    def _find_window(self) -> Window:
+        due_s = self.due_s
+        if due_s == inf:
+            return inf, []
+        end = self._slots.bisect_right((due_s + SIMULTANEOUS_S, _LAST))
+        selected = self._slots[end - self.needed : end]
+        return selected[-1][0], [name for _, name in selected]
+
+
+class TopologyReservation(BackfillReservation):
+    """The reservation of a gang that may span only a limited number of racks or switches, or needs particular nodes."""
+
+    @property
+    def due_s(self) -> float:
+        return self.shadow_window()[0]
+
+    def _find_window(self) -> Window:
+        nodes = (node for _, name in self._slots if (node := self._view.get(name)) is not None)
+        rule = rule_in(self.queued.eq_class.constraints)
+        prefix = shortest_prefix(nodes, self.needed, rule)
+        chosen = [node.name for node in choose_nodes(prefix[::-1], self.needed, rule)]
+        return max((self.times[name] for name in chosen), default=inf), chosen
+
+
+class ComponentReservation(BackfillReservation):
+    """The reservation of a heterogeneous gang. A node's time depends on the member, so it is computed on demand."""
+
+    def _set_time(self, node: str, time_s: float) -> None:
+        super()._set_time(node, time_s)
+        self._window = None  # The time for a larger member may have changed, even if `time_s` has not.
+
+    @property
+    def due_s(self) -> float:
+        return self.shadow_window()[0]
+
+    def _find_window(self) -> Window:
+        nodes = filter(None, (self._view.get(name) for _, name in reversed(self._slots)))
+        due_s, chosen = earliest_assignment(self.queued.eq_class.members, nodes, self._free_s)
+        return due_s, [node.name for node in chosen]
+
+
+def reservation_type(eq_class: EquivalenceClass) -> type[BackfillReservation]:
+    if eq_class.members:
+        return ComponentReservation
+    is_confined = eq_class.nodes and rule_in(eq_class.constraints).is_mandatory
+    return TopologyReservation if is_confined else BackfillReservation
