@@ -422,7 +422,7 @@ class Checkers:
                 "only lower tiers are preempted", f"{id_} is frozen for job {job}, which is not in a higher tier"
             )
         is_freezable = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
-        if job != SUSPENDED and (not is_freezable or spec.time_limit_s is not None):
+        if job != SUSPENDED and not is_freezable:
             self.report_violation("freezing loses no work", f"{id_} is frozen although it is not eligible for freezing")
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
 

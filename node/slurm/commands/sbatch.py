@@ -20,6 +20,7 @@ from node.slurm.commands.submission import (
     submit,
     submit_line,
     supported_by_nodes,
+    with_default_propagate,
     with_default_requeue,
 )
 from node.slurm.options.directives import SCRIPT_BYTES_MAX, check_script, script_components
@@ -73,6 +74,7 @@ def main(arguments: Sequence[str]) -> int:
         from node.slurm.options.components import ignored_in_later_components
 
         options = supported_by_nodes(AgentClient().request, options)
+        options = with_default_propagate(AgentClient().request, options)
         body = job_body(options, submission, others)
         print_warnings("sbatch", ignored_in_later_components(options, others), options)
         return _submit(body, options)

@@ -26,6 +26,7 @@ from node.command_support.exec_session import ExecSession, retry_while_unreachab
 from node.command_support.umask import current_umask
 from node.slurm.commands.mpi import detect_mpi, launcher, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.commands.submission import with_default_propagate
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.step_gpus import step_gpus, with_visible_gpus
 from node.slurm.options.steps import (
@@ -230,6 +231,15 @@ def print_messages(lines: Iterable[str]) -> None:
     print("".join(f"srun: {line}\n" for line in lines), end="", file=sys.stderr, flush=True)
 
 
+def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, *, is_in_job: bool) -> str | None:
+    """Return a step's --propagate. In a job, a step gets all of its script's limits, as a child process would."""
+    if is_in_job:
+        return parsed.values.get("propagate", "ALL")
+    options = {**parsed.values, "partition": allocation.variables.get("SLURM_JOB_PARTITION", "")}
+    options = with_default_propagate(lambda method, path, body: agents.request(method, path, body).json(), options)
+    return options.get("propagate")
+
+
 def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
     """Run a step and return its highest exit code."""
     containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
@@ -247,8 +257,7 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
         if not request.first_rank:
             print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
         request = request._replace(first_rank=0, all_tasks=0)
-    # A step in a job gets all of its script's limits, as a local child process would.
-    propagate = parsed.values.get("propagate", None if containers.local_index is None else "ALL")
+    propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
     limits = encode_limits(current_limits(), propagate)
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
     gpus = step_gpus(parsed.values, allocation.variables, request.node_count, request.tasks)

@@ -84,6 +84,14 @@ def with_default_requeue(send_request: SendRequest, options: Mapping[str, str]) 
     return {**options, "requeue": "no"}
 
 
+def with_default_propagate(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
+    """Return the options with the default --propagate of the job's partition, if it has one."""
+    partition = None if "propagate" in options else _partition_of(send_request, options)
+    if partition is None or not partition.get("propagate"):
+        return dict(options)
+    return {**options, "propagate": partition["propagate"]}
+
+
 def with_default_memory(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
     """Return the options with the default memory of the job's partition, if they request none.
 
@@ -110,6 +118,7 @@ def on_enough_nodes(
     The second argument of `send` is `may_wait_for_nodes` of `submit`. Raises SubmissionRejected.
     """
     options = with_default_memory(send_request, supported_by_nodes(send_request, options))
+    options = with_default_propagate(send_request, options)
     try:
         return send(options, False)
     except SubmissionRejected as rejected:

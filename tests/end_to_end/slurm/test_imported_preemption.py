@@ -69,3 +69,11 @@ def test_suspended_job_outlives_its_time_limit(ana: User, ben: User, import_site
     ana.write("go", "")
     ana.fofoca.ok("wait", guest)
     assert field(ana, guest, "elapsed") < "00:00:30" < field(ana, guest, "suspended")
+
+
+def test_site_keeps_the_submitters_resource_limits_out_of_jobs(ana: User, import_site: Importer):
+    import_site("PropagateResourceLimits=NONE")
+    ana.write("files.sh", "#!/bin/sh\nulimit -Sn\n", 0o755)
+    for command in ("sbatch -Q --wait -o limit {} files.sh; cat limit", "srun {} ./files.sh"):
+        assert int(ana.shell(f"ulimit -Sn 321; {command.format('')}").out) != 321
+        assert int(ana.shell(f"ulimit -Sn 321; {command.format('--propagate=NOFILE')}").out) == 321

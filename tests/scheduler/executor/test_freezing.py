@@ -113,6 +113,17 @@ def test_lower_tier_is_frozen_and_resumes_in_same_attempt() -> None:
     assert (task(cluster, low).state, task(cluster, low).attempt) == (State.SUCCEEDED, 1)
 
 
+def test_freeze_timed_freezes_a_task_with_a_time_limit_and_extends_the_limit() -> None:
+    cluster = FreezingCluster(freeze_timed=True)
+    low = cluster.submit_low_tier(time_limit_s=60.0)
+    high = cluster.submit("n1", spec("high"))
+    cluster.run(100)
+    assert (cluster.frozen(low, high), states(cluster, low, high)) == ([low], ["running", "running"])
+    cluster.finish(high)
+    cluster.run(1)
+    assert cluster.container_actions[-1].suspended_s == pytest.approx(100, abs=3)
+
+
 def test_frozen_task_shows_preempting_job_until_it_resumes() -> None:
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
