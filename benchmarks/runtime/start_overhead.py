@@ -76,14 +76,9 @@ async def measure(top: Path, rounds: int, network: bool) -> Times:
     return times
 
 
-class _RuntimeWithoutTemplates(LxcRuntime):
-    def template_unsupported_reason(self, spec: ContainerSpec) -> str:
-        return "no supervisor creates its containers"
-
-
 def raw_lxc_runtime(root: Path, program: Sequence[str], cgroup_root: str) -> LxcRuntime:
     """Return a runtime whose configurations work with plain `lxc-execute`, including the control groups."""
-    runtime = _RuntimeWithoutTemplates(root, program, cgroup_root)
+    runtime = LxcRuntime(root, program, cgroup_root)
     runtime._joiner = CgroupJoiner(None, runtime._cgroups)
     return runtime
 

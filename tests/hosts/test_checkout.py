@@ -17,7 +17,7 @@ END_TO_END = (
     "lxc_limits", "lxc_extra_limits", "lxc_entering", "lxc_escapes", "lxc_files", "lxc_images", "lxc_isolation",
     "lxc_systemd", "runtime_selection", "dns_forwarding", "network", "network_options", "update_limits",
     "volumes_and_secrets", "exec_and_copy", "memory_bombs", "host_restart", "full_disk", "census",
-    "runtime_crash_recovery", "image_lifecycle", "lxc_templates",
+    "runtime_crash_recovery", "image_lifecycle",
 )  # fmt: skip
 FILES = (
     "tests/node/contract/test_runtime_contract.py",

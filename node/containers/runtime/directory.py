@@ -9,9 +9,6 @@ This module defines the names, formats and atomicity of these files:
     orders      The supervisor's directives as "key value" lines, written before the start:
                 when to stop the container and which cgroups to create.
     command     The command to run, if the task uses a warm container (lxc/warm_containers.py).
-    template    The template from which the supervisor creates the container, if `orders`
-                has a placeholder (lxc/template.py).
-    shape       The hash of the template's layer, if a supervisor has written the layer.
     supervisor  The supervisor's pid, and the boot that the pid belongs to.
     running     Written when the command is executed.
     stop        A request to stop, with the grace period in ms.

@@ -19,7 +19,7 @@ from pathlib import Path
 
 SPARES_MAX = 64
 PREFIX = ".spare."
-REWRITTEN = frozenset({"spec", "orders", "command", "config", "ready", "template", "shape"})
+REWRITTEN = frozenset({"spec", "orders", "command", "config", "ready"})
 LXC_LOG = "lxc.log"
 """LXC's log is kept only if it is empty. It has content only after errors."""
 LAYER = "fs"

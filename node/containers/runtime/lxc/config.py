@@ -39,7 +39,7 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
         *_cgroups(paths),
         *limits.lines(spec, paths.devices, host),
         *security.lines(spec, paths, host),
-        *map(_variable, variables(spec)),
+        *_environment(spec),
         *(_reuse_lines(spec) if spec.name.startswith(PREFIX) else ()),
     ]
     return "".join(map(_format_line, lines))
@@ -50,21 +50,10 @@ def without_task_keys(whole: str) -> str:
     return "\n".join(line for line in whole.split("\n") if not line.startswith(("lxc.uts.name ", "lxc.net.")))
 
 
-def without_default_path(whole: str) -> str:
-    """Return a configuration without the default PATH, for a task that adds all its variables itself."""
-    return whole.replace(_format_line(_variable(("PATH", DEFAULT_PATH))), "")
-
-
 def task_text(spec: ContainerSpec, cgroup: str, variables: Iterable[tuple[str, str]]) -> str:
     """Return the keys that differ between the tasks of a range. `variables` are the task's own variables."""
     lines = (_hostname(spec), *network.lines(spec.network, cgroup), *map(_variable, variables))
     return "".join(map(_format_line, lines))
-
-
-def variables(spec: ContainerSpec) -> list[tuple[str, str]]:
-    """Return the variables that belong in the configuration. `arguments` passes those with a line break."""
-    requested = dict(spec.env) if spec.session is None else {}
-    return [(key, value) for key, value in {"PATH": DEFAULT_PATH, **requested}.items() if "\n" not in key + value]
 
 
 def oom_score_line(spec: ContainerSpec) -> str:
@@ -161,6 +150,13 @@ def _reuse_lines(spec: ContainerSpec) -> Iterator[Line]:
         return
     connections = "/bin/sh -c 'echo 0 >/proc/sys/net/ipv4/tcp_max_tw_buckets'"
     yield "lxc.hook.start-host", f"/usr/bin/nsenter --net --target $LXC_PID {connections} || :"
+
+
+def _environment(spec: ContainerSpec) -> Iterator[Line]:
+    variables = dict(spec.env) if spec.session is None else {}
+    for key, value in {"PATH": DEFAULT_PATH, **variables}.items():
+        if "\n" not in key + value:
+            yield _variable((key, value))
 
 
 def _variable(variable: tuple[str, str]) -> Line:

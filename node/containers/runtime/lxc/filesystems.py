@@ -122,10 +122,6 @@ class ContainerFilesystems:
             needs_extra_setup or plan.staged or plan.over_image or plan.files or plan.volume_files
         )
 
-    def host_paths(self, spec: ContainerSpec) -> object:
-        """Return the paths in a lightweight container's configuration that can change while the agent runs."""
-        return self._lowers(spec, is_known=True), self._masked.files_and_directories(spec.privileges.masked_paths)
-
     def started(self, name: str) -> None:
         """Release the mounts that were needed only to start the container."""
         self.staging.release(_host_tree(name))

@@ -48,7 +48,6 @@ from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.lxc.paths import LXC_LOCKS
 from node.containers.runtime.lxc.shared_files import SharedFiles
 from node.containers.runtime.lxc.shared_network import SharedNetworks
-from node.containers.runtime.lxc.shared_templates import SharedTemplates
 from node.containers.runtime.lxc.supplementary_groups import with_groups_launcher
 from node.containers.runtime.lxc.throttling import CgroupThrottler
 from node.containers.runtime.lxc.updates import LxcLimits
@@ -97,9 +96,11 @@ class LxcRuntime(Runtime):
         self._host = host_facts(self._cgroups, apparmor.ensure(self._files.apparmor))
         self._reserved: set[str] = set()
         self._prewarm_pids: set[int] = set()
-        self._templates = SharedTemplates(self._filesystems, self._build_shared_template)
-        self._template_of: dict[str, template.LxcTemplate] = {}
-        """The containers that their supervisors create. The agent's part is cheaper than a round trip to a thread."""
+        self._lightweight: set[str] = set()
+        """The containers whose setup or removal is cheaper than a round trip to a thread.
+
+        With many short containers, threads and the event loop would otherwise wait for each other at every small file.
+        """
         self._moved_s = 0.0
         self._locks = LXC_LOCKS / str(self._root).lstrip("/")
         """The directory in which LXC keeps a lock file for each container."""
@@ -156,23 +157,20 @@ class LxcRuntime(Runtime):
             raise name_taken_error(spec.name)
         if spec.reuse or self._joiner.creates_groups(spec) or self._is_prewarmed():
             return
-        if not self._templates.may_apply(spec):
-            await trio.to_thread.run_sync(self._reserve, spec)
-            self._reserved.add(spec.name)
-        try:
-            self._prewarm_pids.add(supervisor.prewarm_cgroup_move(self._program, self._cgroups.prewarm_group()))
-        except (CgroupError, OSError) as error:
-            raise StartError(spec.name, str(error)) from error
+        prewarm_pid = await trio.to_thread.run_sync(self._reserve, spec)
+        self._reserved.add(spec.name)
+        self._prewarm_pids.add(prewarm_pid)
 
     def _is_prewarmed(self) -> bool:
         """Return whether other containers have just joined cgroups, so that this container needs no prewarming."""
         previous_s, self._moved_s = self._moved_s, time.monotonic()
         return bool(self._prewarm_pids) or self._moved_s - previous_s < STAYS_WARM_S
 
-    def _reserve(self, spec: ContainerSpec) -> None:
-        """Create the cgroups ahead of time, because no group can be created while the kernel is prewarming."""
+    def _reserve(self, spec: ContainerSpec) -> int:
+        """Create the cgroups and then prewarm the move. No group can be created while the kernel is prewarming."""
         try:
             self._make_groups(spec)
+            return supervisor.prewarm_cgroup_move(self._program, self._cgroups.prewarm_group())
         except (CgroupError, OSError) as error:
             raise StartError(spec.name, str(error)) from error
 
@@ -181,9 +179,8 @@ class LxcRuntime(Runtime):
 
     async def prepare(self, spec: ContainerSpec) -> None:
         if not spec.reuse or not await self._warm.enter(spec):
-            shared = await self._templates.find(spec)
-            if shared is not None and spec.name not in self._reserved:
-                self._template_of[spec.name] = shared
+            if self._joiner.creates_groups(spec) and self._filesystems.is_lightweight(spec):
+                self._lightweight.add(spec.name)
             await super().prepare(spec)
             return
         try:
@@ -193,7 +190,7 @@ class LxcRuntime(Runtime):
             raise
 
     async def _run_blocking(self, name: str, work: Callable[..., None], *arguments: object) -> None:
-        if name in self._template_of or self._warm.runner_pid_of(name):  # a warm container needs no setup or removal
+        if name in self._lightweight or self._warm.runner_pid_of(name):  # a warm container needs no setup or removal
             await run_inline(work, *arguments)
         else:
             await super()._run_blocking(name, work, *arguments)
@@ -214,10 +211,10 @@ class LxcRuntime(Runtime):
         return super()._record_lost(directory, seen_unix_s)
 
     async def remove(self, name: str) -> None:
-        if name in self._template_of and not self._needs_little_cleanup(name):
-            del self._template_of[name]
+        if name in self._lightweight and not self._needs_little_cleanup(name):
+            self._lightweight.discard(name)
         await super().remove(name)
-        self._template_of.pop(name, None)
+        self._lightweight.discard(name)
         self._warm.forget(name)
 
     def _needs_little_cleanup(self, name: str) -> bool:
@@ -247,11 +244,6 @@ class LxcRuntime(Runtime):
             directory.write_directives(self.launches.directives(spec))
             return
         try:
-            shared = self._template_of.get(spec.name)
-            if shared is not None and shared.write_single(spec, directory):
-                self._cgroups.remove(spec.name)
-                return
-            (directory.path / "shape").unlink(missing_ok=True)  # It describes the layer that a supervisor wrote.
             if self._joiner.creates_groups(spec):
                 self._cgroups.remove(spec.name)
             elif spec.name not in self._reserved:
@@ -273,17 +265,8 @@ class LxcRuntime(Runtime):
             return "a soft memory limit on cgroup v2"
         return template.unsupported_reason(spec)
 
-    async def _build_shared_template(self, spec: ContainerSpec) -> template.LxcTemplate | None:
-        if self.template_unsupported_reason(spec):
-            return None
-        try:
-            return await self.make_template(spec)
-        finally:
-            with trio.CancelScope(shield=True):
-                await self.remove(spec.name)
-
     async def make_template(self, spec: ContainerSpec) -> template.LxcTemplate:
-        await super().prepare(spec)
+        await self.prepare(spec)
         directory = self._index.directory(spec.name)
         prepared = template.PreparedContainer(
             spec,
@@ -352,14 +335,12 @@ class LxcRuntime(Runtime):
         return containers
 
     def allow_devices(self, rules: Sequence[str]) -> None:
-        self._templates.clear()
         try:
             self._cgroups.allow_devices(rules)
         except CgroupError as error:
             raise HostError(str(error)) from error
 
     def forget_rootfs(self, rootfs: Path) -> None:
-        self._templates.clear()
         self._warm.forget_image(rootfs)
         self._filesystems.forget_image(rootfs)
 

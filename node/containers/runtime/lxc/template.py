@@ -1,4 +1,4 @@
-"""Turn a prepared container into the template from which supervisors create one container per task.
+"""Turn a prepared container into the template from which a range's workers create one container per task.
 
 The template container is never started. Its files are copied to the range's directory with a placeholder instead of its
 name, and supervise_template.c replaces the placeholder with each task's name. There is therefore only one
@@ -13,9 +13,6 @@ implementation of a container's configuration, limits and mounts.
              l for a symlink, e for an empty file, and f for a file with per-task content.
 
 A task's record has its own configuration keys in the field C, and one field F for each entry of kind f.
-
-A single task has no range directory (see shared_templates.py). Its container's directory has the file `template`, which
-holds `config`, `groups`, `layer` and the task's record. Each part follows a line with its size.
 """
 
 from __future__ import annotations
@@ -32,8 +29,6 @@ import trio
 from node.base.host.cgroups import Cgroups
 from node.base.host.cgroups.replay import creation_steps
 from node.containers.runtime import launcher
-from node.containers.runtime.directives import time_limit_ms
-from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.directory_pool import LAYER
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import config, mounts, network
@@ -80,7 +75,7 @@ class PreparedContainer:
 
 
 class LxcTemplate(Template):
-    """A container template. The constructor reads the prepared container, and raises StartError or OSError."""
+    """The template of one range. The constructor reads the prepared container, and raises StartError or OSError."""
 
     def __init__(self, prepared: PreparedContainer, cgroups: Cgroups) -> None:
         spec = prepared.spec
@@ -106,19 +101,6 @@ class LxcTemplate(Template):
             ("shape", hashlib.sha256(layer).hexdigest()),
             ("starts_at_once", STARTS_AT_ONCE),
         ]
-        self._orders = "".join(f"{key} {value}\n" for key, value in self._directives if key != "time_limit_ms")
-        parts = (config.without_default_path(shared_config).encode(), self._files["groups"], layer)
-        self._shared_parts = b"".join(map(_sized, parts))
-
-    def write_single(self, spec: ContainerSpec, directory: ContainerDirectory) -> bool:
-        """Write the files from which a single task's supervisor creates its container. Return False if too large."""
-        record = "".join(f"{field}\0" for field in self._fields(spec, config.variables(spec)))
-        content = self._shared_parts + _sized(record.encode())
-        if len(content) > FILE_BYTES_MAX:
-            return False
-        directory.write_in_place("template", content)
-        directory.write_in_place("orders", f"{self._orders}time_limit_ms {time_limit_ms(spec)}\n".encode())
-        return True
 
     def _generalize(self, value: object) -> str:
         """Replace the template's name with the placeholder."""
@@ -149,14 +131,7 @@ class LxcTemplate(Template):
 
     def task_fields(self, spec: ContainerSpec) -> Iterator[str]:
         variables = [each for each in spec.env if each[0] not in self._common_variables]
-        return self._fields(spec, variables)
-
-    def _fields(self, spec: ContainerSpec, variables: Sequence[tuple[str, str]]) -> Iterator[str]:
         yield f"n{spec.name}"
         yield f"C{config.task_text(spec, f'{self._cgroup_root}/{spec.name}', variables)}"
         etc = network.etc_files(spec)
         yield from (f"F{etc[name]}" for name in self._own_files)
-
-
-def _sized(part: bytes) -> bytes:
-    return b"%d\n%b" % (len(part), part)

@@ -3,7 +3,6 @@
  *
  *   supervise DIR COMMAND [ARGUMENT...]
  *       Run COMMAND. Writes "started" to fd 3. Fd 4 is DIR/spec, which stays flocked until the supervisor exits.
- *       With a template, it first creates the container (supervise_template.c).
  *   supervise --guest DIR
  *       Run DIR/command as a guest, that is, inside an existing warm container (supervise_guest.c).
  *   supervise --range DIR CONFIG FIRST COUNT
@@ -160,13 +159,6 @@ void prepare(void) {
 static void load_container(void) {
     record_supervisor();
     read_config("orders");
-    if (config.placeholder[0]) {
-        const char *task = load_single_template();
-        if (!self.error[0]) {
-            create_container(task);
-        }
-        return;
-    }
     if (!config.library[0]) {
         watch_memory();
     }
@@ -323,8 +315,7 @@ int finish(void) {
         return append_journal(range.has_directory ? "wrote" : "ended", buffer);
     }
     record(".exit", "exit", buffer); /* disk space for this file was preallocated */
-    /* On cgroup v2, a changed limit may be part of a sum in the ancestors, which only the agent can update. */
-    if (config.library[0] || (config.placeholder[0] && access("changed", F_OK) < 0)) {
+    if (config.library[0]) {
         remove_groups();
     }
     return 1;

@@ -104,6 +104,7 @@ void leave_range(void) {
 static int read_task(void) {
     int size = config.task_bytes;
     lock_start(F_WRLCK);
+    range_template.own_file_count = 0;
     if (size > TASK_BYTES || now_ms(CLOCK_BOOTTIME) >= config.until_ms) {
         return 0;
     }
@@ -121,6 +122,14 @@ static int read_task(void) {
             case 'l':
                 snprintf(config.label, TEXT_MAX, "%s", at + 1);
                 break;
+            case 'C':
+                range_template.own_config = at + 1;
+                break;
+            case 'F':
+                if (range_template.own_file_count < TASK_FILES_MAX) {
+                    range_template.own_files[range_template.own_file_count++] = at + 1;
+                }
+                break;
             case 'V':
                 if (!request.has_session) {
                     add_variable(at + 1);
@@ -137,7 +146,7 @@ static void run_tasks(void) {
     initial = self;
     while (range.active && read_task()) {
         if (config.placeholder[0] && !self.error[0]) {
-            create_container(range.task);
+            create_container(range.name);
         }
         if (config.guest) {
             reset_counters();

@@ -4,7 +4,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -14,7 +13,6 @@
 #include "supervise_files.h"
 #include "supervise_groups.h"
 #include "supervise_guest.h"
-#include "supervise_range.h"
 #include "supervise_state.h"
 
 struct range_template range_template;
@@ -27,7 +25,13 @@ static void load_text(const char *file, struct text *text) {
     }
 }
 
-static void parse_layer(void) {
+void load_template(const char *orders) {
+    snprintf(range_template.placeholder, TEXT_MAX, "%s", config.placeholder);
+    load_text(orders, &range_template.orders);
+    load_text("config", &range_template.config);
+    load_text("groups", &range_template.groups);
+    load_text("layer", &range_template.layer);
+    memcpy(range_template.command.bytes, request.texts, range_template.command.size = request.head.size);
     for (char *at = range_template.layer.bytes; at < range_template.layer.bytes + range_template.layer.size;) {
         struct entry *entry = &range_template.entries[range_template.entry_count];
         if (range_template.entry_count++ == ENTRIES_MAX ||
@@ -39,38 +43,6 @@ static void parse_layer(void) {
         entry->target = entry->path + strlen(entry->path) + 1;
         at = entry->target + strlen(entry->target) + 1;
     }
-}
-
-void load_template(const char *orders) {
-    snprintf(range_template.placeholder, TEXT_MAX, "%s", config.placeholder);
-    load_text(orders, &range_template.orders);
-    load_text("config", &range_template.config);
-    load_text("groups", &range_template.groups);
-    load_text("layer", &range_template.layer);
-    memcpy(range_template.command.bytes, request.texts, range_template.command.size = request.head.size);
-    parse_layer();
-}
-
-const char *load_single_template(void) {
-    static struct text task;
-    struct text *parts[] = {&range_template.config, &range_template.groups, &range_template.layer, &task};
-    struct text *whole = &range_template.expanded;
-    snprintf(range_template.placeholder, TEXT_MAX, "%s", config.placeholder);
-    load_text("orders", &range_template.orders);
-    load_text("template", whole);
-    char *at = whole->bytes;
-    for (size_t i = 0; i < sizeof parts / sizeof *parts; i++) {
-        long size = strtol(at, &at, 10);
-        if (*at++ != '\n' || size < 0 || size > whole->bytes + whole->size - at) {
-            fail("the template is not valid");
-            break;
-        }
-        memcpy(parts[i]->bytes, at, size);
-        parts[i]->size = size;
-        at += size;
-    }
-    parse_layer();
-    return task.bytes;
 }
 
 /* Append to the expanded text, which always ends with a NUL. */
@@ -147,11 +119,10 @@ static int move(const char *from, const char *to) {
     return syscall(SYS_renameat2, AT_FDCWD, from, AT_FDCWD, to, NO_REPLACE) == 0;
 }
 
-/* Create the container's directory, from a spare if there is one. Return whether that succeeded. A single task
- * already has its directory. */
+/* Create the container's directory, from a spare if there is one. Return whether that succeeded. */
 static int make_directory(void) {
     int number = 0;
-    while (range.active && number < SPARES_MAX && !move(spare_path(number), config.workdir)) {
+    while (number < SPARES_MAX && !move(spare_path(number), config.workdir)) {
         number++;
     }
     if (number == SPARES_MAX && mkdir(config.workdir, 0711) < 0) {
@@ -238,21 +209,8 @@ static void make_limited_groups(void) {
     }
 }
 
-static void read_own_fields(const char *task) {
-    range_template.own_file_count = 0;
-    for (const char *at = task; *at; at += strlen(at) + 1) {
-        if (*at == 'n') {
-            range_template.name = at + 1;
-        } else if (*at == 'C') {
-            range_template.own_config = at + 1;
-        } else if (*at == 'F' && range_template.own_file_count < TASK_FILES_MAX) {
-            range_template.own_files[range_template.own_file_count++] = at + 1;
-        }
-    }
-}
-
-void create_container(const char *task) {
-    read_own_fields(task);
+void create_container(const char *name) {
+    range_template.name = name;
     config.cgroup_count = config.limit_count = 0;
     parse_config(expand(&range_template.orders));
     expand(&range_template.command);

@@ -1,11 +1,11 @@
-/* Creates a new container from a template, for a single task or for each task of a range.
+/* Creates a new container for each task of a range from the range's template, and removes it.
  *
  * The container has the same name, directory, cgroups and LXC configuration as one that the agent creates, so a
  * long-running task needs no conversion. node/containers/runtime/lxc/template.py writes the template and documents its
  * files.
  *
- * A range's worker removes a container's directory last, and only if everything else is gone. If the directory remains,
- * the agent removes the container. A single task's directory always remains, because it holds the result. */
+ * The worker removes a container's directory last, and only if everything else is gone. If the directory remains, the
+ * agent removes the container. */
 
 #ifndef FOFOCA_SUPERVISE_TEMPLATE_H
 #define FOFOCA_SUPERVISE_TEMPLATE_H
@@ -48,11 +48,8 @@ extern struct range_template range_template;
 
 void load_template(const char *orders);
 
-/* Load the template of a single task from its container's directory, and return the task's record. */
-const char *load_single_template(void);
-
-/* Prepare the container for a task's record, and load its settings and its command. On failure, `self.error` is set. */
-void create_container(const char *task);
+/* Prepare the container `name`, and load its settings and its command. On failure, `self.error` is set. */
+void create_container(const char *name);
 
 /* Remove a container that has exited. After a failed start or a kill, LXC may not have removed the network interface
  * and the monitor's cgroups, so the container is left to the agent. */
