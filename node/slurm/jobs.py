@@ -59,11 +59,6 @@ _FAILURE_REASONS = {
 
 CRASHES = (4, 6, 7, 8, 11)
 """SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
-NO_FILE = ("can't write the output file", "can't read the input file")
-"""Fragments of the launcher's messages (launch.c).
-
-Slurm reports these failures as exit code 0:53.
-"""
 
 _BY_NAME = ("node=", "node in (", "node!=", "node not in (")
 """The prefixes of constraints that select nodes by name."""
@@ -315,9 +310,16 @@ class JobRow:
             return self.step_exit_code
         if self.state in ("CANCELLED", "TIMEOUT", "PREEMPTED", "REQUEUED"):  # as in Slurm, only steps show the code
             return "0:0"
-        if any(each in self.result.get("last_lines", "") for each in NO_FILE):
+        if self._could_not_open_files:
             return "0:53"
         return f"{128 + self.crash}:0" if self.crash else self.step_exit_code
+
+    @property
+    def _could_not_open_files(self) -> bool:
+        """Whether the launcher could not open the job's input or output file, in which case it exits with 1."""
+        if "not_started" in self.result and "billing_weights" in self.result:
+            return self.result["not_started"] and self.result["exit_code"] == 1
+        return released_reasons.is_file_failure(self.result.get("last_lines", ""))
 
     @property
     def crash(self) -> int:

@@ -1,4 +1,4 @@
-"""Recover the code or arguments of a reason from its text, for the records and peers of releases up to 0.5.
+"""Recover the code or arguments of a reason from its text, for the records and peers of releases up to 0.6.
 
 Callers use the structured field first. The texts here are those of the releases, so never reword them.
 """
@@ -23,6 +23,10 @@ def is_unmet_dependency(reason: str) -> bool:
 
 def is_reservation(refusal: str) -> bool:
     return refusal.startswith("reserved as")
+
+
+def is_file_failure(last_lines: str) -> bool:
+    return "can't write the output file" in last_lines or "can't read the input file" in last_lines
 
 
 def backup_error_code(error: str) -> str:

@@ -323,6 +323,7 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
         started_unix_s=exit_.started_unix_s or 0.0,
         ended_unix_s=exit_.ended_unix_s,
         written=exit_.written,
+        not_started=exit_.launch_failed,
         unfit=innocent and not exit_.lease_expired,
     )
 

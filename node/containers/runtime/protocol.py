@@ -62,6 +62,8 @@ class Exit:
     timed_out: bool = False
     """Whether the supervisor stopped the container at its time limit."""
     lease_expired: bool = False
+    launch_failed: bool = False
+    """Whether the launcher reported that it did not start the command. The exit code is then the launcher's."""
     memory_peak_bytes: int = 0
     cpu_ns: int = 0
     started_unix_s: float | None = None

@@ -22,7 +22,7 @@ from node.containers.runtime import compiler
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import UnavailableError
 
-SUPERVISOR = compiler.Program("supervise", shared=("sockets.c", "writer.c"))
+SUPERVISOR = compiler.Program("supervise", shared=("launch_report.c", "sockets.c", "writer.c"))
 STATUS_FD, LOCK_FD = 3, 4
 HIGH_FD = 10
 ALL_SIGNALS = frozenset(signal.valid_signals())

@@ -17,7 +17,7 @@ from node.slurm.commands.scontrol import main as scontrol_main
 from node.slurm.commands.seff import main as seff_main
 from node.slurm.commands.sinfo import main as sinfo_main
 from node.slurm.commands.squeue import main as squeue_main
-from node.slurm.jobs import NO_FILE, lines, read_states
+from node.slurm.jobs import lines, read_states
 from node.slurm.options.job_selection import resolve_element_ids
 from node.slurm.options.option_parser import OptionError
 from node.slurm.output import show
@@ -329,7 +329,8 @@ def test_pending_jobs_show_start_time_expected_by_queue(
 def test_seff_shows_exit_code_of_first_failed_array_element(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for ended, expected in (({"exit_code": 3}, "3"), ({"signal": 15}, "0:15"), ({"last_lines": NO_FILE[0]}, "0:53")):
+    released = {"last_lines": "can't write the output file"}
+    for ended, expected in (({"exit_code": 3}, "3"), ({"signal": 15}, "0:15"), (released, "0:53")):
         tasks = [task(0, "succeeded"), task(1, "failed", memory_peak_bytes=1, **ended)]
         tasks[0]["result"]["memory_peak_bytes"] = 1
         array = job("failed", listed=tasks, asked={"array": "0-1"})

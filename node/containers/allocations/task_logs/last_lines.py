@@ -14,8 +14,6 @@ from scheduler.model.task import Result
 LINES_MAX, LINE_LENGTH_MAX = 5, 160
 READ_BYTES = 2048
 CONTROL_SEQUENCE = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|.)")
-LAUNCH_FAILURE = re.compile(r"fofoca: can't (write the output|read the input) file .*")
-"""The whole output of a task whose launcher exited instead of running the command (see launch_command.c)."""
 
 ReadLog = Callable[[str, Stream, int, int], LogChunk]
 
@@ -31,9 +29,7 @@ def last_lines(read: ReadLog, name: str) -> str:
 
 
 def with_last_lines(failure: Result, lines: str) -> Result:
-    """Add the last lines to a failure, and record the cause if it is the launcher or a sealed lab."""
-    if failure.exit_code == 1 and LAUNCH_FAILURE.fullmatch(lines):
-        failure = msgspec.structs.replace(failure, not_started=True)
+    """Add the last lines to a failure, and record the cause if it is a sealed lab."""
     hint = lab_hints.output_hint(lines)
     if hint and failure.exit_code:
         failure = msgspec.structs.replace(failure, error=f"{failure.describe()}.{hint.removesuffix('.')}")

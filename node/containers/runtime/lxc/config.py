@@ -68,6 +68,11 @@ def _format_line(line: Line) -> str:
     return f"{text}\n"
 
 
+def runs_launcher(spec: ContainerSpec) -> bool:
+    """Return whether LXC starts `launch run`. In a warm container, the command server does that instead."""
+    return spec.session is not None and not spec.name.startswith(PREFIX) and not spec.within
+
+
 def arguments(spec: ContainerSpec) -> list[str]:
     """Return the final arguments for lxc-execute: options that the configuration file cannot express, and the command.
 
@@ -76,7 +81,7 @@ def arguments(spec: ContainerSpec) -> list[str]:
     """
     # LXC would create a console in the host's /dev. In the file, this key would also disable lxc-attach's terminal.
     options = [] if spec.login is None else ["-s", "lxc.console.path=none"]
-    if spec.session is not None and not spec.name.startswith(PREFIX):
+    if runs_launcher(spec):
         return [*options, "--", launcher.PROGRAM, "run", launcher.SESSION_FILE]
     for key, value in spec.env:
         if "\n" in key + value:

@@ -37,6 +37,7 @@ class Launches:
             ("native", int(is_native(spec) and not spec.within)),
             ("guest", self._warm.runner_pid_of(spec.name)),
             ("first", int(self._joiner.runs_as_init(spec))),
+            ("launcher", int(config.runs_launcher(spec))),
             ("writer", int(spec.session is not None and bool(spec.session.stdout))),
         ]
         if spec.session is not None and spec.session.label:

@@ -1,7 +1,8 @@
 /* Starts a command as a user of the host, and writes its output to that user's files.
  *
  *   launch run FILE
- *       Switch to the user in FILE, open the input and output files, and execute the command.
+ *       Switch to the user in FILE, open the input and output files, and execute the command. A failure before that
+ *       is reported on REPORT_FD (launch_report.h).
  *   launch enter FILE COMMAND...
  *       Execute another command with the user, directory and environment in FILE.
  *   launch as UID GID GROUPS COMMAND...
@@ -37,6 +38,7 @@
 #include <unistd.h>
 
 #include "launch_command.h"
+#include "launch_report.h"
 #include "launch_server.h"
 #include "writer.h"
 
@@ -79,6 +81,7 @@ static int with_writer(char **arguments) {
         close(out[1]);
         close(err[1]);
         close(link[1]);
+        close(REPORT_FD);
         start_writer(arguments, link[0], (int[]){out[0], err[0]});
     }
     waitpid(child, &status, 0);

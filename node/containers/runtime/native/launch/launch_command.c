@@ -14,6 +14,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "launch_report.h"
 #include "sockets.h"
 #include "ulimits.h"
 #include "writer.h"
@@ -22,6 +23,7 @@ static struct {
     uid_t uid;
     gid_t gid, groups[GROUPS_MAX];
     int group_count, umask, append, login;
+    int has_report; /* whether REPORT_FD is open */
     const char *directory, *input, *output, *errors;
     char **environment, **command;
 } self = {.umask = 022, .directory = "/", .input = "", .output = "", .errors = ""};
@@ -37,9 +39,16 @@ __attribute__((format(printf, 1, 2))) static void print_error(const char *format
     }
 }
 
+__attribute__((noreturn)) static void give_up(int code) {
+    if (self.has_report) {
+        report_failed_launch();
+    }
+    _exit(code);
+}
+
 void die(int code, const char *what) {
     print_error("%s: %s", what, strerror(errno));
-    _exit(code);
+    give_up(code);
 }
 
 void become(uid_t uid, gid_t gid, const gid_t *groups, int count) {
@@ -126,7 +135,7 @@ static int open_output(const char *path) {
     if (fd < 0) {
         print_error("can't write the output file %s: %s%s", path, strerror(errno),
                     own ? " (the job has a private /tmp)" : "");
-        _exit(1);
+        give_up(1);
     }
     fcntl(fd, F_SETFL, O_APPEND);
     return fd;
@@ -167,7 +176,7 @@ static void open_files(void) {
     int input = open(self.input, O_RDONLY | O_NOCTTY);
     if (input < 0) {
         print_error("can't read the input file %s: %s", self.input, strerror(errno));
-        _exit(1);
+        give_up(1);
     }
     if (input != 0) {
         dup2(input, 0);
@@ -222,6 +231,7 @@ static void inherit_limits(const char *variable) {
 }
 
 int run(const char *file, char **command) {
+    self.has_report = !command;
     read_file(file);
     if (!self.login) {
         prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
@@ -244,6 +254,7 @@ int run(const char *file, char **command) {
         command = self.command;
     }
     environ = self.environment;
+    self.has_report = 0; /* as in a shell, a command that cannot be executed counts as the job's own failure */
     syscall(SYS_close_range, 3, ~0U, 0);
     inherit_limits("FOFOCA_ULIMITS");
     if (self.login) {

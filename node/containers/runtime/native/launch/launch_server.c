@@ -23,6 +23,7 @@
 #include <unistd.h>
 
 #include "launch_command.h"
+#include "launch_report.h"
 #include "sockets.h"
 #include "writer.h"
 
@@ -207,7 +208,10 @@ static void execute_request(int *files) {
     /* Call `run` directly, which saves an exec of about 0.5 ms. */
     if (host_user.uid) {
         syscall(SYS_close_range, 3, SOCKET_FD - 1, 0);
-        syscall(SYS_close_range, SOCKET_FD + (files[OPENED] >= 0), ~0U, 0);
+        if (files[OPENED] < 0) {
+            close(SOCKET_FD);
+        }
+        syscall(SYS_close_range, REPORT_FD + 1, ~0U, 0);
         _exit(run(host_user.file, NULL));
     }
     execvp(*found, found);
@@ -258,6 +262,9 @@ static int serve_request(int link, int children, char **directories) {
         }
     }
     code = WIFEXITED(status) ? WEXITSTATUS(status) | EXITED : 128 + WTERMSIG(status);
+    if (host_user.uid && take_failed_launch()) {
+        code |= NOT_STARTED;
+    }
     /* Clean up first, because the next command follows the reply immediately. */
     next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !has_leftover_mount();
     close(files[OUTPUT]); /* Only now may a writer that follows the command's file finish. */
@@ -273,14 +280,17 @@ static int serve_request(int link, int children, char **directories) {
 int serve(char **arguments) {
     char **directories = arguments + 2;
     struct pollfd next = {SOCKET_FD, POLLIN, 0};
+    host_user.uid = strtoul(arguments[0], NULL, 10);
+    host_user.file = arguments[1];
+    if (host_user.uid && !open_launch_report()) {
+        die(NOT_EXECUTED, "cannot open the launcher's report channel");
+    }
     sigset_t ended;
     sigemptyset(&ended);
     sigaddset(&ended, SIGCHLD);
     sigprocmask(SIG_BLOCK, &ended, NULL);
     int children = signalfd(-1, &ended, SFD_CLOEXEC | SFD_NONBLOCK), reusable = children >= 0;
     fcntl(SOCKET_FD, F_SETFD, FD_CLOEXEC);
-    host_user.uid = strtoul(arguments[0], NULL, 10);
-    host_user.file = arguments[1];
     if (host_user.uid) {
         unlink(host_user.file);
         host_user.file_fd = open(host_user.file, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0400);

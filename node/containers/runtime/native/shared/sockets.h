@@ -21,6 +21,9 @@ enum { NOT_REUSABLE = 0x100 };
 /* A flag in an exit code: the command has exited, and was not killed by a signal. */
 enum { EXITED = 0x200 };
 
+/* A flag in an exit code: the launcher has exited without starting the command. */
+enum { NOT_STARTED = 0x400 };
+
 /* The descriptors sent with a command: stdout, stderr and, optionally, the input of `launch run` and the socket for the
  * output files that it opens. */
 enum { OUTPUT, ERRORS, SESSION, OPENED, FILES_MAX };

@@ -40,6 +40,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "launch_report.h"
 #include "supervise_calls.h"
 #include "supervise_events.h"
 #include "supervise_files.h"
@@ -159,6 +160,9 @@ void prepare(void) {
 static void load_container(void) {
     record_supervisor();
     read_config("orders");
+    if (config.launcher && !open_launch_report()) {
+        fail("cannot open the launcher's report channel: %s", strerror(errno));
+    }
     if (!config.library[0]) {
         watch_memory();
     }
@@ -300,14 +304,18 @@ int finish(void) {
     if (self.shut_down) {
         exit_code = -1;
     }
+    if (config.launcher) {
+        self.launch_failed = take_failed_launch();
+    }
     /* After a stop or an out-of-memory kill, a shell's exit code only passes on the signal that its child received. */
     int exited = (config.lxc ? self.has_exited : WIFEXITED(self.status)) && self.phase <= RUNNING && kills <= 0;
     snprintf(buffer, sizeof buffer,
              "exit_code %d\noom_killed %d\nkilled_for_others %d\ntimed_out %d\nlease_expired %d\nmemory_peak_bytes "
              "%lld\ncpu_ns %lld\n"
-             "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nexited %d\nerror %s\n",
+             "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nexited %d\n"
+             "launch_failed %d\nerror %s\n",
              exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, started_unix_ms,
-             ended_unix_ms, self.out.size, self.err.size, exited, self.error);
+             ended_unix_ms, self.out.size, self.err.size, exited, self.launch_failed, self.error);
     if (range.active && config.placeholder[0]) {
         remove_container();
     }

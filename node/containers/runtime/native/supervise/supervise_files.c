@@ -84,6 +84,7 @@ static void apply_setting(const char *key, const char *value) {
         {"warn_ms", &config.warn_ms, 0},
         {"warn_whom", &config.warn_whom, 0},
         {"writer", &config.writer, 0},
+        {"launcher", &config.launcher, 0},
         {"native", &config.native, 0},
         {"guest", &config.guest, 0},
         {"first", &config.first, 0},

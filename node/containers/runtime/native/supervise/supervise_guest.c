@@ -88,6 +88,7 @@ void on_guest_exit(void) {
     if (received) {
         self.cleared = 1;
         self.has_exited = (code & EXITED) != 0;
+        self.launch_failed = (code & NOT_STARTED) != 0;
         self.status = (code & 0xff) << 8;
     } else {
         self.connection_lost = 1;

@@ -38,6 +38,7 @@ struct config {
         writer, native, guest, first, label_fd, terminal, stdin_open;
     char cgroups[CGROUPS_MAX][TEXT_MAX], memory[TEXT_MAX], cpu[TEXT_MAX], join[TEXT_MAX], workdir[TEXT_MAX],
         label[TEXT_MAX];
+    long long launcher;                                       /* whether the container's program is `launch run` */
     long long task_bytes, until_ms, lasting_ms, failures_max; /* range workers only */
     long long starts_at_once; /* this line and the next: workers that create a container for each task */
     char placeholder[TEXT_MAX], shape[TEXT_MAX], lxc_lock[TEXT_MAX];
@@ -58,6 +59,7 @@ struct task_state {
         connection_lost, peak;
     /* Whether a container's command is known to have exited, as opposed to being killed by a signal. */
     int has_exited;
+    int launch_failed; /* see launch_report.h */
     long long find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at,
         long_running_at, ooms, started_unix_ms;
     /* In a warm container: its usage and peak before this task, and the task's largest RSS. */

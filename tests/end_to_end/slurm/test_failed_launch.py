@@ -1,0 +1,44 @@
+"""Only the launcher's own report marks an attempt as not started, in new and in warm containers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.end_to_end.slurm.accounts import SMALL, User
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
+
+START_PATHS = pytest.mark.parametrize(
+    ("options", "count"), [((), 1), (("--array", "0-1"), 2), (("--array", "0-59"), 60)], ids=["new", "warm", "range"]
+)
+
+
+def run_to_end(user: User, script: str, *options: str) -> str:
+    user.write("job.sh", f"#!/bin/bash\n{script}\n")
+    job = user("submit", *SMALL, *options, "job.sh").out.strip()
+    assert user("wait", job).code == 1
+    return job
+
+
+def exit_codes(user: User, job: str) -> list[str]:
+    return user.shell(f"sacct -nPX -o ExitCode -j {job}").out.split()
+
+
+@START_PATHS
+def test_command_that_prints_the_launchers_error_runs_once(ana: User, options: tuple[str, ...], count: int) -> None:
+    runs = ana.write("runs", "")
+    script = 'echo $(ls /proc/self/fd) >> runs; echo "fofoca: can\'t read the input file x: gone" >&2; exit 1'
+    job = run_to_end(ana, script, "-o", "/dev/null", *options)
+    assert runs.read_text().splitlines() == ["0 1 2 3"] * count
+    assert exit_codes(ana, job) == ["1:0"] * count
+
+
+@START_PATHS
+def test_only_the_task_without_an_input_file_is_not_started(ana: User, options: tuple[str, ...], count: int) -> None:
+    missing = (count - 1) * 3 // 4
+    for index in set(range(count)) - {missing}:
+        ana.write(f"input-{count}-{index}", "")
+    job = run_to_end(ana, "true", "-o", "/dev/null", "--input", f"input-{count}-%a", *options)
+    assert sorted(exit_codes(ana, job)) == ["0:0"] * (count - 1) + ["0:53"]
+    tasks = ana("job", job, "--json").json["tasks"]
+    assert [task["index"] for task in tasks if task["result"]["not_started"]] == [missing]
