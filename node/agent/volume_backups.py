@@ -9,6 +9,7 @@ import trio
 from fofoca.routes import API
 from node.agent.parts import BaseParts, SchedulerParts
 from node.backup.volumes.catalogue import BackupCatalogue
+from node.backup.volumes.pause import Pauses
 from node.backup.volumes.restic import Restic
 from node.backup.volumes.runner import VolumeBackups
 from node.base import logs
@@ -29,7 +30,7 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
         status = parts.driver.machine.node_status(host)
         return status is not None and status.report is not None and not status.report.accepting
 
-    volumes, set_frozen = base.volumes, parts.runner.freezer.set_frozen
+    volumes = base.volumes
     catalogue = BackupCatalogue(
         directory,
         volumes.registry,
@@ -41,7 +42,8 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
         restic,
         base.events.local.emit,
     )
-    return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, set_frozen)
+    pauses = Pauses(catalogue.work / "frozen", base.runtime, parts.runner.freezer.set_frozen, parts.runner.may_write)
+    return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, pauses)
 
 
 async def restore_automatically(base: BaseParts, backups: VolumeBackups, send: Send) -> None:

@@ -37,7 +37,8 @@ from node.volumes.user_volumes import UserVolumes
 
 PAUSE_S_MAX, BEFORE_S_MAX = 60.0, 600.0
 FREEZE_ATTEMPTS = 3
-FREEZE_RETRY_S = 2.0
+BEFORE_ATTEMPTS = 5
+RETRY_S = 1.0
 FICLONE = 0x40049409
 
 T = TypeVar("T")
@@ -73,13 +74,39 @@ class Capture:
         """One pause at a time, because a task can use several volumes."""
 
     async def run_before(self, entry: UserVolume, command: str) -> None:
-        """Run the owner's command in the oldest task that uses the volume. Without a task, the files are at rest."""
-        if not (users := self._containers(entry)):
-            return
-        try:
-            attach = self._runtime.access.attach_command(users[0])
-        except ContainerError as error:
-            raise Conflict(f"the --before command cannot run in task {users[0]}: {error}") from None
+        """Run the owner's command in the oldest task that uses the volume. Without a task, the files are at rest.
+
+        If that task exits first, the command runs again in the newest task, which is likely to last longest. If no task
+        is left, the backup fails, because the command's files may be incomplete.
+        """
+        failure: Conflict | None = None
+        was_interrupted = False
+        for _ in range(BEFORE_ATTEMPTS):
+            containers = self._containers(entry)
+            if not containers and not was_interrupted:
+                return
+            if not containers:
+                break
+            container = containers[-1] if was_interrupted else containers[0]
+            try:
+                await self._run_in(container, command)
+            except ContainerError as error:
+                failure = Conflict(f"the --before command cannot run in task {container}: {error}")
+                await trio.sleep(RETRY_S)
+            except Conflict as error:
+                await trio.sleep(RETRY_S)  # The command dies before the agent observes the task's exit.
+                if self._pauses.may_write(container):
+                    raise
+                failure = Conflict(f"{error}. That task has exited")
+                was_interrupted = True
+            else:
+                return
+        assert failure is not None
+        raise failure
+
+    async def _run_in(self, container: str, command: str) -> None:
+        """Run a command in a task. Raises ContainerError if it cannot be entered, and Conflict if the command fails."""
+        attach = self._runtime.access.attach_command(container)
         code, errors = 1, f"it did not finish within {BEFORE_S_MAX:g} s"
         with trio.move_on_after(BEFORE_S_MAX):
             code, _, errors = await run_program(
@@ -87,11 +114,13 @@ class Capture:
             )
         if code:
             raise Conflict(
-                f"the --before command failed in task {users[0]}: {summarize(errors) or f'exit code {code}'}"
+                f"the --before command failed in task {container}: {summarize(errors) or f'exit code {code}'}"
             )
 
     def _containers(self, entry: UserVolume) -> list[str]:
-        return [str(each) for each in sorted(user.id for user in self._volumes.users(entry.owner, entry.name))]
+        """Return the tasks that can change a volume, oldest first."""
+        ids = sorted(user.id for user in self._volumes.users(entry.owner, entry.name))
+        return [name for name in map(str, ids) if self._pauses.may_write(name)]
 
     async def store(self, restic: Restic, entry: UserVolume, parent: str) -> Stored:
         """Store a consistent snapshot. Files that are unchanged since the snapshot `parent` may be taken from it."""
@@ -135,23 +164,39 @@ class Capture:
         return Stored(summary.snapshot_id, unix_s, pause_s)
 
     async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
-        """Call `read` while nothing can change the volume. Tasks that are starting or exiting cause a retry."""
-        for _ in range(FREEZE_ATTEMPTS - 1):
-            try:
-                return await self._pause_once(entry, read)
-            except Busy as error:
-                log.info("retrying the pause of a backup", volume=entry.key, why=str(error))
-                await trio.sleep(FREEZE_RETRY_S)
-        return await self._pause_once(entry, read)
-
-    async def _pause_once(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
+        """Call `read` while nothing can change the volume."""
         async with self._pause_lock:
-            with self._volumes.locked(entry.owner, entry.name, "backed up"), trio.move_on_after(PAUSE_S_MAX):
-                self._require_local(entry.key)
-                containers, start_s, unix_s = self._containers(entry), trio.current_time(), time.time()
-                async with self._pauses.frozen(containers):
-                    result = await read()
-                return result, unix_s, trio.current_time() - start_s if containers else 0.0
+            with self._volumes.locked(entry.owner, entry.name, "backed up"):
+                return await self._pause_with_retries(entry, read)
+
+    async def _pause_with_retries(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
+        """Repeat a pause during which a task was thawed, for example to stop it at its time limit.
+
+        No task starts on the locked volume. An attempt after which a task has exited therefore need not count.
+        """
+        failures = 0
+        while True:
+            containers = self._containers(entry)
+            try:
+                return await self._pause_once(entry, containers, read)
+            except Busy as error:
+                await trio.sleep(RETRY_S)
+                if len(self._containers(entry)) >= len(containers):
+                    failures += 1
+                if failures == FREEZE_ATTEMPTS:
+                    raise
+                log.info("retrying the pause of a backup", volume=entry.key, why=str(error))
+
+    async def _pause_once(
+        self, entry: UserVolume, containers: list[str], read: Callable[[], Awaitable[T]]
+    ) -> tuple[T, float, float]:
+        with trio.move_on_after(PAUSE_S_MAX):
+            self._require_local(entry.key)
+            start_s = trio.current_time()
+            async with self._pauses.frozen(containers):
+                unix_s = time.time()
+                result = await read()
+            return result, unix_s, trio.current_time() - start_s if containers else 0.0
         raise PauseTooLong(
             f"reading the changed files would pause its tasks for more than {PAUSE_S_MAX:g} s. Store the node's "
             "volumes on btrfs or XFS, which clone files"

@@ -13,14 +13,30 @@ from node.base.errors import Busy, CallerError
 from node.base.host.durable_file import write_durably
 from node.containers.runtime.runtime import Runtime
 
+SETTLE_S = 10.0
+"""How long a pause waits for tasks that are starting or exiting."""
+SETTLE_POLL_S = 0.02
+
 log = logs.get("backups")
 
 
 class Pauses:
-    """Freezes containers. Each has a marker file in `directory` meanwhile, in case the agent is killed."""
+    """Freezes containers. Each has a marker file in `directory` meanwhile, in case the agent is killed.
 
-    def __init__(self, directory: Path, runtime: Runtime, set_frozen: Callable[[str, bool], Awaitable[None]]) -> None:
-        self._directory, self._runtime, self._set_frozen = directory, runtime, set_frozen
+    `may_write` returns whether a task has begun to prepare its volumes and has not exited.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        runtime: Runtime,
+        set_frozen: Callable[[str, bool], Awaitable[None]],
+        may_write: Callable[[str], bool],
+    ) -> None:
+        self._directory = directory
+        self._runtime = runtime
+        self._set_frozen = set_frozen
+        self.may_write = may_write
 
     async def recover(self) -> None:
         """Thaw the containers that the previous agent left frozen."""
@@ -29,23 +45,38 @@ class Pauses:
 
     @asynccontextmanager
     async def frozen(self, containers: Sequence[str]) -> AsyncIterator[None]:
-        """Freeze containers during the block. Raises Busy if one is starting or exiting, or is thawed meanwhile."""
+        """Freeze containers during the block, except those that exit first.
+
+        Raises Busy if one cannot be frozen, or is thawed meanwhile.
+        """
         self._directory.mkdir(parents=True, exist_ok=True)
-        ours = [each for each in containers if not self._runtime.freezer.is_frozen(each)]
+        ours = [name for name in containers if not self._runtime.freezer.is_frozen(name)]
         try:
             for container in ours:
                 await trio.to_thread.run_sync(write_durably, self._directory / container, b"")
-                try:
-                    await self._set_frozen(container, True)
-                except CallerError as error:
-                    raise Busy(f"task {container} cannot be frozen: {error}") from None
+            deadline_s = trio.current_time() + SETTLE_S
+            for container in ours:
+                await self._freeze_unless_exited(container, deadline_s)
+            remaining = [name for name in containers if self.may_write(name)]
             yield
-            if thawed := [each for each in containers if not self._runtime.freezer.is_frozen(each)]:
+            if thawed := [name for name in remaining if not self._runtime.freezer.is_frozen(name)]:
                 raise Busy(f"task {thawed[0]} was thawed or stopped during the backup")
         finally:
             with trio.CancelScope(shield=True):
                 for container in ours:
                     await self._thaw(container)
+
+    async def _freeze_unless_exited(self, container: str, deadline_s: float) -> None:
+        """Freeze a container. That fails while it is starting or exiting, so retry until `deadline_s`."""
+        while self.may_write(container):
+            try:
+                await self._set_frozen(container, True)
+            except CallerError as error:
+                if trio.current_time() >= deadline_s:
+                    raise Busy(f"task {container} cannot be frozen: {error}") from None
+                await trio.sleep(SETTLE_POLL_S)
+            else:
+                return
 
     async def _thaw(self, container: str) -> None:
         try:

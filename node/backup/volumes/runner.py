@@ -53,11 +53,11 @@ class VolumeBackups:
 
     def __init__(
         self, node: str, catalogue: BackupCatalogue, volumes: UserVolumes, transfers: VolumeTransfers,
-        runtime: Runtime, set_frozen: Callable[[str, bool], Awaitable[None]],
+        runtime: Runtime, pauses: Pauses,
     ) -> None:  # fmt: skip
         self.catalogue = catalogue
         self._node, self._volumes, self._transfers = node, volumes, transfers
-        self._pauses = Pauses(catalogue.work / "frozen", runtime, set_frozen)
+        self._pauses = pauses
         self._capture = Capture(volumes, runtime, self._pauses, self._require_local)
         self._slots = trio.CapacityLimiter(BACKUPS_AT_ONCE)
         self._locks = RepositoryLocks(catalogue)

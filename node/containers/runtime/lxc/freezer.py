@@ -20,6 +20,7 @@ class CgroupFreezer(Freezer):
         self._warm = parts.warm
 
     async def freeze(self, name: str) -> None:
+        self._warm.retire(name)  # If the task is just exiting, its warm container stays frozen.
         await self._set_frozen(name, True)
 
     async def thaw(self, name: str) -> None:
