@@ -187,7 +187,8 @@ class Maintenance:
             restic = catalogue.restic(self._key, repository, "")
             try:
                 listing = await restic.snapshots()
-                await restic.prune([*listing.incomplete, *listing.live, *(backup.id for backup in listing.backups)])
+                live = [listing.live] if listing.live else []
+                await restic.prune([*listing.incomplete, *live, *(backup.id for backup in listing.backups)])
             except Conflict as error:
                 log.warning("cannot empty an expired repository", repository=restic.location, why=str(error))
         else:

@@ -71,14 +71,14 @@ class Listing(NamedTuple):
     incomplete: list[str]
     """The IDs of other passes, interrupted attempts and superseded markers."""
     claims: list[Claim]
-    live: list[str]
-    """The ID of the latest backup's live snapshot, if it has one. Unlike that backup, it records the real inodes."""
+    live: str = ""
+    """The ID of the latest backup's live snapshot, or "". Unlike that backup, it records the real inodes."""
 
     @property
     def parent(self) -> str:
         """The snapshot with which the next backup compares the volume, or ""."""
         if self.live:
-            return self.live[0]
+            return self.live
         return self.backups[-1].id if self.backups else ""
 
 
@@ -205,7 +205,7 @@ class Restic:
         return True
 
     async def snapshots(self) -> Listing:
-        listing = Listing([], [], [], [])
+        listing = Listing([], [], [])
         live_of = {}
         markers = {}
         for snapshot in msgspec.json.decode(await self.run("snapshots", "--json", "--no-lock"), type=list[_Snapshot]):
@@ -223,8 +223,8 @@ class Restic:
         listing.incomplete.extend(marker for marker, claim in markers.items() if claim < max(listing.claims))
         listing.backups.sort(key=lambda backup: backup.unix_s)
         if listing.backups and (live := live_of[listing.backups[-1].id]):
-            listing.live.extend(name for name in listing.incomplete if name.startswith(live))
-        return listing._replace(incomplete=[name for name in listing.incomplete if name not in listing.live])
+            listing = listing._replace(live=next((name for name in listing.incomplete if name.startswith(live)), ""))
+        return listing._replace(incomplete=[name for name in listing.incomplete if name != listing.live])
 
     async def store(
         self, directory: Path, parent: str, *, is_live: bool = False, ignores_inodes: bool = False
