@@ -33,8 +33,6 @@ ALLOWED = {
     # These split a message for display.
     "node/base/host/preflight/checks.py": {"; "},
     "node/slurm/commands/submission.py": {"\n"},
-    # A failed start and a replay's counts of refused jobs have only a text.
-    "node/containers/runtime/start_failure.py": {"KILLED", "NOT_CREATED"},
     "node/cli/sim/size.py": {"EXCEEDS_CAPACITY"},
     # scontrol itself writes this tag into the reason of a drain.
     "node/slurm/output/node_outages.py": {"SET_DOWN"},
@@ -46,8 +44,6 @@ ALLOWED = {
     "node/slurm/jobs.py": {"JobHeld"},
     # Released programs depend on the warning code `beyond-limit`, which covers licences and quotas alike.
     "node/slurm/options/submission_messages.py": {"but the cluster has"},
-    # The previous release sends no code for an unknown method.
-    "node/peers/rpc.py": {"there is no method"},
 }
 
 

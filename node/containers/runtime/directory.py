@@ -272,6 +272,7 @@ def parse_exit(fields: dict[str, str]) -> Exit:
         killed_for_others=number("killed_for_others") > 0,
         timed_out=number("timed_out") > 0,
         lease_expired=number("lease_expired") > 0,
+        node_fault=number("node_fault") > 0,
         launch_failed=number("launch_failed") > 0,
         memory_peak_bytes=max(0, number("memory_peak_bytes")),
         cpu_ns=max(0, number("cpu_ns")),

@@ -62,6 +62,8 @@ class Exit:
     timed_out: bool = False
     """Whether the supervisor stopped the container at its time limit."""
     lease_expired: bool = False
+    node_fault: bool = False
+    """Whether the supervisor could not create the container's files or cgroups."""
     launch_failed: bool = False
     """Whether the launcher reported that it did not start the command. The exit code is then the launcher's."""
     memory_peak_bytes: int = 0

@@ -3,15 +3,9 @@
 from __future__ import annotations
 
 import errno
-from signal import SIGKILL
 
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.protocol import Exit
-
-KILLED = f"was killed by signal {SIGKILL:d}"
-"""The text that the supervisor records when the kernel kills a container's program."""
-NOT_CREATED = ("cannot create the container's files", "cannot create cgroup")
-"""The supervisor's errors for steps that a job's settings cannot cause to fail."""
 
 
 def start_error_for(name: str, exit_: Exit) -> StartError:
@@ -20,11 +14,11 @@ def start_error_for(name: str, exit_: Exit) -> StartError:
     If the node is at fault, the error's cause is an OSError, so that the job is not blamed.
     """
     reason = exit_.error or "it exited before its command ran"
-    if exit_.killed_for_others or (KILLED in reason and not exit_.oom_killed):
+    if exit_.killed_for_others:
         error = StartError(name, "the node ran out of memory during its setup")
         error.__cause__ = OSError(errno.ENOMEM, reason)
         return error
     error = StartError(name, reason)
-    if reason.startswith(NOT_CREATED):
+    if exit_.node_fault:
         error.__cause__ = OSError(errno.EIO, reason)
     return error

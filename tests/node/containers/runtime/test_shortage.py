@@ -6,7 +6,7 @@ import pytest
 
 from node.containers.allocations.faults import is_node_fault
 from node.containers.runtime.protocol import Exit
-from node.containers.runtime.start_failure import KILLED, start_error_for
+from node.containers.runtime.start_failure import start_error_for
 
 
 @pytest.mark.parametrize(
@@ -14,8 +14,7 @@ from node.containers.runtime.start_failure import KILLED, start_error_for
     [
         (Exit(error="the node ran out of memory while starting the container", killed_for_others=True), True),
         (Exit(error="the memory limit is too small to start the container", oom_killed=True), False),
-        (Exit(error=f"lxc-execute {KILLED}, and the container with it"), True),
-        (Exit(error=f"lxc-execute {KILLED}, and the container with it", oom_killed=True), False),
+        (Exit(error="cannot create cgroup", node_fault=True), True),
         (Exit(error="lxc-execute: no such image"), False),
     ],
 )

@@ -19,6 +19,7 @@ int make_group(const char *parent, const char *name, char *path) {
     if (mkdir(path, 0755) == 0 || errno == EEXIST) {
         return 1;
     }
+    self.node_fault |= !self.error[0];
     fail("cannot create cgroup %s: %s", path, strerror(errno));
     return 0;
 }

@@ -59,6 +59,7 @@ struct task_state {
         connection_lost, peak;
     /* Whether a container's command is known to have exited, as opposed to being killed by a signal. */
     int has_exited;
+    int node_fault;    /* whether a step has failed that a job's settings cannot cause to fail */
     int launch_failed; /* see launch_report.h */
     long long find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at,
         long_running_at, ooms, started_unix_ms;

@@ -220,6 +220,7 @@ void create_container(const char *name) {
     umask(022); /* the container's root must traverse its directory and cgroups */
     if (!make_directory() || !write_layer() || !overwrite("config", range_template.expanded.bytes) ||
         (self.ready = openat(range_template.directory, "ready", O_RDONLY | O_NONBLOCK | O_CLOEXEC)) < 0) {
+        self.node_fault |= !self.error[0];
         fail("cannot create the container's files: %s", strerror(errno));
     }
     make_limited_groups();
