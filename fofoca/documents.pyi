@@ -781,7 +781,7 @@ class PolicyDocument(TypedDict):
     service_stop_grace_max_s: float | None
     python_image: str
     python_index: str
-    nesting: str
+    nesting: str | None
     builder_image: str
     user_images_bytes_max: int
     isolate_projects: bool

@@ -17,8 +17,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
-from dataclasses import replace
+from collections.abc import AsyncIterator, Iterable
 from functools import cache, partial
 from math import inf
 from pathlib import Path
@@ -26,15 +25,16 @@ from pathlib import Path
 import trio
 
 from cluster.replication.failover import failover_states
-from node.agent import api_setup, volume_backups
+from node.agent import api_setup
 from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import delete_earlier_files
 from node.agent.edges import Edges
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
+from node.agent.features import access, hosts, images, jobs, monitoring, volumes, workloads
+from node.agent.features.wiring import Wiring
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
-from node.agent.history import start_archiving
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
 from node.agent.host_id import (
     ensure_host_id,
@@ -56,14 +56,10 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import IdentityTaken
 from node.base.host.boot import BootRecord
 from node.base.supervision import start_supervised
-from node.driver.dependency_service import DependencyService
 from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
 from node.driver.host_removal import HostRemoval
 from node.driver.members import Members
-from node.gateway.ingress.container_access import ContainerAccess
-from node.gateway.ingress.controller import IngressController
-from node.gateway.ingress.directory import IngressDirectory
 from node.ledger.etcd.objects import EtcdObjects
 from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
 from node.ledger.home_record import HomeRecord, RecordLocator
@@ -75,18 +71,16 @@ from node.ledger.protocol import Content, Ledger
 from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
+from node.operations.runner import Send
 from node.peers.events.log import EventSink
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
-from node.store.maintenance import reencrypt
 from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, encode_allocation, read_table
 from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
-from scheduler.model.events import GossipReceived, HomeHeldUntil, SetAccepting
-from scheduler.model.job import JobSpec
+from scheduler.model.events import HomeHeldUntil, SetAccepting
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
-from scheduler.placement.image_locality import GOSSIP_KEY as IMAGES
 
 STOP_TIMEOUT_S = 2.0
 FINAL_RESPONSE_GRACE_S = 1.0
@@ -318,7 +312,7 @@ class Agent:
             elif DRAIN_KEY not in rows.get(META, {}) and (cordon := base.hosts.recorded_cordon(self._name)):
                 parts.driver.post(cordon)
             self._connect(base, parts, identity, nursery)
-            await self._serve(base, parts)
+            await self._serve(base, parts, Wiring(nursery))
             await self._leave_cluster(parts, base.gossip)
             nursery.cancel_scope.cancel()
 
@@ -396,13 +390,12 @@ class Agent:
         nursery.start_soon(_post_held_until, record, driver)
         nursery.start_soon(_record_boot, self._boot, driver)
         nursery.start_soon(parts.meter.run, driver.post)
-        start_supervised(nursery, parts.task_history.run)
         if not self._failover_host:
             start_supervised(nursery, parts.hooks.check_health_forever)
         return parts
 
     def _connect(self, base: BaseParts, parts: SchedulerParts, identity: HomeIdentity, nursery: trio.Nursery) -> None:
-        """Subscribe to membership changes, and start the background tasks that run alongside the scheduler."""
+        """Subscribe to membership changes, and start the background tasks that maintain this agent's identity."""
 
         async def on_peer_up(name: str) -> None:
             base.store.exchange.on_peer_up()
@@ -410,100 +403,37 @@ class Agent:
                 parts.driver.post(timeline)
             await self._sync_with_peer(name, base, parts)
 
-        nursery.start_soon(base.events.run)
-        nursery.start_soon(base.version_monitor.run, parts.driver.post)
-        nursery.start_soon(base.tokens.persist_forever)
-        nursery.start_soon(delete_earlier_files, base.store, self._directory.root)
-        nursery.start_soon(base.images.follow_names)
         base.members.connect(parts.sites.on_member_event, lambda name: nursery.start_soon(on_peer_up, name))
-        nursery.start_soon(base.members.homes.persist_forever)
-        self._follow_hosts(base, parts, nursery)
-        start_supervised(nursery, base.volumes.run)
-        nursery.start_soon(base.volume_transfers.run)
-        start_supervised(nursery, base.instance_volumes.run, parts.driver.machine.allocations)
-        nursery.start_soon(self._stop_on_number_conflict, base.members)
-        nursery.start_soon(identity.publish_newest_sequence, base.gossip)
-        self._announce_images(base, parts.driver)
-        dependencies = DependencyService(
-            parts.driver, base.store, base.peers, base.members.alive, base.gossip.key_ring, parts.home.archive
-        )
-        nursery.start_soon(dependencies.run, parts.files, base.key_rotation)
-        start_supervised(nursery, base.images.garbage_collector.run)
-        self._replicate_images(base, parts, nursery)
-        start_archiving(self._config, base, parts, self._location, nursery)
-        if base.images.pulls is not None:
-            nursery.start_soon(base.images.pulls.run)
-        if base.key_rotation is not None:
-            base.key_rotation.subscribe(lambda: self._apply_new_keys(base, nursery))
-            nursery.start_soon(base.key_rotation.run)
-        if base.protection is not None:
-            nursery.start_soon(base.protection.run)
-        nursery.start_soon(parts.exec_sessions.run)
-        nursery.start_soon(parts.notifier.run)
-        start_supervised(nursery, parts.load.run)
-        nursery.start_soon(parts.services.run, base.network)
-        nursery.start_soon(self._assembly.containers.install_user_programs)
-        nursery.start_soon(self._failover_manager(base).run)
-
-    def _follow_hosts(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> None:
-        """Connect the record of the cluster's hosts, and the stored objects that let work outlive a host."""
-
-        async def remove_once(name: str) -> None:
-            if name not in base.hosts.removed():
-                await parts.host_removal.remove(name)
-
-        base.hosts.follow(parts.driver.post)
-        base.members.remove_host = remove_once
-        parts.usage_copies.follow()
-        nursery.start_soon(parts.usage_copies.run)
-        if parts.home.activity is not None:
-            nursery.start_soon(parts.home.activity.run)
-        nursery.start_soon(parts.host_removal.resolve_dependencies)
-        nursery.start_soon(parts.handlers.run_claims.run, self._location)
         if self._failover_host:
             nursery.start_soon(self._stop_when_handed_over, parts.host_removal)
         else:
-            nursery.start_soon(
-                base.hosts.keep_recorded,
-                parts.driver.machine,
-                self._assembly.api_address,
-                base.events.local.emit,
-            )
+            address = self._assembly.api_address
+            nursery.start_soon(base.hosts.keep_recorded, parts.driver.machine, address, base.events.local.emit)
+        nursery.start_soon(delete_earlier_files, base.store, self._directory.root)
+        nursery.start_soon(self._stop_on_number_conflict, base.members)
+        nursery.start_soon(identity.publish_newest_sequence, base.gossip)
+        nursery.start_soon(self._assembly.containers.install_user_programs)
+        nursery.start_soon(self._failover_manager(base).run)
 
-    def _replicate_images(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> None:
-        replicas = self._assembly.image_replicas(base, parts, nursery)
+    def _start_features(self, wiring: Wiring, base: BaseParts, parts: SchedulerParts, send: Send) -> None:
+        hosts.start(wiring, self._config, base, parts, self._location)
+        jobs.start(wiring, self._config, base, parts, self._location)
+        access.start(wiring, self._config, base)
+        images.start(wiring, base, parts, self._managed_etcd)
+        volumes.start(wiring, base, parts, self._directory.backups, self._edges.restic, send)
+        monitoring.start(wiring, base, parts)
+        workloads.start(wiring, base, parts)
+        if not self._failover_host:
+            workloads.start_ingress(wiring, base, parts, self._edges.caddy(self._directory.ingress))
 
-        async def on_submitted(specs: Sequence[JobSpec]) -> None:
-            if self._managed_etcd is not None and self._managed_etcd.place.now.etcd:
-                await replicas.copy_for_deferred(specs)
-
-        async def on_imported(digest: str) -> None:
-            if base.store.has_quorum_writes:
-                await replicas.copy_imported(digest)
-
-        base.images.on_imported = on_imported
-        parts.home.on_submitted = on_submitted
-        parts.sites.local_sites.on_awake = replicas.copy_now
-        start_supervised(nursery, replicas.run)
-
-    @staticmethod
-    def _apply_new_keys(base: BaseParts, nursery: trio.Nursery) -> None:
-        """Re-encrypt stored secrets and renew the etcd certificates after the cluster's keys have changed."""
-        reencrypt(base.store)
-        if base.protection is not None:
-            nursery.start_soon(base.protection.rotate_certificates)
-
-    async def _serve(self, base: BaseParts, parts: SchedulerParts) -> None:
+    async def _serve(self, base: BaseParts, parts: SchedulerParts, wiring: Wiring) -> None:
         services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._location)
-        backups = volume_backups.assemble(self._directory.backups, base, parts, self._edges.restic)
-        machine = parts.driver.machine
-        ingress = IngressDirectory(base.store, base.credentials, machine)
-        services = replace(services, volume_backups=backups, ingress=ingress)
+        load = api_setup.application(services, wiring.api)
+        send = partial(api_setup.send_delegated, load)
+        self._start_features(wiring, base, parts, send)
         listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
         async with trio.open_nursery() as serving:
-            load = api_setup.application(services)
             await serving.start(serve, load, partial(serve_calls, services), listening)
-            send = partial(api_setup.send_delegated, load)
             serving.start_soon(base.operations.run, send, lambda: parts.driver.machine.leader, base.members.alive)
             await serving.start(parts.sites.serve, services.authenticator.verify)
             serving.start_soon(services.authenticator.watch)
@@ -519,16 +449,8 @@ class Agent:
                 self._manager.notify("READY=1")
                 tune_garbage_collector()
                 serving.start_soon(collect_garbage_periodically)
-                start_supervised(serving, backups.run)
-                process = self._edges.caddy(self._directory.ingress)
-                address_of = parts.services.control.address_of
-                caddy = IngressController(
-                    process, ingress, machine, base.peers, address_of, parts.sites.config.listen, base.gossip.address[0]
-                )
-                start_supervised(serving, caddy.run)
-                if base.network is not None:
-                    start_supervised(serving, ContainerAccess(self._name, ingress, base.network).run)
-                start_supervised(serving, volume_backups.restore_automatically, base, backups, send)
+                for task in wiring.host_tasks:
+                    start_supervised(serving, task)
             await self._stop.wait()
             base.events.finish()
             serving.cancel_scope.cancel()
@@ -587,15 +509,6 @@ class Agent:
             lambda _: members.cache_clear(), lambda change: members.cache_clear() if change.key == WAITING_KEY else None
         )
         return FailoverManager(self._config, states, lambda: base.gossip.address, run_failover_agent, self._location)
-
-    def _announce_images(self, base: BaseParts, driver: SchedulerDriver) -> None:
-        """Start publishing this node's image list to its peers and to its own scheduler."""
-
-        def publish(held: bytes) -> None:
-            base.gossip.set_state(IMAGES, held)
-            driver.post(GossipReceived(self._name, IMAGES, held))
-
-        base.images.announce(publish)
 
     @staticmethod
     async def _sync_with_peer(name: str, base: BaseParts, parts: SchedulerParts) -> None:

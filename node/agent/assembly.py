@@ -25,7 +25,7 @@ from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import import_earlier_files
 from node.agent.edges import Edges
-from node.agent.history import open_archive
+from node.agent.features.jobs import open_archive
 from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import open_configured, settings_of
 from node.agent.notify.notifier import Notifier
@@ -58,7 +58,6 @@ from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
-from node.driver.image_replicas import ImageReplicas
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.outbox import Outbox
@@ -68,6 +67,7 @@ from node.driver.task_history import TaskHistory
 from node.driver.usage_copies import UsageCopies
 from node.files.exchange import FileExchange
 from node.files.store import FileStore
+from node.gateway.ingress.directory import IngressDirectory
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.registry.allowed import PURPOSE as REGISTRIES
@@ -397,6 +397,7 @@ class Assembly:
             HostRemoval(base.hosts, usage_copies, driver, read_ledger, home.archive),
             hosts,
             homes,
+            IngressDirectory(base.store, base.credentials, machine),
         )
 
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
@@ -420,26 +421,6 @@ class Assembly:
         files = FileExchange(store, base.peers, base.members.alive, nursery, hosts.copy_goal)
         nursery.start_soon(files.run)
         return files
-
-    def image_replicas(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> ImageReplicas:
-        """Return the component that maintains second copies of the images that this node's work needs."""
-        machine = parts.driver.machine
-
-        def needed() -> set[str]:
-            digests = machine.needed_images()
-            # With high availability, even unused images must survive a host. A drained host may be removed next.
-            if base.store.has_quorum_writes or machine.is_draining():
-                return digests | base.images.imported_here()
-            return digests
-
-        return ImageReplicas(
-            base.peers,
-            nursery,
-            goal=parts.hosts.copy_goal,
-            needed=needed,
-            holders=partial(base.images.holders, local_node=self._name),
-            fetch=base.images.ensure_content,
-        )
 
     def _scheduler_config(self) -> SchedulerConfig:
         settings, resources = self._config.scheduler, self._config.resources

@@ -31,6 +31,7 @@ from node.driver.task_history import TaskHistory
 from node.driver.usage import UsageMeter
 from node.driver.usage_copies import UsageCopies
 from node.files.exchange import FileExchange
+from node.gateway.ingress.directory import IngressDirectory
 from node.images.exchange import ImageExchange
 from node.images.registry.shared import SharedRegistries
 from node.ledger.backups import LedgerBackups
@@ -111,3 +112,4 @@ class SchedulerParts:
     host_removal: HostRemoval
     hosts: Hosts
     homes: Homes
+    ingress: IngressDirectory

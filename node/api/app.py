@@ -23,8 +23,9 @@ from node.api.cluster import (
     users,
     version,
 )
-from node.api.cluster.metrics import Monitoring
+from node.api.cluster.metrics import Monitoring, NodeCollector
 from node.api.framework import forward, forwarded_requests, problems
+from node.api.framework.providers import Providers
 from node.api.framework.request import FORWARDED, EncryptedEndpoint, read_body
 from node.api.framework.routes import CALLS, ROUTES, CallRequest, CallResponse, Receiver, Resource
 from node.api.framework.rpc import MEDIA_TYPE, execute_call
@@ -41,15 +42,15 @@ from node.peers.joining.invitation import PATH as JOIN_PATH
 __all__ = ["ROUTES", "RPC_PATH", "build"]
 
 
-def build(services: Services) -> ASGIApp:
+def build(services: Services, providers: Providers) -> ASGIApp:
     """Build the ASGI application and register its RPC handlers with `services.peers`."""
-    routes = [Route(RPC_PATH, RpcEndpoint(services))]
-    routes += [Route(path, Resource(services, methods)) for path, methods in ROUTES.items()]
+    routes = [Route(RPC_PATH, EncryptedEndpoint(partial(_serve_call, services)))]
+    routes += [Route(path, Resource(services, providers, methods)) for path, methods in ROUTES.items()]
     routes += console.routes()
-    monitoring = Monitoring(services)
+    monitoring = Monitoring(services, providers.bind(NodeCollector)(services))
     routes += [
         Route(openapi.PATH, openapi.endpoint(services.version)),
-        Route(JOIN_PATH, joining.JoinEndpoint(services)),
+        Route(JOIN_PATH, EncryptedEndpoint(partial(providers.bind(joining.join), services))),
         Route("/metrics", monitoring.metrics),
         Route("/health/live", monitoring.live),
         Route("/health/ready", monitoring.ready),
@@ -58,7 +59,7 @@ def build(services: Services) -> ASGIApp:
     for method in (forward.METHOD, forward.WAITING_METHOD):
         services.peers.register(method, forwarded_requests.receiver(app))
     for method, receiver in CALLS.items():
-        services.peers.register(method, partial(_receive, services, receiver))
+        services.peers.register(method, partial(_receive, services, providers.bind(receiver)))
     return app
 
 
@@ -77,14 +78,9 @@ async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:
     await response(scope, receive, send)
 
 
-class RpcEndpoint(EncryptedEndpoint):
-    """The ASGI application for POST /internal/v1/rpc."""
-
-    async def _handle(self, request: Request) -> Response:
-        if FORWARDED in request.scope:
-            raise NotFound("Calls between nodes cannot be forwarded to another node.")
-        stall_timeout_s = self._services.bounds.stall_timeout_s
-        answer = await execute_call(
-            self._services, request.headers, lambda bytes_max: read_body(request, bytes_max, stall_timeout_s)
-        )
-        return Response(answer, media_type=MEDIA_TYPE)
+async def _serve_call(services: Services, request: Request) -> Response:
+    """Serve POST /internal/v1/rpc."""
+    if FORWARDED in request.scope:
+        raise NotFound("Calls between nodes cannot be forwarded to another node.")
+    read = partial(read_body, request, timeout_s=services.bounds.stall_timeout_s)
+    return Response(await execute_call(services, request.headers, read), media_type=MEDIA_TYPE)

@@ -62,7 +62,7 @@ class BackupCollector:
         self._store = store
         self._locator = locator
         self._peers = peers
-        self._local = local
+        self.local_backups = local
         self._lock = trio.Lock()
         self._downloads = trio.CapacityLimiter(PARALLEL_MAX)
         self._streams: dict[str, AsyncGenerator[bytes, None]] = {}
@@ -165,7 +165,7 @@ class BackupCollector:
         if request == FIRST:
             if (abandoned := self._streams.pop(sender, None)) is not None:
                 await abandoned.aclose()
-            if (backups := self._local()) is None:
+            if (backups := self.local_backups()) is None:
                 raise Conflict("Its ledger is in an etcd that the backup did not read, or is being moved.")
             self._streams[sender] = await backups.make()
         if (stream := self._streams.pop(sender, None)) is None:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -71,3 +72,9 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     timings: Timings = msgspec.field(default_factory=Timings)
     pressure: Pressure | None = None
     """The resource pressure of all containers together."""
+
+
+class MeasureSource(NamedTuple):
+    """Reads the current measures of an agent."""
+
+    read: Callable[[], Measures]

@@ -168,10 +168,10 @@ class Host:
         """Set `base` and `parts` once the agent has assembled them, for tests of components that have no route."""
         serve = self.agent._serve
 
-        async def expose_and_serve(base: BaseParts, parts: SchedulerParts) -> None:
+        async def expose_and_serve(base: BaseParts, parts: SchedulerParts, *rest: Any) -> None:
             self.base = base
             self.parts = parts
-            await serve(base, parts)
+            await serve(base, parts, *rest)
 
         self.agent._serve = expose_and_serve
 

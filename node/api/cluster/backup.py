@@ -14,7 +14,11 @@ from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_images
 from node.api.storage.volumes import backup_fields
 from node.backup import archive, history
-from node.base.errors import InvalidValue, NotFound
+from node.backup.collector import BackupCollector
+from node.backup.volumes.runner import VolumeBackups
+from node.base.errors import InvalidValue
+from node.images.exchange import ImageExchange
+from node.ledger.managed_etcd.high_availability import HighAvailability
 
 MEDIA_TYPE = "application/octet-stream"
 
@@ -49,18 +53,22 @@ class SingleCopyDocument(msgspec.Struct, frozen=True):
 
 
 @route("POST /v1/cluster/backup", responses=(ResponseType(MEDIA_TYPE),), admins="back up the cluster")
-async def back_up(context: RequestContext, body: BackupRequest) -> Response:
+async def back_up(
+    context: RequestContext,
+    body: BackupRequest,
+    *,
+    collector: BackupCollector,
+    protection: HighAvailability,
+    images: ImageExchange,
+) -> Response:
     """Return an encrypted backup of the cluster's job records and archive, settings, services, schedules and keys."""
     services = context.services
-    if services.collector is None:
-        raise NotFound("This agent only manages the jobs of a failed node. Send the request to a different node.")
-
-    place = services.protection.place if services.protection is not None else None
-    backup = await services.collector.collect(
+    place = protection.place
+    backup = await collector.collect(
         {services.node, *services.homes.states()},
-        services.images.imported_names(),
+        images.imported_names(),
         partial=body.partial,
-        ha_disabled=place is not None and place.now.version > 0 and place.etcd is None,
+        ha_disabled=place.now.version > 0 and place.etcd is None,
     )
     recipient = archive.Recipient(bytes.fromhex(body.salt), bytes.fromhex(body.public_key))
     jobs = services.jobs.archive
@@ -77,7 +85,9 @@ async def back_up(context: RequestContext, body: BackupRequest) -> Response:
 
 
 @route("GET /v1/cluster/single-copies", headers=MISSING)
-async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
+async def single_copies(
+    context: RequestContext, *, images: ImageExchange, backups: VolumeBackups
+) -> list[SingleCopyDocument]:
     """List the volumes, images and files that the loss of one host would destroy.
 
     Users see only their own volumes and files. Copies on unreachable nodes are not counted. Images that can be pulled
@@ -88,13 +98,15 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
     copies = []
     for volume in volumes:
         is_lost = services.hosts.status(volume.node).is_removed
-        copy = SingleCopyDocument("volume", volume.key, volume.node, is_lost, **backup_fields(context, volume.key))
+        copy = SingleCopyDocument(
+            "volume", volume.key, volume.node, is_lost, **backup_fields(backups, volume.key)
+        )
         is_disposable = copy.backup is BackupState.NONE and not volume.needs_backups
         if is_lost or not (is_disposable or copy.backup is BackupState.OK):
             copies.append(copy)
-    for image in await list_images(context):
+    for image in await list_images(context, images=images):
         holders = [each.node for each in image.copies if each.percent == 100]
-        if len(holders) == 1 and image.name and not services.images.can_pull(image.digest):
+        if len(holders) == 1 and image.name and not images.can_pull(image.digest):
             copies.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
     if services.jobs.archive is not None and principal.operator:
         single = await services.jobs.archive.segments.single_copies()

@@ -9,10 +9,9 @@ import msgspec
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
-from node.base.errors import NotFound
 from node.ledger.managed_etcd.ha_status import MemberStatus
 from node.ledger.managed_etcd.high_availability import HighAvailability
-from node.version.monitor import VersionStatus
+from node.version.monitor import VersionMonitor, VersionStatus
 from scheduler.model.notice import NoticeKind
 
 
@@ -66,17 +65,16 @@ class RecoveryDocument(msgspec.Struct, frozen=True):
 
 
 @route("GET /v1/cluster", Parameter("copies", YES, "count the copies of the job archive, which calls every node"))
-async def show(context: RequestContext) -> ClusterDocument:
+async def show(context: RequestContext, *, protection: HighAvailability, monitor: VersionMonitor) -> ClusterDocument:
     """Show how many host failures the cluster tolerates."""
-    document = cluster_document(context.services.cluster, _protection(context))
+    document = cluster_document(context.services.cluster, protection)
     counts_copies = context.declares("copies") and context.flag("copies")
     archive = context.services.jobs.archive
     if archive is not None and (segments := archive.catalogue.segments()):
         document = msgspec.structs.replace(document, archived_jobs=sum(segment.jobs for segment in segments))
         if counts_copies:
             document = msgspec.structs.replace(document, archive_copies=min(await archive.segments.jobs_by_copies()))
-    monitor = context.services.version_monitor
-    return msgspec.structs.replace(document, version=monitor.status() if monitor else None)
+    return msgspec.structs.replace(document, version=monitor.status())
 
 
 def cluster_document(name: str, protection: HighAvailability) -> ClusterDocument:
@@ -85,33 +83,28 @@ def cluster_document(name: str, protection: HighAvailability) -> ClusterDocument
 
 
 @route("POST /v1/cluster/protection", admins="configure high availability")
-async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocument:
+async def order(
+    context: RequestContext, body: ProtectionOrder, *, protection: HighAvailability, monitor: VersionMonitor
+) -> ClusterDocument:
     """Turn high availability on or off. With it, jobs survive the loss of their home node."""
-    protection = _protection(context)
     if body.protected:
         await protection.protect(body.hosts)
     else:
         await protection.release()
     storage = "replicated" if body.protected else "stored only on their home node"
     context.record_event(NoticeKind.SETTING_CHANGED, f"job records are now {storage}")
-    return await show(context)
+    return await show(context, protection=protection, monitor=monitor)
 
 
 @route("GET /v1/cluster/recovery", admins="recover the cluster from a loss of quorum")
-async def recovery_plan(context: RequestContext) -> RecoveryDocument:
+async def recovery_plan(context: RequestContext, *, protection: HighAvailability) -> RecoveryDocument:
     """Show what a recovery would do, without starting it."""
-    return RecoveryDocument(*await _protection(context).plan_recovery())
+    return RecoveryDocument(*await protection.plan_recovery())
 
 
 @route("POST /v1/cluster/recovery", admins="recover the cluster from a loss of quorum")
-async def recover(context: RequestContext) -> ClusterDocument:
+async def recover(context: RequestContext, *, protection: HighAvailability, monitor: VersionMonitor) -> ClusterDocument:
     """Recover after a majority of the etcd members has been lost permanently."""
-    await _protection(context).recover()
+    await protection.recover()
     context.record_event(NoticeKind.SETTING_CHANGED, "recovered the job records without the lost hosts")
-    return await show(context)
-
-
-def _protection(context: RequestContext) -> HighAvailability:
-    if context.services.protection is None:
-        raise NotFound("This agent only manages the jobs of a failed node. Send the request to a different node.")
-    return context.services.protection
+    return await show(context, protection=protection, monitor=monitor)

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from node.api.framework.forward import collect_from_all, fan_out
-from node.api.framework.request import EncryptedEndpoint, RequestContext, read_body
+from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import MISSING, route
 from node.api.framework.services import Services
 from node.base.errors import NotFound, PeerUnreachable
@@ -19,7 +19,6 @@ from node.peers.joining.invitations import Invitations, InvitationStatus
 
 BODY_BYTES_MAX = 128 << 10
 VALID_S_MAX = 7 * 86_400.0
-NO_KEY = "Hosts cannot join through this node, because it has no cluster key (cluster.key_file)."
 
 
 class InvitationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,26 +42,29 @@ class InvitationDocument(msgspec.Struct):
 
 
 @route("POST /v1/cluster/invitations", status=201, admins="invite hosts into the cluster")
-async def invite(context: RequestContext, body: InvitationRequest = ONE_HOST) -> InvitationDocument:
+async def invite(
+    context: RequestContext, body: InvitationRequest = ONE_HOST, *, invitations: Invitations
+) -> InvitationDocument:
     """Invite hosts into the cluster."""
-    invitation, until = _invitations(context.services).create(body.hosts, body.valid_s)
+    invitation, until = invitations.create(body.hosts, body.valid_s)
     return InvitationDocument(str(invitation), context.services.address, body.hosts, until, invitation.id.hex())
 
 
 @route("GET /v1/cluster/invitations", headers=MISSING, admins="list invitations")
-async def list_invitations(context: RequestContext) -> list[InvitationStatus]:
+async def list_invitations(context: RequestContext, *, invitations: Invitations | None) -> list[InvitationStatus]:
     """List the invitations of all nodes that have not expired."""
-    invitations = _local_statuses(context.services) + await collect_from_all(context, InvitationStatus)
-    return sorted(invitations, key=lambda invitation: invitation.until)
+    own = invitations.statuses(context.services.node) if invitations is not None else []
+    statuses = own + await collect_from_all(context, InvitationStatus)
+    return sorted(statuses, key=lambda invitation: invitation.until)
 
 
 @route("DELETE /v1/cluster/invitations/{invitation}", admins="revoke invitations")
-async def revoke_invitation(context: RequestContext) -> InvitationStatus:
+async def revoke_invitation(context: RequestContext, *, invitations: Invitations) -> InvitationStatus:
     """Revoke an invitation of any node. Hosts that have used it stay in the cluster."""
     id_ = context.path("invitation")
-    for status in _local_statuses(context.services):
+    for status in invitations.statuses(context.services.node):
         if status.id == id_:
-            _invitations(context.services).revoke(id_)
+            invitations.revoke(id_)
             return status
     for status in await collect_from_all(context, InvitationStatus, get="/v1/cluster/invitations"):
         if status.id == id_:
@@ -75,19 +77,7 @@ async def revoke_invitation(context: RequestContext) -> InvitationStatus:
     raise NotFound("No invitation has this ID. Run `fofoca cluster invitations` to list the IDs.")
 
 
-def _local_statuses(services: Services) -> list[InvitationStatus]:
-    return services.invitations.statuses(services.jobs.machine.node) if services.invitations is not None else []
-
-
-class JoinEndpoint(EncryptedEndpoint):
-    """The ASGI application for POST /v1/cluster/join. The request and response are encrypted with the invitation."""
-
-    async def _handle(self, request: Request) -> Response:
-        body = await read_body(request, BODY_BYTES_MAX, self._services.bounds.stall_timeout_s)
-        return Response(_invitations(self._services).handle_join(body), media_type="application/octet-stream")
-
-
-def _invitations(services: Services) -> Invitations:
-    if services.invitations is None:
-        raise NotFound(NO_KEY)
-    return services.invitations
+async def join(services: Services, request: Request, *, invitations: Invitations) -> Response:
+    """Serve POST /v1/cluster/join. The request and response are encrypted with the invitation."""
+    body = await read_body(request, BODY_BYTES_MAX, services.bounds.stall_timeout_s)
+    return Response(invitations.handle_join(body), media_type="application/octet-stream")

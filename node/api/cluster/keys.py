@@ -14,10 +14,10 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.framework.services import Services
 from node.api.schema.documents import KeysDocument, NodeKeysDocument
-from node.base.errors import InvalidValue, NotFound, NotPermitted
+from node.base.errors import InvalidValue, NotPermitted
 from node.base.security.keys import parse_key
 from node.peers.dependents import Dependents
-from node.peers.key_rotation import KeyTable
+from node.peers.key_rotation import KeyRotation, KeyTable
 from node.store.maintenance import reencrypt_durably
 from node.store.store import Store
 from scheduler.model.formatting import abbreviate_list
@@ -37,9 +37,9 @@ _decode = msgspec.json.Decoder(dict[str, str]).decode
 
 
 @route("GET /v1/keys", admins=ADMIN_ACTION)
-async def show(context: RequestContext) -> KeysDocument:
+async def show(context: RequestContext, *, keys: KeyRotation) -> KeysDocument:
     """List the IDs of the keys on each node."""
-    return _keys_document(context, await _keys(context).table())
+    return _keys_document(context, await keys.table())
 
 
 @route(
@@ -48,9 +48,8 @@ async def show(context: RequestContext) -> KeysDocument:
     body_type=dict[str, str],
     admins=ADMIN_ACTION,
 )
-async def change(context: RequestContext) -> KeysDocument:
+async def change(context: RequestContext, *, keys: KeyRotation, store: Store) -> KeysDocument:
     """Add, use or remove one key on all live nodes."""
-    keys = _keys(context)
     operation, value = _parse_operation(await context.body())
     if operation == "add":
         key = None if value == NEW else _key(context, value)
@@ -63,7 +62,7 @@ async def change(context: RequestContext) -> KeysDocument:
     if operation == "use":
         context.check_risks(*_split_risks(context, await keys.table()))
     elif keys.is_secondary(value):
-        risks = await _reencrypt_secrets(context.services, value)
+        risks = await _reencrypt_secrets(context.services, keys, store, value)
         risks += _lockout_risks(context, await keys.table(), value)
         context.check_risks(*([] if context.flag("force") else risks))
     table = await (keys.use if operation == "use" else keys.remove)(value)
@@ -103,10 +102,9 @@ def _lockout_risks(context: RequestContext, table: KeyTable, key_id: str) -> lis
     return [Risk(RiskCode.IN_USE, danger, remedy, "--force")]
 
 
-async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
+async def _reencrypt_secrets(services: Services, keys: KeyRotation, store: Store, key_id: str) -> list[Risk]:
     """Encrypt all secrets in the cluster with the primary key, and return the risk of removing `key_id` afterwards."""
-    assert services.keys is not None
-    await services.keys.table()  # Every reachable node now has the same primary key.
+    await keys.table()  # Every reachable node now has the same primary key.
     reachable, unreachable = services.homes.others()
     dependents = Dependents(services.peers, lambda: reachable)
     findings = await dependents.reencrypt()
@@ -115,8 +113,7 @@ async def _reencrypt_secrets(services: Services, key_id: str) -> list[Risk]:
             await trio.sleep(pause_s)
             findings = await dependents.reencrypt()
     remaining = findings.merged()
-    assert services.store is not None
-    remaining += [f"the stored {kind}" for kind in await _reencrypt_objects(services.store)]
+    remaining += [f"the stored {kind}" for kind in await _reencrypt_objects(store)]
     if nodes := sorted({*unreachable, *findings.silent, *findings.unsupported}):
         remaining.append(f"any jobs with secrets that were submitted through {abbreviate_list(nodes, 5)}")
     if not remaining:
@@ -134,12 +131,6 @@ async def _reencrypt_objects(store: Store) -> list[str]:
             await trio.sleep(pause_s)
             kinds = await reencrypt_durably(store)
     return kinds
-
-
-def _keys(context: RequestContext) -> KeyRotation:
-    if context.services.keys is None:
-        raise NotFound("This node has no cluster key (cluster.key_file), so there are no keys to manage.")
-    return context.services.keys
 
 
 def _parse_operation(body: bytes) -> tuple[str, str]:

@@ -19,8 +19,12 @@ from cluster.host_status import REACHABLE_STATES, STATES
 from cluster.volume_backups import BackupState
 from node.api.framework import ingress_documents, node_documents
 from node.api.framework.services import Services
+from node.backup.volumes.runner import VolumeBackups
 from node.base.host.inventory import Pressure, read_pressure
-from node.driver.timings import Histogram
+from node.driver.timings import Histogram, MeasureSource
+from node.gateway.ingress.directory import IngressDirectory
+from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.store.store import Store
 from scheduler.model.service import ServiceState, ServiceView
 
 if TYPE_CHECKING:
@@ -32,12 +36,27 @@ SERVICE_STATES = ("healthy", "updating", "degraded", "down", "unproven")
 class NodeCollector:
     """Collects the metrics for one scrape."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(
+        self,
+        services: Services,
+        *,
+        measures: MeasureSource,
+        store: Store,
+        protection: HighAvailability | None,
+        backups: VolumeBackups,
+        ingress: IngressDirectory,
+    ) -> None:
         self._services = services
+        self._measures = measures
+        self._store = store
+        self._protection = protection
+        self._backups = backups
+        self._directory = ingress
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, with names and units that follow Prometheus conventions."""
-        services, measures = self._services, self._services.measures()
+        services = self._services
+        measures = self._measures.read()
         yield _gauge("build_info", "The agent's version.", 1, {"version": services.version, "node": services.node})
         yield from self._node()
         host = read_pressure()
@@ -93,14 +112,13 @@ class NodeCollector:
         states = Counter(host.state for host in self._services.hosts.statuses().values())
         help_text = "Number of nodes by state, as seen by this node."
         yield _labelled_gauge("state", "members", help_text, {state: states[state] for state in STATES})
-        if self._services.store is not None:
-            help_text = "Cluster objects that this node cannot decode or apply. Its log names them."
-            yield _gauge("unusable_objects", help_text, len(self._services.store.cache.unusable))
+        help_text = "Cluster objects that this node cannot decode or apply. Its log names them."
+        yield _gauge("unusable_objects", help_text, len(self._store.cache.unusable))
 
     def _high_availability(self) -> Iterator[Metric]:
-        if self._services.protection is None:
+        if self._protection is None:
             return
-        status = self._services.protection.status()
+        status = self._protection.status()
         help_text = "Number of additional hosts that can fail without losing a job."
         yield _gauge("hosts_that_may_be_lost", help_text, status.hosts_that_may_be_lost)
         yield _gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
@@ -128,21 +146,18 @@ class NodeCollector:
         yield _gauge("queue_startable_wait_seconds", help_text, queue_length.startable_wait_s)
 
     def _volume_backups(self) -> Iterator[Metric]:
-        if (backups := self._services.volume_backups) is not None:
-            states: Counter[BackupState] = Counter()
-            for volume in self._services.volumes.registry.of(""):
-                state = backups.catalogue.state(volume.key)
-                if volume.needs_backups or state is not BackupState.NONE:
-                    states[state] += 1
-            help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
-            yield _labelled_gauge("backup", "volumes", help_text, {each.value: states[each] for each in BackupState})
-            help_text = "Number of volumes in whose backups damage was found during the last day."
-            yield _gauge("damaged_backup_repositories", help_text, backups.catalogue.count_damaged())
+        states: Counter[BackupState] = Counter()
+        for volume in self._services.volumes.registry.of(""):
+            state = self._backups.catalogue.state(volume.key)
+            if volume.needs_backups or state is not BackupState.NONE:
+                states[state] += 1
+        help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
+        yield _labelled_gauge("backup", "volumes", help_text, {each.value: states[each] for each in BackupState})
+        help_text = "Number of volumes in whose backups damage was found during the last day."
+        yield _gauge("damaged_backup_repositories", help_text, self._backups.catalogue.count_damaged())
 
     def _ingress(self) -> Iterator[Metric]:
-        directory = self._services.ingress
-        if directory is None:
-            return
+        directory = self._directory
         problems = ingress_documents.node_problems(self._services, directory)
         yield _gauge("ingress_failing_nodes", "Ingress nodes that are unreachable or cannot run Caddy.", len(problems))
         routes = []
@@ -229,8 +244,9 @@ def _histogram(name: str, help_text: str, values: Histogram) -> Metric:
 class Monitoring:
     """The handlers for the three monitoring endpoints."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, collector: NodeCollector) -> None:
         self._services = services
+        self._collector = collector
 
     async def metrics(self, request: Request) -> Response:
         """Serve GET /metrics in the format that the scraper requests."""
@@ -239,7 +255,7 @@ class Monitoring:
         from prometheus_client.registry import CollectorRegistry
 
         registry = CollectorRegistry()
-        registry.register(NodeCollector(self._services))
+        registry.register(self._collector)
         ProcessCollector(registry=registry)
         encoder, content_type = choose_encoder(request.headers.get("accept", ""))
         return Response(encoder(registry), headers={"content-type": content_type})

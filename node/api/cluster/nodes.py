@@ -17,7 +17,12 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.api.storage.images import list_cluster_images
+from node.backup.collector import BackupCollector
+from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, NotFound, shorten
+from node.driver.host_removal import HostRemoval
+from node.images.exchange import ImageExchange
+from node.peers.gossip import GossipService
 from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
@@ -79,7 +84,9 @@ async def show(context: RequestContext) -> NodeDocument:
 @route(
     "DELETE /v1/nodes/{name}", status=202, responses=(ResponseType(RemovedDocument, 202),), operators="remove a node"
 )
-async def remove(context: RequestContext) -> Any:
+async def remove(
+    context: RequestContext, *, removal: HostRemoval, backups: VolumeBackups, images: ImageExchange
+) -> Any:
     """Remove a node whose host is permanently gone. The request is rejected while the host responds.
 
     The removal takes effect at once. If the node's ledger is in etcd, a failover node manages its unfinished jobs.
@@ -96,11 +103,11 @@ async def remove(context: RequestContext) -> Any:
     if not context.forwarded:
         context.check_risks(
             *_volume_risks(context, name),
-            *_backup_risks(context, name),
-            *await _image_risks(context),
+            *_backup_risks(backups, name),
+            *await _image_risks(context, images),
             *await _history_risks(context, name),
         )
-    await services.remove_host(name)
+    await removal.remove(name)
     host = services.hosts.records.removed().get(name)
     return RemovedDocument(name=name, state="left", has_work=host is not None and host.has_work)
 
@@ -128,9 +135,7 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
     return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]
 
 
-def _backup_risks(context: RequestContext, name: str) -> list[Risk]:
-    if (backups := context.services.volume_backups) is None:
-        return []
+def _backup_risks(backups: VolumeBackups, name: str) -> list[Risk]:
     catalogue = backups.catalogue
     if not (stored := [key for key, _ in catalogue.policies.items() if catalogue.nodes(key) == [name]]):
         return []
@@ -139,10 +144,10 @@ def _backup_risks(context: RequestContext, name: str) -> list[Risk]:
     return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]
 
 
-async def _image_risks(context: RequestContext) -> list[Risk]:
-    if not (imported := context.services.images.imported_names()):
+async def _image_risks(context: RequestContext, images: ImageExchange) -> list[Risk]:
+    if not (imported := images.imported_names()):
         return []
-    available = {f"{each.name}:{each.tag}" for each in await list_cluster_images(context)}
+    available = {f"{each.name}:{each.tag}" for each in await list_cluster_images(context, images)}
     if not (lost := [name for name in imported if name not in available]):
         return []
     danger = f"No reachable node has these images, so work that needs them waits: {abbreviate_list(lost, NAMED_MAX)}."
@@ -150,9 +155,9 @@ async def _image_risks(context: RequestContext) -> list[Risk]:
 
 
 @route("GET /v1/members")
-async def members(context: RequestContext) -> list[MemberDocument]:
+async def members(context: RequestContext, *, gossip: GossipService) -> list[MemberDocument]:
     """List the members in this node's gossip view."""
-    return node_documents.members(context.services)
+    return node_documents.members(context.services, gossip)
 
 
 @route("POST /v1/nodes/{name}/cordon", REASON, at=at_node, status=202, operators="cordon a node")
@@ -221,10 +226,10 @@ async def snapshot(context: RequestContext) -> NodeSnapshot:
 
 
 @route("GET /v1/node/backup", responses=(ResponseType("application/vnd.sqlite3"),), admins="back up a node's ledger")
-async def backup(context: RequestContext) -> Response:
+async def backup(context: RequestContext, *, collector: BackupCollector | None) -> Response:
     """Return a snapshot of this node's ledger."""
     services = context.services
-    backups = services.backups()
+    backups = collector.local_backups() if collector is not None else None
     if backups is None:
         raise Conflict(
             f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `fofoca cluster backup`."

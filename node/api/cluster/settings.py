@@ -18,6 +18,7 @@ from node.api.schema.documents import SettingNameDocument
 from node.api.schema.job_schema import decode
 from node.api.schema.setting_fields import KINDS, setting
 from node.base.errors import Conflict, InvalidValue, NotFound, PeerUnreachable
+from node.store.store import Store
 from node.volumes import quotas
 from node.volumes.quotas import VolumeQuota
 from scheduler.model import settings
@@ -104,23 +105,23 @@ async def put(context: RequestContext) -> dict[str, Any]:
     responses=(ResponseType(DOCUMENTS),),
     body_type=dict[str, Any],
 )
-async def patch(context: RequestContext) -> Any:
+async def patch(context: RequestContext, *, store: Store) -> Any:
     """Create a setting, or change some of its fields. A null value resets a field to its default."""
     body = await _permitted_body(context)
-    return await _atomically(context, partial(_set, context, body, replace=False))
+    return await _atomically(context, store, partial(_set, context, body, replace=False))
 
 
 @route("PATCH /v1/settings", responses=(ResponseType([DOCUMENTS]),), body_type=SettingChangesBody)
-async def patch_several(context: RequestContext) -> Any:
+async def patch_several(context: RequestContext, *, store: Store) -> Any:
     """Make all of the changes or none, and list the settings that were set."""
     if not context.principal.operator:
         coordinators.require_any_account(context.services.jobs.machine.cluster_settings, context.principal.name)
     body = decode(msgspec.json.Decoder(SettingChangesBody).decode, await context.body(), SettingChangesBody)
-    return await _atomically(context, partial(_apply, context, body.changes))
+    return await _atomically(context, store, partial(_apply, context, body.changes))
 
 
-async def _atomically(context: RequestContext, merge: Callable[[], Awaitable[Any]]) -> Any:
-    if context.services.store is not None and context.services.store.has_quorum_writes:
+async def _atomically(context: RequestContext, store: Store, merge: Callable[[], Awaitable[Any]]) -> Any:
+    if store.has_quorum_writes:
         return await merge()
     # Without high availability, a transaction is atomic only on one node.
     with suppress(PeerUnreachable):

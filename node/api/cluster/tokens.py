@@ -14,6 +14,8 @@ from node.api.schema.documents import TokenDocument
 from node.api.schema.render import to_document
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
 from node.base.security.tokens import ID, LIFETIME_S_MAX, Role, check_user_name
+from node.gateway.sites.directory import SiteDirectory
+from node.peers.key_rotation import KeyRotation
 from node.store.token_registry import IssuedToken, TokenRegistry
 from scheduler.model.notice import NoticeKind
 
@@ -27,27 +29,31 @@ class RevokedTokenDocument(TokenDocument, frozen=True, kw_only=True):
 
 
 @route("GET /v1/tokens", headers=MISSING)
-async def list_tokens(context: RequestContext) -> list[TokenDocument]:
+async def list_tokens(context: RequestContext, *, tokens: TokenRegistry, keys: KeyRotation) -> list[TokenDocument]:
     """List the valid tokens. Users see only their own."""
-    return await _list_cluster_tokens(context)
+    return await _list_cluster_tokens(context, tokens, keys)
 
 
 @route("POST /v1/tokens", status=201, admins="register tokens")
-async def register(context: RequestContext, body: IssuedToken) -> TokenDocument:
+async def register(
+    context: RequestContext, body: IssuedToken, *, tokens: TokenRegistry, keys: KeyRotation
+) -> TokenDocument:
     """Register a new token, so that it is listed before its first use. The request does not contain the token."""
     check_user_name(body.name)
     if ID.fullmatch(body.id) is None:
         raise InvalidValue("id", "(not shown)", "Use the token's ID of 12 hex digits.")
     if not 0 < body.issued_unix_s < body.expires_unix_s < time.time() + 2 * LIFETIME_S_MAX:
         raise InvalidValue("expires_unix_s", body.expires_unix_s, "Use the times that the token contains.")
-    if body.key_id not in _key_ids(context):
+    if body.key_id not in keys.key_ids():
         raise InvalidValue("key_id", body.key_id, "This cluster does not have the key that signed the token.")
-    await _register(context).record_issue(body)
+    await tokens.record_issue(body)
     return to_document(TokenDocument, body)
 
 
 @route("DELETE /v1/tokens/{token}", status=202, headers=MISSING)
-async def revoke(context: RequestContext) -> RevokedTokenDocument:
+async def revoke(
+    context: RequestContext, *, tokens: TokenRegistry, sites: SiteDirectory, keys: KeyRotation
+) -> RevokedTokenDocument:
     """Revoke a token on all nodes. Users can revoke their own tokens, and administrators can revoke any token.
 
     An unknown ID may belong to a token that was never registered, so administrators can revoke any ID.
@@ -55,15 +61,15 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
     id_ = context.path("token")
     if ID.fullmatch(id_) is None:
         raise InvalidValue("token", "(not shown)", "Use the ID of 12 hex digits that `fofoca token ls` shows.")
-    tokens = await _list_cluster_tokens(context)
-    token = next((each for each in tokens if each.id == id_), None)
+    listed = await _list_cluster_tokens(context, tokens, keys)
+    token = next((each for each in listed if each.id == id_), None)
     if token is None and not context.principal.admin:
         if context.missing:
             raise PeerUnreachable(min(context.missing), f"that node may have the only record of token {id_}")
         raise NotFound(f"You have no token with ID {id_}. Ask an administrator to revoke it.")
     token = token or _unused_token(id_)
-    unresponsive = await _register(context).revoke(id_, token.expires_unix_s)
-    running = await workloads(context, token.name) if token.name else msgspec.UNSET
+    unresponsive = await tokens.revoke(id_, token.expires_unix_s)
+    running = await workloads(context, sites, token.name) if token.name else msgspec.UNSET
     context.missing = [*unresponsive, *context.services.homes.others().unreachable]
     context.record_event(NoticeKind.TOKEN_REVOKED, f"token {id_}{f' of {token.name}' if token.name else ''} is revoked")
     return RevokedTokenDocument(**msgspec.structs.asdict(token), workloads=running)
@@ -78,23 +84,15 @@ def _unused_token(id_: str) -> TokenDocument:
     return TokenDocument(id=id_, name="", role=Role.USER, issued_unix_s=0, expires_unix_s=last)
 
 
-async def _list_cluster_tokens(context: RequestContext) -> list[TokenDocument]:
+async def _list_cluster_tokens(
+    context: RequestContext, tokens: TokenRegistry, keys: KeyRotation
+) -> list[TokenDocument]:
     principal = context.principal
-    tokens = {
+    by_id = {
         each.id: to_document(TokenDocument, each)
-        for each in _register(context).seen(time.time(), _key_ids(context))
+        for each in tokens.seen(time.time(), keys.key_ids())
         if principal.admin or each.name == principal.name
     }
     others = await collect_from_all(context, TokenDocument, get=PATH)
-    tokens |= {each.id: each for each in others if not _register(context).is_revoked(each.id)}
-    return sorted(tokens.values(), key=lambda each: (each.name, each.issued_unix_s))
-
-
-def _key_ids(context: RequestContext) -> tuple[str, ...]:
-    return context.services.keys.key_ids() if context.services.keys is not None else ()
-
-
-def _register(context: RequestContext) -> TokenRegistry:
-    if context.services.tokens is None:
-        raise NotFound("This node has no cluster key (cluster.key_file), so it does not use tokens.")
-    return context.services.tokens
+    by_id |= {each.id: each for each in others if not tokens.is_revoked(each.id)}
+    return sorted(by_id.values(), key=lambda each: (each.name, each.issued_unix_s))

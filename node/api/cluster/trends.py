@@ -12,6 +12,7 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.api.schema.documents import Amounts
+from node.driver.load_history import LoadHistory
 from node.driver.trends import SPANS, TrendStep
 
 
@@ -55,9 +56,10 @@ async def _at_named(context: RequestContext, handle_locally: LocalHandler) -> An
     Parameter("span", tuple(SPANS), "the period: the last 3 hours, day or week"),
     at=_at_named,
 )
-async def show(context: RequestContext) -> TrendDocument:
+async def show(context: RequestContext, *, load: LoadHistory) -> TrendDocument:
     """Return the history of resource usage, queue length and task outcomes for the cluster or a node."""
-    name, span, load = context.text("node"), context.text("span"), context.services.load
+    name = context.text("node")
+    span = context.text("span")
     step_s, steps = SPANS[span].step_s, (load.local if name else load.cluster).steps(span, time.time())
     return TrendDocument(node=name, step_s=step_s, steps=[_document(step, step_s) for step in steps])
 

@@ -10,6 +10,8 @@ from node.api.framework.routes import MISSING, route
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import InvalidValue
 from node.base.security.tokens import check_user_name
+from node.gateway.sites.directory import SiteDirectory
+from node.store.suspensions import Suspensions
 from scheduler.job_list import JobFilter
 from scheduler.model.job import State
 from scheduler.model.notice import NoticeKind
@@ -43,65 +45,67 @@ class UserDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @route("GET /v1/suspensions", operators="list suspended users")
-async def list_suspensions(context: RequestContext) -> list[UserDocument]:
+async def list_suspensions(context: RequestContext, *, suspensions: Suspensions) -> list[UserDocument]:
     """List the suspended users."""
-    return [_document(context, each.user) for each in context.services.suspensions.active()]
+    return [_document(suspensions, each.user) for each in suspensions.active()]
 
 
 @route("GET /v1/users/{name}", headers=MISSING, operators="see users' workloads")
-async def show(context: RequestContext) -> UserDocument:
+async def show(context: RequestContext, *, suspensions: Suspensions, sites: SiteDirectory) -> UserDocument:
     """Show whether a user is suspended, and list the user's workloads."""
     name = check_user_name(context.path("name"))
-    return msgspec.structs.replace(_document(context, name), workloads=await workloads(context, name))
+    return msgspec.structs.replace(_document(suspensions, name), workloads=await workloads(context, sites, name))
 
 
 @route("POST /v1/users/{name}/suspend", headers=MISSING, operators="suspend users")
-async def suspend(context: RequestContext) -> UserDocument:
+async def suspend(context: RequestContext, *, suspensions: Suspensions, sites: SiteDirectory) -> UserDocument:
     """Suspend a user on all nodes.
 
     The user's requests are refused, schedules are paused, services and sites are stopped, and waiting jobs are held.
     Running batch tasks continue, and nothing is deleted.
     """
-    return await _change(context, suspended=True)
+    return await _change(context, suspensions, sites, suspended=True)
 
 
 @route("POST /v1/users/{name}/resume", headers=MISSING, operators="resume users")
-async def resume(context: RequestContext) -> UserDocument:
+async def resume(context: RequestContext, *, suspensions: Suspensions, sites: SiteDirectory) -> UserDocument:
     """End a user's suspension on all nodes."""
-    return await _change(context, suspended=False)
+    return await _change(context, suspensions, sites, suspended=False)
 
 
-async def workloads(context: RequestContext, user: str) -> WorkloadsDocument:
+async def workloads(context: RequestContext, sites: SiteDirectory, user: str) -> WorkloadsDocument:
     """Collect a user's workloads from all nodes. Nodes that do not respond are added to `context.missing`."""
     services = context.services
     query = f"/v1/jobs?owner={user}&state=pending,running&limit={JOBS_MAX + 1}"
     others = await collect_from_all(context, JobSummaryDocument, get=query)
     own = services.jobs.machine.jobs(JobFilter(owner=user, states=UNFINISHED, limit=JOBS_MAX + 1))
     jobs = {job.id for job in own} | {job.id for job in others}
-    sites, missing = await services.sites.list_sites(user)
+    views, missing = await sites.list_sites(user)
     context.missing = sorted({*context.missing, *missing})
     return WorkloadsDocument(
         schedules=sorted(each.name for each in services.jobs.machine.schedule_definitions(user)),
         services=[each.service.name for each in services.services.all_of(user)],
-        sites=sorted(each.key for each in sites),
+        sites=sorted(each.key for each in views),
         jobs=sorted(jobs)[:JOBS_MAX],
         more_jobs=len(jobs) > JOBS_MAX,
     )
 
 
-async def _change(context: RequestContext, *, suspended: bool) -> UserDocument:
+async def _change(
+    context: RequestContext, suspensions: Suspensions, sites: SiteDirectory, *, suspended: bool
+) -> UserDocument:
     name, caller = check_user_name(context.path("name")), context.principal.name
     if suspended and name == caller:
         raise InvalidValue("user", name, "You cannot suspend yourself.")
-    unconfirmed = await context.services.suspensions.change(name, caller, suspended=suspended)
+    unconfirmed = await suspensions.change(name, caller, suspended=suspended)
     context.record_event(NoticeKind.SETTING_CHANGED, f"user {name} is {'suspended' if suspended else 'resumed'}")
-    document = await workloads(context, name)
+    document = await workloads(context, sites, name)
     context.missing = sorted({*unconfirmed, *context.services.homes.others().unreachable})
-    return msgspec.structs.replace(_document(context, name), workloads=document)
+    return msgspec.structs.replace(_document(suspensions, name), workloads=document)
 
 
-def _document(context: RequestContext, name: str) -> UserDocument:
-    entry = context.services.suspensions.get(name)
+def _document(suspensions: Suspensions, name: str) -> UserDocument:
+    entry = suspensions.get(name)
     if entry is None:
         return UserDocument(name=name, suspended=False)
     return UserDocument(name=name, suspended=True, suspended_by=entry.by, suspended_unix_s=entry.unix_s)

@@ -6,7 +6,6 @@ import msgspec
 
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
-from node.base.errors import NotFound
 from node.version.monitor import VersionMonitor, VersionStatus
 from scheduler.model.notice import NoticeKind
 
@@ -18,20 +17,14 @@ class VersionHold(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @route("GET /v1/cluster/version")
-async def show(context: RequestContext) -> VersionStatus:
+async def show(context: RequestContext, *, monitor: VersionMonitor) -> VersionStatus:
     """Show the cluster version and what keeps it from rising."""
-    return _monitor(context).status()
+    return monitor.status()
 
 
 @route("POST /v1/cluster/version", admins="hold or release the cluster version")
-async def hold(context: RequestContext, body: VersionHold) -> VersionStatus:
+async def hold(context: RequestContext, body: VersionHold, *, monitor: VersionMonitor) -> VersionStatus:
     """Hold or release the cluster version. A hold keeps a rollback possible after all hosts are upgraded."""
-    await _monitor(context).set_held(body.held)
+    await monitor.set_held(body.held)
     context.record_event(NoticeKind.SETTING_CHANGED, f"{'held' if body.held else 'released'} the cluster version")
-    return await show(context)
-
-
-def _monitor(context: RequestContext) -> VersionMonitor:
-    if context.services.version_monitor is None:
-        raise NotFound("This agent does not manage the cluster version. Send the request to a different node.")
-    return context.services.version_monitor
+    return await show(context, monitor=monitor)

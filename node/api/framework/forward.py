@@ -22,6 +22,7 @@ from fofoca.transport.agents import CONSENT_HEADER
 from node.api.framework import node_documents
 from node.api.framework.archived_jobs import unknown_job, use_archived_job
 from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, run_forwarded
+from node.api.framework.providers import Providers
 from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import RollingCalls
 from node.api.framework.routes import ROUTES, LocalHandler, Resource
@@ -56,7 +57,6 @@ FAN_OUT_TIMEOUT_S = 2.0
 BUSY_TIMEOUT_S = 30.0
 """How long a node may take for a response that the caller cannot do without. Clients wait for twice as long."""
 STATE_POLL_S = 0.2
-"""Member states in which a node is still called, in case gossip is stale, but with a short timeout."""
 CONTROLLER_TIMEOUT_S = 45.0
 CONTROLLER_RETRY_S = 0.5
 """The retry interval for an unreachable controller.
@@ -112,7 +112,7 @@ def chosen_task(context: RequestContext) -> int:
 def home_of(services: Services, requested_id: int) -> str | None:
     """Return the home node for a job ID, or None if no known node matches."""
     home = services.peers.home_of(requested_id)
-    return services.node if home is None and home_number(requested_id) == services.number() else home
+    return services.node if home is None and home_number(requested_id) == services.number else home
 
 
 def issuing_home(services: Services, id_: int) -> str:
@@ -449,6 +449,6 @@ async def serve_from_record(services: Services, home: str, request: ForwardedReq
         return None
     # The caller has established that `home` issued the ID. Gossip may have no record of that node.
     number = home_number(int(match[1])) if (match := re.match(rf"{PREFIX}jobs/([0-9]{{1,19}})", request.path)) else None
-    home_services = replace(services, node=home, number=lambda: number, jobs=jobs, recorded=None)
-    routes = [Route(path, Resource(home_services, ROUTES[path])) for path in RECORD_ROUTES]
+    home_services = replace(services, node=home, number=number, jobs=jobs, recorded=None)
+    routes = [Route(path, Resource(home_services, Providers(), {"GET": ROUTES[path]["GET"]})) for path in RECORD_ROUTES]
     return await run_forwarded(Router(routes, redirect_slashes=False), request)

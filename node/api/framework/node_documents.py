@@ -19,6 +19,7 @@ from node.api.framework.services import Services
 from node.api.schema.documents import Amounts, MemberDocument, NodeDocument, NodeReservationDocument, Ratios
 from node.api.schema.render import to_document
 from node.peers.dependents import Dependents
+from node.peers.gossip import GossipService
 from scheduler.model.report import Outlook, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Reservation
@@ -137,10 +138,10 @@ def _profile(services: Services, name: str) -> HostProfile:
     return services.hosts.records.profile(name) or _UNKNOWN_HOST
 
 
-def members(services: Services) -> list[MemberDocument]:
+def members(services: Services, gossip: GossipService) -> list[MemberDocument]:
     """Return the gossip members. Each failover agent is replaced by the failed host whose name it uses."""
     documents = []
-    for gossiped in msgspec.convert(services.members(), list[MemberDocument]):
+    for gossiped in msgspec.convert(gossip.document(), list[MemberDocument]):
         host_id = gossiped.host_id or services.hosts.records.host_id(gossiped.name)
         member = msgspec.structs.replace(gossiped, host_id=host_id)
         status = services.hosts.status(member.name)

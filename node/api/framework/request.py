@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 import trio
@@ -169,11 +168,11 @@ class RequestContext:
         self.services.events.local.emit([Notice(kind, format_notice_text(text), by=self.principal.name)])
 
 
-class EncryptedEndpoint(ABC):
+class EncryptedEndpoint:
     """An ASGI application for a POST that needs no token, because its encrypted body authenticates the sender."""
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
+    def __init__(self, handle: Callable[[Request], Awaitable[Response]]) -> None:
+        self._handle = handle
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle a request, and convert any exception to a problem document."""
@@ -189,10 +188,6 @@ class EncryptedEndpoint(ABC):
         if request.method != "POST":
             raise problems.MethodNotAllowed(request.method[:20], ["POST"])
         return await self._handle(request)
-
-    @abstractmethod
-    async def _handle(self, request: Request) -> Response:
-        """Handle a POST request."""
 
 
 async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes:

@@ -2,7 +2,8 @@
 
 `@route("GET /v1/queue", ...)` declares the method, path and query parameters. The handler's signature defines the
 request and response types, and its docstring appears in the OpenAPI description (`openapi.py`). `@call` similarly
-declares a handler for calls that other nodes make on a user's behalf.
+declares a handler for calls that other nodes make on a user's behalf. Both kinds of handler receive components
+through keyword-only parameters (`providers.py`).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeVar, get_type_hints
+from typing import Any, Concatenate, NamedTuple, TypeVar, get_type_hints
 
 import msgspec
 from starlette.requests import ClientDisconnect, Request
@@ -22,6 +23,7 @@ from starlette.types import Receive, Scope, Send
 from fofoca.transport.agents import RISKS_HEADER
 from node.api.framework import http_caching, parameters, problems
 from node.api.framework.parameters import Parameter
+from node.api.framework.providers import Providers
 from node.api.framework.request import DELEGATED, FORWARDED, RequestContext
 from node.api.framework.services import Services
 from node.api.schema.job_schema import decode
@@ -83,9 +85,9 @@ class Route:
     def optional(self) -> bool:
         return bool(self.handler.__defaults__)
 
-    async def handle(self, context: RequestContext) -> Response:
+    async def handle(self, context: RequestContext, bound_handler: Callable[..., Awaitable[Any]]) -> Response:
         """Handle a request, locally or on the responsible node."""
-        handle_locally = partial(self.handler, context)
+        handle_locally = partial(bound_handler, context)
         # Read the body now if the request may have to be forwarded.
         may_forward = self.at is not None and context.request.method not in READS
         content = await context.body() if "body" in self.types or may_forward else b""
@@ -149,7 +151,7 @@ def route(
 
 CallRequest = TypeVar("CallRequest")
 CallResponse = TypeVar("CallResponse")
-Receiver = Callable[[Services, CallRequest], Awaitable[CallResponse]]
+Receiver = Callable[Concatenate[Services, CallRequest, ...], Awaitable[CallResponse]]
 CALLS: dict[Method[Any, Any], Receiver[Any, Any]] = {}
 """The handlers for calls from other nodes."""
 
@@ -167,9 +169,10 @@ class Resource:
     It selects the route by method and performs the checks common to all routes.
     """
 
-    def __init__(self, services: Services, routes: Mapping[str, Route]) -> None:
+    def __init__(self, services: Services, providers: Providers, routes: Mapping[str, Route]) -> None:
         self._services = services
         self._routes = routes
+        self._handlers = {route.handler: providers.bind(route.handler) for route in routes.values()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle a request, and convert any exception to a problem document."""
@@ -203,7 +206,7 @@ class Resource:
         parameters.check(given.multi_items(), route.parameters)
         if parameters.OF_USER in route.parameters:
             context.owner_named()
-        response = await route.handle(context)
+        response = await route.handle(context, self._handlers[route.handler])
         if unknown:
             response.headers[parameters.UNKNOWN_HEADER] = parameters.as_header(unknown)
         if method == "GET" and response.status_code == 200 and not context.forwarded:

@@ -136,7 +136,7 @@ async def _admit_change(
         await _check_partition_groups(request, spec)
     spec, check_warnings = run_checks(request, replace(change, new=spec))
     warnings += check_warnings
-    require_version(spec, context.services.cluster_version)
+    require_version(spec, context.services.jobs.machine.version)
     if kind is not Work.SITE and change.source is not Source.STORED:
         warnings += ineffective_options(context.services, spec)
     return spec, warnings
@@ -167,7 +167,7 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
         and (spec.script is None or spec.script.stdout == os.devnull)
     ):
         # That account cannot write a script's output file into the submitter's directory.
-        spec = replace(spec, user=context.services.admin_account)
+        spec = replace(spec, user=context.services.admission.admin_account)
     return spec
 
 
@@ -180,7 +180,9 @@ def _with_network_mode(context: RequestContext, spec: JobSpec) -> JobSpec:
     """Resolve the `auto` network mode, which selects the host network if the job is allowed to use it."""
     if spec.network != AUTO_NETWORK:
         return spec
-    use_host_network = context.services.host_network and spec.user is not None and spec.networking == Networking()
+    use_host_network = (
+        context.services.admission.host_network and spec.user is not None and spec.networking == Networking()
+    )
     return replace(spec, network=HOST_NETWORK if use_host_network else BRIDGE)
 
 
@@ -206,10 +208,10 @@ async def _check_partition_groups(request: Request, spec: JobSpec) -> None:
 @asynccontextmanager
 async def _host_names(request: Request, changes: Sequence[Change], *, is_plan: bool) -> AsyncIterator[list[str]]:
     """Claim the host names of services, unless the block is refused. Yield a warning if no node would serve them."""
-    ingress = request.services.ingress
+    ingress = request.services.admission.ingress
     chosen = [change.new for change in changes if change.source is not Source.STORED and change.affects(_INGRESS)]
     specs = [spec for spec in chosen if spec.deploy.ingress]
-    if not specs or ingress is None or not request.is_service:
+    if not specs or not request.is_service:
         yield []
         return
     warnings: list[str] = []

@@ -82,15 +82,15 @@ def run_checks(request: Request, change: Change) -> Lowered:
 def _recipients(request: Request, change: Change) -> None:
     if change.old is None or change.new.notify != change.old.notify:
         is_trusted = request.is_operator or request.is_host_user or change.new.user is not None
-        request.services.check_notify(change.new, is_trusted)
+        request.services.admission.check_notify(change.new, is_trusted)
 
 
 def _published_ports(request: Request, change: Change) -> None:
     if not request.is_service or change.source is Source.STORED:
         return
     request.services.services.check_ports(change.new, operator=request.is_operator)
-    ingress = request.services.ingress
-    if ingress is None or not ingress.settings.nodes:
+    ingress = request.services.admission.ingress
+    if not ingress.settings.nodes:
         return
     # A published port applies to every node, so it would take requests from the ingress nodes.
     for published in change.new.networking.publish:

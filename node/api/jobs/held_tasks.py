@@ -16,6 +16,7 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.base.errors import HomeUnreachable, NotFound
+from node.driver.task_history import TaskHistory
 from node.peers.rpc import call_all
 from scheduler.core.clock import format_time
 from scheduler.model.events import StopOrphans
@@ -28,16 +29,16 @@ _decode = msgspec.json.Decoder(list[HeldTask]).decode
 
 
 @route("GET /v1/nodes/{name}/tasks", Parameter("job", "integer", "only tasks of this job", JOB_ID_MAX), at=at_node)
-async def show(context: RequestContext) -> list[HeldTask]:
+async def show(context: RequestContext, *, history: TaskHistory) -> list[HeldTask]:
     """List the tasks running on a node, and finished tasks not yet reported to their home node.
 
     Users see only their own.
     """
-    return [_with_usage(context, task) for task in _visible_tasks(context, context.integer("job"))]
+    return [_with_usage(history, task) for task in _visible_tasks(context, context.integer("job"))]
 
 
-def _with_usage(context: RequestContext, task: HeldTask) -> HeldTask:
-    used = context.services.task_history.latest(str(AllocationId(task.job, task.index, task.attempt)))
+def _with_usage(history: TaskHistory, task: HeldTask) -> HeldTask:
+    used = history.latest(str(AllocationId(task.job, task.index, task.attempt)))
     if used is None:
         return task
     return msgspec.structs.replace(task, used_cpu_milli=used.cpu_milli, used_memory_bytes=used.memory_bytes)

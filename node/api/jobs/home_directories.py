@@ -25,7 +25,7 @@ def check_home_directories(
     for each in spec.files.volumes:
         if each.name != HOMES or user in each.folder.split("/") or each in granted:
             continue
-        if is_site and not services.homes_by_owner:
+        if is_site and not services.admission.homes_by_owner:
             raise InvalidValue("home", each.folder, f"Use one of your own directories, such as pool/{user}/home.")
         if not is_site and _are_shared(services):
             expected = f"Use one of your own directories, such as {user} or pool/{user}/home."

@@ -33,7 +33,7 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
             *await _scheduler_warnings(context, owner, spec),
             *await dependency_warnings(context, [spec]),
         ]
-        job_warnings.append(context.services.notify_warning(spec))
+        job_warnings.append(context.services.admission.notify_warning(spec))
         warnings += [
             each if isinstance(work, JobSpec) else JobWarning(f"[{index}]: {each}", warning_code(each))
             for each in job_warnings
@@ -73,8 +73,8 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
         if problem := host_name_problem(rule.host):
             yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
     # Local accounts have a higher limit, and a default is not the user's choice.
-    if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.pids_max):
-        limit = f"this node allows {services.pids_max} processes per task"
+    if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.admission.pids_max):
+        limit = f"this node allows {services.admission.pids_max} processes per task"
         yield JobWarning(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max", "")
 
 

@@ -14,7 +14,7 @@ from cluster.operations import DEPLOYMENT
 from node.api.framework.parameters import OF_USER, OWNER, YES, Parameter, check_path_name
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
-from node.api.operations.tracking import STARTED, OperationDocument, evaluate, operations, start
+from node.api.operations.tracking import STARTED, OperationDocument, evaluate, start
 from node.api.schema.documents import ServiceDocument
 from node.api.schema.job_schema import decode
 from node.api.workloads.service_routes import RollBackBody, ServiceBody, documents, owner_and_name
@@ -104,7 +104,7 @@ async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument
     try:
         return await start(context, DEPLOYMENT, name, projects.plan_deployment(name, owner, body, secrets.token_hex(8)))
     except (ApiProblem, Conflict):
-        await operations(context).record_failure(owner, name)
+        await context.services.operations.record_failure(owner, name)
         raise
 
 
@@ -142,8 +142,8 @@ async def remove(context: RequestContext, body: Selection = _ALL) -> OperationDo
 async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_VERSION) -> OperationDocument:
     """Return all services of a project to a stored version. Services that were added since are removed."""
     (owner, name), services = owner_and_name(context), _services(_required_views(context))
-    stored = operations(context).projects.get(f"{owner}/{name}")
-    if stored is not None and operations(context).is_deploying(owner, name):
+    stored = context.services.operations.projects.get(f"{owner}/{name}")
+    if stored is not None and context.services.operations.is_deploying(owner, name):
         stored = replace(stored, has_failed=True)  # The rollback cancels that deployment.
     return await start(context, "rollback", name, plan_rollback(name, owner, stored, services, body.version))
 
@@ -154,9 +154,9 @@ async def record(context: RequestContext, body: VersionBody) -> ProjectDocument:
     owner, name = owner_and_name(context)
     views = _by_project(context, owner).get((owner, name), [])
     if body.failed:
-        await operations(context).record_failure(owner, name)
+        await context.services.operations.record_failure(owner, name)
     else:
-        await operations(context).projects.update(
+        await context.services.operations.projects.update(
             f"{owner}/{name}", lambda stored: recorded(stored, _services(views), body.depends_on, time.time())
         )
     return _document(context, owner, name, views, await documents(context, views, owner))
@@ -166,7 +166,7 @@ def _completed(context: RequestContext, body: Selection) -> Selection:
     """Return a selection with the defaults from the project's newest version."""
     if body.services is None and not body.volumes:
         _required_views(context)
-    if (stored := operations(context).projects.get("/".join(owner_and_name(context)))) is None:
+    if (stored := context.services.operations.projects.get("/".join(owner_and_name(context)))) is None:
         return body
     newest = stored.versions[-1]
     replicas = {name: each.replicas for name, each in newest.members.items()}
@@ -199,7 +199,7 @@ def _services(views: list[ServiceView]) -> dict[str, Service]:
 def _document(
     context: RequestContext, owner: str, name: str, views: list[ServiceView], services: list[ServiceDocument]
 ) -> ProjectDocument:
-    stored = operations(context).projects.get(f"{owner}/{name}")
+    stored = context.services.operations.projects.get(f"{owner}/{name}")
     versions = stored.versions if stored is not None else ()
     return ProjectDocument(
         name,

@@ -19,7 +19,7 @@ from node.api.jobs.admission import Work, admit
 from node.base.errors import Conflict, NotFound, NotPermitted, PeerError
 from node.operations.containers import SetRunning
 from node.operations.program import CANCELLED, Plan, Program
-from node.operations.runner import Caller, Operations, Output, drive
+from node.operations.runner import Caller, Output, drive
 from node.operations.services import Scale
 from scheduler.model.errors import OperatorRequired
 from scheduler.model.risk import Consent
@@ -57,11 +57,6 @@ class OperationDocument(msgspec.Struct, frozen=True, kw_only=True):
 STARTED = (ResponseType(OperationDocument, 202),)
 
 
-def operations(context: RequestContext) -> Operations:
-    assert context.services.operations is not None, "every agent has them"
-    return context.services.operations
-
-
 def _caller(context: RequestContext) -> Caller:
     return Caller(context.principal, context.is_host_user, context.request.headers.get(CONSENT_HEADER, ""))
 
@@ -76,12 +71,12 @@ async def start(context: RequestContext, kind: str, subject: str, planning: Prog
     """Plan an operation and store it. From then on, it does not depend on the client or on this node."""
     output, caller = Output(), _caller(context)
     owner = context.owner_named() if context.declares("owner") else context.principal.name
-    before = {each.id for each in operations(context).all() if each.is_exclusive}
+    before = {each.id for each in context.services.operations.all() if each.is_exclusive}
     plan = planning if isinstance(planning, Plan) else await evaluate(context, planning, output)
     await check_restarts(context, owner, plan)
     accepted = ",".join(sorted(Consent.parse(caller.consent).accepted))  # Nobody can answer a question later.
     caller = msgspec.structs.replace(caller, consent=accepted)
-    return _document(await operations(context).start(caller, owner, kind, subject, plan, output, before))
+    return _document(await context.services.operations.start(caller, owner, kind, subject, plan, output, before))
 
 
 async def check_restarts(context: RequestContext, owner: str, plan: Plan) -> None:
@@ -108,7 +103,7 @@ async def _commit_nothing(_specs: object) -> None:
 async def list_operations(context: RequestContext) -> list[OperationDocument]:
     """List running and recent operations without their output, oldest first. Operators see those of all users."""
     owner = context.owner_filter()
-    return [_document(each, after=None) for each in operations(context).all() if owner in ("", each.owner)]
+    return [_document(each, after=None) for each in context.services.operations.all() if owner in ("", each.owner)]
 
 
 @route(
@@ -123,9 +118,9 @@ async def show(context: RequestContext) -> Any:
 
     async def show_here() -> OperationDocument:
         with trio.move_on_after(min(context.wait_s(), FORWARDED_WAIT_S_MAX)):
-            while not _has_news(operations(context).view(stored.id)[0], after):
-                await operations(context).wait_for_change()
-        return _document(*operations(context).view(stored.id), after=after)
+            while not _has_news(context.services.operations.view(stored.id)[0], after):
+                await context.services.operations.wait_for_change()
+        return _document(*context.services.operations.view(stored.id), after=after)
 
     if stored.is_finished or context.forwarded or context.services.homes.status(stored.node).state != "alive":
         return await show_here()
@@ -145,12 +140,12 @@ async def cancel(context: RequestContext) -> OperationDocument:
     stored = await _visible(context)
     if stored.is_finished:
         raise Conflict(f"Cannot cancel operation {stored.id}: it has already finished.")
-    await operations(context).cancel(stored.id, f"was cancelled by {context.principal.name}")
-    return _document(*operations(context).view(stored.id))
+    await context.services.operations.cancel(stored.id, f"was cancelled by {context.principal.name}")
+    return _document(*context.services.operations.view(stored.id))
 
 
 async def _visible(context: RequestContext) -> Operation:
-    operation = await operations(context).find(context.path("id"))
+    operation = await context.services.operations.find(context.path("id"))
     if operation is None or not (context.principal.operator or operation.owner == context.principal.name):
         id_ = context.path("id")[:40]
         raise NotFound(f"Operation {id_} not found. Run `fofoca operation ls`.", code="unknown-operation")

@@ -15,6 +15,7 @@ from node.api.framework.routes import route
 from node.api.operations.tracking import OperationDocument, start
 from node.api.storage.volume_transfers import check_volume_name
 from node.api.storage.volumes import require_volume
+from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, InvalidValue
 from node.operations.restores import VOLUMES_MAX, RestoreBody, plan_restore
 from scheduler.model.formatting import abbreviate_list
@@ -97,11 +98,6 @@ class BackupStorageDocument(msgspec.Struct, frozen=True):
     s3_url: str
 
 
-def _catalogue(context: RequestContext) -> BackupCatalogue:
-    assert context.services.volume_backups is not None, "every agent has them"
-    return context.services.volume_backups.catalogue
-
-
 def _key(context: RequestContext) -> str:
     return f"{context.owner_named()}/{context.path('name')}"
 
@@ -127,26 +123,26 @@ def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
 
 
 @route("GET /v1/volume-backups", OWNER)
-async def list_policies(context: RequestContext) -> list[BackupPolicyDocument]:
+async def list_policies(context: RequestContext, *, backups: VolumeBackups) -> list[BackupPolicyDocument]:
     """List the volumes that have a backup policy, including deleted ones. Operators see those of all users."""
     if (owner := context.owner_filter()) is None:
         return []
-    catalogue = _catalogue(context)
+    catalogue = backups.catalogue
     return [_document(catalogue, key) for key, _ in catalogue.policies.items() if owner in ("", key.partition("/")[0])]
 
 
 @route("GET /v1/volumes/{name}/backups", OF_USER)
-async def list_backups(context: RequestContext) -> list[Backup]:
+async def list_backups(context: RequestContext, *, backups: VolumeBackups) -> list[Backup]:
     """List the backups in a volume's repository, oldest first."""
     key = _key(context)
-    return await _catalogue(context).backups(key)
+    return await backups.catalogue.backups(key)
 
 
 @route("GET /v1/volumes/{name}/backups/credentials", OF_USER, admins="read the credentials of backups")
-async def show_credentials(context: RequestContext) -> BackupCredentialsDocument:
+async def show_credentials(context: RequestContext, *, backups: VolumeBackups) -> BackupCredentialsDocument:
     """Return the locations and secrets with which restic alone can restore a volume."""
     key = _key(context)
-    catalogue = _catalogue(context)
+    catalogue = backups.catalogue
     s3_url = catalogue.require(key).s3_url
     parent = f"s3:{s3_url}" if s3_url else "backups"
     layout = catalogue.layout(key)
@@ -158,7 +154,9 @@ async def show_credentials(context: RequestContext) -> BackupCredentialsDocument
 
 
 @route("PATCH /v1/volumes/{name}/backups", OF_USER)
-async def set_policy(context: RequestContext, body: BackupPolicyBody) -> BackupPolicyDocument:
+async def set_policy(
+    context: RequestContext, body: BackupPolicyBody, *, backups: VolumeBackups
+) -> BackupPolicyDocument:
     """Create or change a volume's backup policy. The first backup starts at once."""
     for field, least_s in (("every_s", rules.INTERVAL_S_MIN), ("auto_restore_s", rules.AUTO_RESTORE_S_MIN)):
         if (seconds := getattr(body, field)) and not least_s <= seconds <= rules.INTERVAL_S_MAX:
@@ -167,7 +165,7 @@ async def set_policy(context: RequestContext, body: BackupPolicyBody) -> BackupP
         raise InvalidValue("keep", body.keep[:80], "List up to four numbers with the unit h, d, w or m, as in 24h,7d.")
     if "\0" in (body.before or ""):
         raise InvalidValue("before", "(not shown)", "A command cannot contain a NUL character.")
-    volume, catalogue = require_volume(context, context.owner_named(), context.path("name")), _catalogue(context)
+    volume, catalogue = require_volume(context, context.owner_named(), context.path("name")), backups.catalogue
     if not volume.id:
         raise Conflict(f"Cannot back up the volume {volume.name} until its node {volume.node} has reported it.")
     changes = {field: value for field, value in msgspec.structs.asdict(body).items() if value is not None}
@@ -176,16 +174,18 @@ async def set_policy(context: RequestContext, body: BackupPolicyBody) -> BackupP
 
 
 @route("DELETE /v1/volumes/{name}/backups", OF_USER)
-async def remove_policy(context: RequestContext) -> BackupPolicyDocument:
+async def remove_policy(context: RequestContext, *, backups: VolumeBackups) -> BackupPolicyDocument:
     """Delete a volume's backup policy and all its backups. Files in an S3 bucket remain, but become unreadable."""
-    key, catalogue = _key(context), _catalogue(context)
+    key, catalogue = _key(context), backups.catalogue
     document = _document(catalogue, key)
     await catalogue.remove(key)
     return document
 
 
 @route("PUT /v1/backup-storage", operators="choose the storage of backups")
-async def set_storage(context: RequestContext, body: BackupStorageBody) -> BackupStorageDocument:
+async def set_storage(
+    context: RequestContext, body: BackupStorageBody, *, backups: VolumeBackups
+) -> BackupStorageDocument:
     """Choose the storage of new backup repositories, or replace the keys of a bucket."""
     if (url := body.s3_url.rstrip("/")) and not _S3_URL.fullmatch(url):
         raise InvalidValue("s3_url", url.rpartition("@")[2][:100], "Use the form https://HOST/BUCKET[/PREFIX].")
@@ -194,7 +194,7 @@ async def set_storage(context: RequestContext, body: BackupStorageBody) -> Backu
             raise InvalidValue(field, "(not shown)", "Use 1 to 256 printable characters.")
     optional = {"AWS_DEFAULT_REGION": body.region, "AWS_SESSION_TOKEN": body.session_token}
     variables = {name: value for name, value in optional.items() if value}
-    await _catalogue(context).set_storage(url, body.access_key_id, body.secret_access_key, variables)
+    await backups.catalogue.set_storage(url, body.access_key_id, body.secret_access_key, variables)
     return BackupStorageDocument(url)
 
 

@@ -23,6 +23,7 @@ from node.api.schema.documents import ImageCopyDocument, ImageDocument, ImageNam
 from node.api.schema.render import to_document
 from node.base.errors import Conflict, NotFound, NotPermitted, UnknownImage
 from node.images.build import BuildRequest, parse_build_request
+from node.images.exchange import ImageExchange
 from node.images.reference import parse_image_name
 from node.images.store import Image
 from node.images.user_names import REGISTRY, is_foreign, namespace, owned_name
@@ -39,19 +40,19 @@ UNUSED_FOR_S_MAX = 10 * 366 * 86_400
 
 
 @route("GET /v1/images", CACHE, headers=MISSING)
-async def list_images(context: RequestContext) -> list[ImageDocument]:
+async def list_images(context: RequestContext, *, images: ImageExchange) -> list[ImageDocument]:
     """List all images and the nodes that have them. Users see only their own tasks among an image's users."""
-    return await list_cluster_images(context)
+    return await list_cluster_images(context, images)
 
 
-async def list_cluster_images(context: RequestContext) -> list[ImageDocument]:
+async def list_cluster_images(context: RequestContext, images: ImageExchange) -> list[ImageDocument]:
     principal, held = context.principal, context.services.jobs.machine.held_tasks()
     visible_users = (
         None
         if principal.operator
         else {f"{each.job}.{each.index}.{each.attempt}" for each in held if each.owner == principal.name}
     )
-    listed = (each for each in context.services.images.list() if _is_visible(context, each.name))
+    listed = (each for each in images.list() if _is_visible(context, each.name))
     local_images = [_document(context, image, visible_users) for image in listed]
     return (
         local_images
@@ -72,16 +73,16 @@ def _is_visible(context: RequestContext, name: str) -> bool:
     Parameter("format", ("rootfs", "docker"), "a root file system, or an archive for `docker load`"),
     responses=(ResponseType("application/x-tar"),),
 )
-async def export(context: RequestContext) -> Response:
+async def export(context: RequestContext, *, images: ImageExchange) -> Response:
     """Export an image's root file system as a tar archive. The reference is a name, or the start of a digest."""
-    images, reference = context.services.images, context.path("reference")
+    reference = context.path("reference")
     if context.text("format") == "docker":
         archive = await images.export_for_docker(reference, context.principal.name)
         return StreamingResponse(archive, media_type="application/x-tar")
     if not DIGEST_START.fullmatch(reference):
-        return StreamingResponse(await images.export(*_reference(context)), media_type="application/x-tar")
+        return StreamingResponse(await images.export(*_reference(context, images)), media_type="application/x-tar")
     # An image that has lost its name can be backed up only by its digest.
-    digests = {each.digest for each in await list_cluster_images(context) if each.digest.startswith(reference)}
+    digests = {each.digest for each in await list_cluster_images(context, images) if each.digest.startswith(reference)}
     if len(digests) != 1:
         raise NotFound(
             f"{len(digests) or 'No'} images have the digest {reference}. `fofoca image ls` lists them.",
@@ -96,16 +97,18 @@ async def export(context: RequestContext) -> Response:
     body_type=BuildRequest,
     admins="build images",
 )
-async def build(context: RequestContext) -> Response:
+async def build(context: RequestContext, *, images: ImageExchange) -> Response:
     """Build an image. Each step is reported as a line of JSON. The last line holds the image or the error."""
     name, tag = msgspec.structs.astuple(parse_image_name(context.path("reference")))
     request = parse_build_request(await context.body())
-    return StreamingResponse(_stream_build(context, name, tag, request), media_type="application/x-ndjson")
+    return StreamingResponse(_stream_build(context, images, name, tag, request), media_type="application/x-ndjson")
 
 
-async def _stream_build(context: RequestContext, name: str, tag: str, request: BuildRequest) -> AsyncIterator[bytes]:
+async def _stream_build(
+    context: RequestContext, images: ImageExchange, name: str, tag: str, request: BuildRequest
+) -> AsyncIterator[bytes]:
     try:
-        async for step in context.services.images.build(name, tag, request):
+        async for step in images.build(name, tag, request):
             if isinstance(step, Image):
                 context.record_event(NoticeKind.IMAGE_IMPORTED, f"built {name}:{tag} as {step.digest}")
             line: object = {"image": _document(context, step)} if isinstance(step, Image) else {"progress": step}
@@ -115,16 +118,16 @@ async def _stream_build(context: RequestContext, name: str, tag: str, request: B
 
 
 @route("POST /v1/images/{reference:path}/pull", responses=(ResponseType("application/x-ndjson"),))
-async def pull(context: RequestContext) -> Response:
+async def pull(context: RequestContext, *, images: ImageExchange) -> Response:
     """Pull an image from an allowed registry. The response has the same lines as that of a build."""
-    pinned = await context.services.images.pin(context.path("reference"))
-    return StreamingResponse(_stream_pull(context, pinned), media_type="application/x-ndjson")
+    pinned = await images.pin(context.path("reference"))
+    return StreamingResponse(_stream_pull(context, images, pinned), media_type="application/x-ndjson")
 
 
-async def _stream_pull(context: RequestContext, pinned: str) -> AsyncIterator[bytes]:
+async def _stream_pull(context: RequestContext, images: ImageExchange, pinned: str) -> AsyncIterator[bytes]:
     yield msgspec.json.encode({"progress": f"Pulling {pinned}"}) + b"\n"
     try:
-        image = await context.services.images.pull(pinned)
+        image = await images.pull(pinned)
         yield msgspec.json.encode({"image": _document(context, image, visible_users=())}) + b"\n"
     except Exception as error:  # noqa: BLE001 (as in `_stream_build`)
         yield _problem_line(error)
@@ -135,23 +138,24 @@ def _problem_line(error: Exception) -> bytes:
 
 
 @route("GET /v1/images/{reference:path}", headers=MISSING)
-async def show(context: RequestContext) -> list[ImageDocument]:
+async def show(context: RequestContext, *, images: ImageExchange) -> list[ImageDocument]:
     """Show an image by name or digest. A digest that has several names is listed once for each name."""
-    reference, images = context.path("reference"), await list_cluster_images(context)
+    reference = context.path("reference")
+    listed = await list_cluster_images(context, images)
     if DIGEST_START.fullmatch(reference):
-        full_name, matches = reference, [each for each in images if each.digest.startswith(reference)]
+        full_name, matches = reference, [each for each in listed if each.digest.startswith(reference)]
     else:
-        full_name = ":".join(_reference(context))
-        matches = [each for each in images if full_name == f"{each.name}:{each.tag}"]
+        full_name = ":".join(_reference(context, images))
+        matches = [each for each in listed if full_name == f"{each.name}:{each.tag}"]
     if not matches:
-        suggestion = did_you_mean(full_name, (f"{each.name}:{each.tag}" for each in images if each.name))
+        suggestion = did_you_mean(full_name, (f"{each.name}:{each.tag}" for each in listed if each.name))
         missing_note = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
         raise NotFound(f"Image {full_name} not found{missing_note}.{suggestion}", code=UnknownImage.error_code)
     return matches
 
 
 @route("PUT /v1/images/{reference:path}", status=201, body_type=BYTES)
-async def put(context: RequestContext) -> ImageDocument:
+async def put(context: RequestContext, *, images: ImageExchange) -> ImageDocument:
     """Import an image. The request body is an archive, which is streamed into this node's store.
 
     An administrator's image is available to all users. Any other image belongs to the caller, and counts towards
@@ -160,14 +164,14 @@ async def put(context: RequestContext) -> ImageDocument:
     bytes_max, quota_bytes = context.services.bounds.image_bytes_max, context.services.policy.user_images_bytes_max
     if context.principal.admin:
         name, tag = msgspec.structs.astuple(parse_image_name(context.path("reference")))
-        image = await context.services.images.put(name, tag, context.stream(bytes_max))
+        image = await images.put(name, tag, context.stream(bytes_max))
     elif quota_bytes:
         name, tag = msgspec.structs.astuple(
             owned_name(parse_image_name(context.path("reference")), context.principal.name)
         )
-        check = partial(_check_quota, context, f"{name}:{tag}", quota_bytes)
+        check = partial(_check_quota, context, images, f"{name}:{tag}", quota_bytes)
         check(1)
-        image = await context.services.images.put(name, tag, context.stream(min(bytes_max, 2 * quota_bytes)), check)
+        image = await images.put(name, tag, context.stream(min(bytes_max, 2 * quota_bytes)), check)
     else:
         raise NotPermitted(
             "Only administrators can import images. An operator can give users a quota with `fofoca settings set "
@@ -177,8 +181,10 @@ async def put(context: RequestContext) -> ImageDocument:
     return _document(context, image)
 
 
-def _check_quota(context: RequestContext, full_name: str, quota_bytes: int, size_bytes: int) -> None:
-    sizes = context.services.images.sizes_of(context.principal.name) | {full_name: size_bytes}
+def _check_quota(
+    context: RequestContext, images: ImageExchange, full_name: str, quota_bytes: int, size_bytes: int
+) -> None:
+    sizes = images.sizes_of(context.principal.name) | {full_name: size_bytes}
     if sum(sizes.values()) > quota_bytes or len(sizes) > USER_IMAGES_MAX:
         raise Conflict(
             f"Your images would exceed the quota of {format_size(quota_bytes)} and {USER_IMAGES_MAX} names. "
@@ -188,12 +194,12 @@ def _check_quota(context: RequestContext, full_name: str, quota_bytes: int, size
 
 
 @route("DELETE /v1/images/{reference:path}")
-async def remove(context: RequestContext) -> ImageNameDocument:
+async def remove(context: RequestContext, *, images: ImageExchange) -> ImageNameDocument:
     """Remove an image's name from all nodes, and its content from nodes as soon as no workload needs it."""
-    name, tag = _reference(context)
+    name, tag = _reference(context, images)
     if not (context.principal.admin or name.startswith(namespace(context.principal.name))):
         raise NotPermitted("Only administrators can remove images, except your own.")
-    await context.services.images.remove(name, tag)
+    await images.remove(name, tag)
     context.record_event(NoticeKind.IMAGE_REMOVED, f"removed {name}:{tag}")
     return ImageNameDocument(name, tag)
 
@@ -208,13 +214,12 @@ async def remove(context: RequestContext) -> ImageNameDocument:
     headers=MISSING,
     admins="remove images",
 )
-async def prune(context: RequestContext) -> PruneDocument:
+async def prune(context: RequestContext, *, images: ImageExchange) -> PruneDocument:
     """Remove unnamed and redundant images from every node, except those that a workload or a rollback needs."""
     unused_for_s = context.integer("unused_for_s")
     keep_last = context.integer("keep_last")
     dry_run = context.flag("dry_run")
-    names = await _prune_names(context, keep_last, unused_for_s, dry_run) if keep_last else []
-    images = context.services.images
+    names = await _prune_names(context, images, keep_last, unused_for_s, dry_run) if keep_last else []
     copies = [_pruned(context, idle.digest, idle.size_bytes) for idle in await images.prune(unused_for_s, dry_run)]
     if context.forwarded:
         return PruneDocument(names=[], copies=copies)
@@ -226,38 +231,38 @@ async def prune(context: RequestContext) -> PruneDocument:
     return PruneDocument(names=names, copies=copies)
 
 
-async def _prune_names(context: RequestContext, keep_last: int, unused_for_s: float, dry_run: bool) -> list[str]:
+async def _prune_names(
+    context: RequestContext, images: ImageExchange, keep_last: int, unused_for_s: float, dry_run: bool
+) -> list[str]:
     """Remove older tags that no workload needs, and return their names."""
     if context.forwarded:
         return []
-    images = await list_cluster_images(context)
+    listed = await list_cluster_images(context, images)
     if context.missing:  # an unreachable node may be using them
         return []
     now_s = time.time()
     busy = {
         each.digest
-        for each in images
+        for each in listed
         for copy in each.copies
         if copy.uses or copy.percent < 100 or copy.last_used_unix_s > now_s - unused_for_s
     }
-    digests = {f"{each.name}:{each.tag}": each.digest for each in images}
-    outdated = context.services.images.outdated_names(keep_last)
+    digests = {f"{each.name}:{each.tag}": each.digest for each in listed}
+    outdated = images.outdated_names(keep_last)
     unused = [name for name in outdated if name in digests and digests[name] not in busy]
-    removable = [
-        name for name in unused if not await context.services.images.garbage_collector.is_needed(digests[name])
-    ]
+    removable = [name for name in unused if not await images.garbage_collector.is_needed(digests[name])]
     for name in () if dry_run else removable:
         parsed = parse_image_name(name)
-        await context.services.images.remove(parsed.name, parsed.tag)
+        await images.remove(parsed.name, parsed.tag)
     return removable
 
 
-def _reference(context: RequestContext) -> tuple[str, str]:
+def _reference(context: RequestContext, images: ImageExchange) -> tuple[str, str]:
     """Return the name and tag in the path. As for jobs, the caller's own image takes precedence."""
     image, caller = parse_image_name(context.path("reference")), context.principal
     if not (caller.operator and image.name.startswith(REGISTRY)):
         own = owned_name(image, caller.name)
-        image = own if str(own) in context.services.images.sizes_of(caller.name) else image
+        image = own if str(own) in images.sizes_of(caller.name) else image
     return image.name, image.tag
 
 

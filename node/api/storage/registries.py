@@ -8,6 +8,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.schema.documents import HostDocument, RegistryDocument
 from node.api.schema.render import to_document
+from node.images.registry.shared import SharedRegistries
 from scheduler.model.notice import NoticeKind
 
 
@@ -23,15 +24,14 @@ class RegistryOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @route("GET /v1/registries")
-async def show(context: RequestContext) -> list[RegistryDocument]:
+async def show(context: RequestContext, *, registries: SharedRegistries) -> list[RegistryDocument]:
     """List the registries that nodes may pull images from."""
-    return [to_document(RegistryDocument, each) for each in context.services.registries.entries()]
+    return [to_document(RegistryDocument, each) for each in registries.entries()]
 
 
 @route("PUT /v1/registries/{host}", operators="allow registries")
-async def put(context: RequestContext, body: RegistryOrder) -> RegistryDocument:
+async def put(context: RequestContext, body: RegistryOrder, *, registries: SharedRegistries) -> RegistryDocument:
     """Allow a registry or change its connection settings. A password is verified before it is stored."""
-    registries = context.services.registries
     changes = {
         field: value
         for field in body.__struct_fields__
@@ -44,8 +44,8 @@ async def put(context: RequestContext, body: RegistryOrder) -> RegistryDocument:
 
 
 @route("DELETE /v1/registries/{host}", operators="remove registries")
-async def remove(context: RequestContext) -> HostDocument:
+async def remove(context: RequestContext, *, registries: SharedRegistries) -> HostDocument:
     """Remove a registry from the allowed list."""
-    await context.services.registries.forbid(context.path("host"))
+    await registries.forbid(context.path("host"))
     context.record_event(NoticeKind.REGISTRY_REMOVED, f"removed registry {context.path('host')}")
     return HostDocument(context.path("host"))

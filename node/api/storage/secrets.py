@@ -9,6 +9,7 @@ import msgspec
 from node.api.framework.parameters import OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
+from node.store.stored_secrets import StoredSecrets
 
 if TYPE_CHECKING:
     from node.store.stored_secrets import StoredSecret
@@ -29,23 +30,23 @@ class SecretDocument(msgspec.Struct, frozen=True):
 
 
 @route("GET /v1/secrets", OWNER)
-async def list_secrets(context: RequestContext) -> list[SecretDocument]:
+async def list_secrets(context: RequestContext, *, secrets: StoredSecrets) -> list[SecretDocument]:
     """List stored secrets. Users see their own, and operators see all."""
     owner = context.owner_filter()
-    return [] if owner is None else [_document(each) for each in context.services.secrets.of(owner)]
+    return [] if owner is None else [_document(each) for each in secrets.of(owner)]
 
 
 @route("PUT /v1/secrets/{name}", OF_USER, Parameter("replace", ("no", "yes"), "replace an existing secret"))
-async def put(context: RequestContext, body: SecretRequest) -> SecretDocument:
+async def put(context: RequestContext, body: SecretRequest, *, secrets: StoredSecrets) -> SecretDocument:
     """Store a secret. A job refers to it with the field `stored` of a secret or config."""
     owner, name = context.owner_named(), context.path("name")
-    return _document(await context.services.secrets.put(owner, name, body.content, replace=context.flag("replace")))
+    return _document(await secrets.put(owner, name, body.content, replace=context.flag("replace")))
 
 
 @route("DELETE /v1/secrets/{name}", OF_USER)
-async def remove(context: RequestContext) -> SecretDocument:
+async def remove(context: RequestContext, *, secrets: StoredSecrets) -> SecretDocument:
     """Delete a stored secret. Existing jobs, services and schedules retain their copies."""
-    return _document(await context.services.secrets.remove(context.owner_named(), context.path("name")))
+    return _document(await secrets.remove(context.owner_named(), context.path("name")))
 
 
 def _document(secret: StoredSecret) -> SecretDocument:

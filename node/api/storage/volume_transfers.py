@@ -13,8 +13,10 @@ from node.api.framework.parameters import OF_USER, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.storage.volumes import require_volume
+from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
+from node.volumes.transfers import VolumeTransfers
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
@@ -46,13 +48,15 @@ class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @route("POST /v1/volumes/{name}/transfers", OF_USER, responses=STATUS)
-async def start(context: RequestContext, body: TransferBody) -> Any:
+async def start(
+    context: RequestContext, body: TransferBody, *, backups: VolumeBackups, transfers: VolumeTransfers
+) -> Any:
     """Start to export, import, move, copy, back up or restore a volume. A minute without requests cancels it."""
     services, owner, name = context.services, context.owner_named(), context.path("name")
     _check(context, body)
     await services.volumes.refresh_if_unknown(owner, (name,))
     if body.kind == "restore":
-        node = await _restore_destination(context, body, owner, name)
+        node = await _restore_destination(context, backups, body, owner, name)
     elif body.kind == "import" and not services.volumes.registry.get(owner, name):
         check_volume_name("name", name)
         node = services.node if context.forwarded else await services.volumes.destination(owner, name, body.node)
@@ -70,15 +74,17 @@ async def start(context: RequestContext, body: TransferBody) -> Any:
             )
 
     async def start_here() -> TransferDocument:
-        return (await _start(context, body, owner, name)).status
+        return (await _start(context, transfers, backups, body, owner, name)).status
 
     return await at_node(context, start_here, node)
 
 
-async def _restore_destination(context: RequestContext, body: TransferBody, owner: str, name: str) -> str:
+async def _restore_destination(
+    context: RequestContext, backups: VolumeBackups, body: TransferBody, owner: str, name: str
+) -> str:
     """Return the node for a restore. A volume whose host is reachable is restored there, where its tasks are known."""
     volumes = context.services.volumes
-    _backups(context).catalogue.require(f"{owner}/{name}")
+    backups.catalogue.require(f"{owner}/{name}")
     if context.forwarded:
         return context.services.node
     if body.to and body.node:
@@ -88,11 +94,6 @@ async def _restore_destination(context: RequestContext, body: TransferBody, owne
     if body.node not in ("", node):
         raise Conflict(f"Cannot restore {name} on {body.node}: it is on {node}. Omit --node, or move the volume first.")
     return node
-
-
-def _backups(context: RequestContext) -> VolumeBackups:
-    assert context.services.volume_backups is not None, "every agent has them"
-    return context.services.volume_backups
 
 
 def _check(context: RequestContext, body: TransferBody) -> None:
@@ -116,18 +117,26 @@ def check_volume_name(field: str, name: str) -> None:
         raise InvalidValue(field, name, "Use up to 200 letters, digits, periods, underscores or hyphens, such as data.")
 
 
-async def _start(context: RequestContext, body: TransferBody, owner: str, name: str) -> Transfer:
-    volumes, transfers, here = context.services.volumes, _transfers(context), context.services.node
+async def _start(
+    context: RequestContext,
+    transfers: VolumeTransfers,
+    backups: VolumeBackups,
+    body: TransferBody,
+    owner: str,
+    name: str,
+) -> Transfer:
+    volumes = context.services.volumes
+    here = context.services.node
     if body.kind == "restore":
-        return _backups(context).start_restore(owner, name, body.backup, body.to, is_partial=body.partial)
+        return backups.start_restore(owner, name, body.backup, body.to, is_partial=body.partial)
     volumes.require_present(owner, name)
     if body.kind == "import":
         return await _check_overwrite(context, transfers.import_(owner, name))
     entry = require_volume(context, owner, name)
     if body.kind == "backup":
-        return _backups(context).start_backup(entry)
+        return backups.start_backup(entry)
     if body.kind == "verify":
-        return _backups(context).start_verification(entry)
+        return backups.start_verification(entry)
     if body.kind == "export":
         return transfers.export(entry)
     if body.kind == "move":
@@ -164,43 +173,38 @@ async def _check_overwrite(context: RequestContext, transfer: Transfer) -> Trans
     return transfer
 
 
-def _transfers(context: RequestContext) -> VolumeTransfers:
-    assert context.services.volume_transfers is not None, "every agent has them"
-    return context.services.volume_transfers
-
-
-def _transfer(context: RequestContext) -> Transfer:
-    transfer = _transfers(context).get(context.path("transfer"))
+def _transfer(context: RequestContext, transfers: VolumeTransfers) -> Transfer:
+    transfer = transfers.get(context.path("transfer"))
     if transfer.status.owner != context.principal.name and not context.principal.operator:
         raise NotFound(NO_TRANSFER)
     return transfer
 
 
 @route("GET /v1/nodes/{name}/transfers/{transfer}", Parameter("wait", YES, "wait up to 5 s for the result"), at=at_node)
-async def show(context: RequestContext) -> TransferDocument:
+async def show(context: RequestContext, *, transfers: VolumeTransfers) -> TransferDocument:
     """Show a volume transfer, and postpone its expiry."""
-    transfer = _transfer(context)
+    transfer = _transfer(context, transfers)
     if context.flag("wait"):
         await transfer.wait()
     return transfer.status
 
 
 @route("DELETE /v1/nodes/{name}/transfers/{transfer}", at=at_node)
-async def cancel(context: RequestContext) -> TransferDocument:
+async def cancel(context: RequestContext, *, transfers: VolumeTransfers) -> TransferDocument:
     """Cancel a volume transfer, and delete its incomplete files."""
-    transfer = _transfer(context)
+    transfer = _transfer(context, transfers)
     transfer.scope.cancel()
     await transfer.wait()
     return transfer.status
 
 
 @route("POST /v1/nodes/{name}/transfers/{transfer}/read", OFFSET, at=at_node, responses=(ResponseType(BYTES),))
-async def read(context: RequestContext) -> Response:
+async def read(context: RequestContext, *, transfers: VolumeTransfers) -> Response:
     """Return the next part of an export, which can be empty. After the last part, the status is 204.
 
     The archive is complete only if the transfer's state is then `succeeded`.
     """
-    chunk = await _transfer(context).read(context.integer("offset"))
+    chunk = await _transfer(context, transfers).read(context.integer("offset"))
     return Response(status_code=204) if chunk is None else Response(chunk, media_type=BYTES)
 
 
@@ -211,12 +215,12 @@ async def read(context: RequestContext) -> Response:
     body_type=BYTES,
     responses=STATUS,
 )
-async def write(context: RequestContext) -> Any:
+async def write(context: RequestContext, *, transfers: VolumeTransfers) -> Any:
     """Send up to 1 MiB of an import. Repeat the request if `bytes` in the response does not include this part."""
     chunk = context.content = await read_body(context.request, CHUNK_BYTES, context.services.bounds.stall_timeout_s)
 
     async def write_here() -> TransferDocument:
-        transfer = _transfer(context)
+        transfer = _transfer(context, transfers)
         await transfer.write(context.integer("offset"), chunk, is_last=context.flag("ended"))
         return transfer.status
 

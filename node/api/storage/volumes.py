@@ -13,6 +13,7 @@ from node.api.framework.parameters import CACHE, OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import AGE_HEADER
 from node.api.framework.routes import MISSING, route
+from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, NotFound, PeerUnreachable
 from scheduler.dependencies import SERVICE_KINDS, DataKind
 from scheduler.model.formatting import abbreviate_list, did_you_mean
@@ -54,7 +55,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @route("GET /v1/volumes", OWNER, CACHE, headers=MISSING)
-async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
+async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> list[VolumeDocument]:
     """List user volumes. Users see their own, and operators see all."""
     volumes, local_node = context.services.volumes, context.services.node
     if (owner := context.owner_filter()) is None:
@@ -77,13 +78,11 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
         for each in known
     }
     documents = recorded | reported | local
-    return [msgspec.structs.replace(documents[each.key], **backup_fields(context, each.key)) for each in known]
+    return [msgspec.structs.replace(documents[each.key], **backup_fields(backups, each.key)) for each in known]
 
 
-def backup_fields(context: RequestContext, key: str) -> dict[str, Any]:
+def backup_fields(backups: VolumeBackups, key: str) -> dict[str, Any]:
     """Return the fields `backup` and `backup_unix_s` for a volume's document."""
-    if (backups := context.services.volume_backups) is None:
-        return {}
     latest = backups.catalogue.latest(key)
     return {"backup": backups.catalogue.state(key), "backup_unix_s": latest.unix_s if latest else None}
 

@@ -10,7 +10,7 @@ can use it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import partial, update_wrapper
 from typing import Any
 
 import msgspec
@@ -43,7 +43,13 @@ from node.base.errors import (
 )
 from node.base.security.tokens import Principal, Role
 from node.containers.allocations.sessions.exec_process import IDLE_S, ExecRequest
-from node.containers.allocations.sessions.exec_sessions import INPUT_BYTES_MAX, ExecControl, ExecOutput, check
+from node.containers.allocations.sessions.exec_sessions import (
+    INPUT_BYTES_MAX,
+    ExecControl,
+    ExecOutput,
+    ExecSessions,
+    check,
+)
 from node.peers.method import BYTES as OPAQUE
 from node.peers.method import DECIMAL, NOTHING, TEXT, Method, msgpack
 from scheduler.model.condition import SUSPENDED
@@ -280,16 +286,18 @@ def error_preserving_call(
 ) -> Callable[[Receiver[CallRequest, CallResponse]], Receiver[CallRequest, _Reply]]:
     """Declare a handler for `call_node`. Errors caused by the caller keep their type across any number of hops."""
 
-    async def receive(handler: Receiver[CallRequest, CallResponse], services: Services, request: CallRequest) -> _Reply:
+    async def receive(
+        handler: Receiver[CallRequest, CallResponse], services: Services, request: CallRequest, **components: object
+    ) -> _Reply:
         try:
-            return _Reply(payload=method.response.encode(await handler(services, request)))
+            return _Reply(payload=method.response.encode(await handler(services, request, **components)))
         except (NotFound, Busy, CallerError, UnknownJob) as error:
             name = next((name for name, known in ERROR_KINDS.items() if isinstance(error, known)), "refused")
             return _Reply(name, str(error))
         except PeerUnreachable as error:
             return _Reply("busy", str(error), unreachable=(error.node, error.why))
 
-    return lambda handler: call(_with_reply(method))(partial(receive, handler))
+    return lambda handler: call(_with_reply(method))(update_wrapper(partial(receive, handler), handler))
 
 
 def find_running(services: Services, caller: Principal, job: int, index: int) -> tuple[str, AllocationId]:
@@ -325,9 +333,9 @@ async def _open(services: Services, request: _Open) -> str:
     return f"{token}~{node}"
 
 
-async def _start(services: Services, request: _Start) -> str:
+async def _start(_services: Services, request: _Start, *, sessions: ExecSessions) -> str:
     container, access = str(request.allocation), request.access
-    return await services.exec_sessions.open(request.user, container, request.exec_request, access)
+    return await sessions.open(request.user, container, request.exec_request, access)
 
 
 _open_at_home, _open_at_home_as = (error_preserving_call(each)(_open) for each in (OPEN, OPEN_AS))
@@ -335,14 +343,14 @@ _start_here, _start_here_as = (error_preserving_call(each)(_start) for each in (
 
 
 @error_preserving_call(LIVE)
-async def _freeze_here(services: Services, request: _Live) -> None:
+async def _freeze_here(services: Services, request: _Live, *, sessions: ExecSessions) -> None:
     id, is_suspension = request.allocation, request.suspends or (request.by_operator and not request.frozen)
     try:
         is_suspension = is_suspension and await services.jobs.request(SuspendTask(id, request.frozen))
     except OperationNotAllowed as error:
         raise CallerError(str(error)) from None
     if not is_suspension:
-        await services.exec_sessions.set_frozen(str(id), request.frozen)
+        await sessions.set_frozen(str(id), request.frozen)
         return
     with trio.move_on_after(SUSPENSION_TIMEOUT_S):
         while services.jobs.machine.is_changing_suspension(id):  # noqa: ASYNC110 (the state machine has no event)
@@ -352,8 +360,7 @@ async def _freeze_here(services: Services, request: _Live) -> None:
 
 
 @error_preserving_call(USE)
-async def _use_here(services: Services, request: _Use) -> bytes:
-    sessions = services.exec_sessions
+async def _use_here(services: Services, request: _Use, *, sessions: ExecSessions) -> bytes:
     match request.step:
         case "write":
             taken = await sessions.write(request.user, request.token, request.offset, request.data, request.ended)

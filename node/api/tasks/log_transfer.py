@@ -15,6 +15,7 @@ from node.api.framework.request import WAIT_S_MAX
 from node.api.framework.routes import call
 from node.api.framework.services import Services
 from node.base.errors import Conflict
+from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.log_times import LINE_BYTES_MAX, add_timestamps
 from node.containers.runtime.protocol import STREAMS, Stream
 from node.peers.method import Method, msgpack
@@ -146,8 +147,8 @@ async def _stamped(
 
 
 @call(METHOD)
-async def send_piece(services: Services, request: ReadLog) -> LogPiece:
+async def send_piece(services: Services, request: ReadLog, *, reader: LogReader) -> LogPiece:
     """Serve `log.read` for a container on this node."""
     if services.hosts.status(services.node).is_taken_over:
         raise Conflict(f"the output is on the host of {services.node}, which is unreachable")
-    return await read(services.logs, request)
+    return await read(reader, request)

@@ -18,6 +18,7 @@ from node.api.framework.services import Services
 from node.api.schema.documents import TasksChangedDocument
 from node.api.tasks.exec_sessions import call_node, error_preserving_call
 from node.base.errors import CallerError, InvalidValue, PeerError
+from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.protocol import SignalTarget
 from node.peers.method import DECIMAL, Method, msgpack
 from scheduler.job_list import JobFilter, ShownTasks
@@ -110,6 +111,6 @@ def _name(text: str) -> str:
 
 
 @error_preserving_call(METHOD)
-async def _signal_here(services: Services, request: _Signal) -> int:
+async def _signal_here(services: Services, request: _Signal, *, sessions: ExecSessions) -> int:
     containers = [str(each) for each in request.allocations]
-    return await services.exec_sessions.signal(containers, request.name, request.whom)
+    return await sessions.signal(containers, request.name, request.whom)

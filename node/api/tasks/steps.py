@@ -14,6 +14,7 @@ from node.api.framework.services import Services
 from node.api.schema.documents import StepDocument, TaskStepsDocument
 from node.api.schema.render import to_document
 from node.base.errors import Busy, PeerError
+from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.steps import JobStep, TaskSteps
 from node.peers.method import Method, msgpack
 from scheduler.model.ranges import ranges_contain
@@ -70,6 +71,6 @@ def _step(step: JobStep, nodes: list[str]) -> StepDocument:
 
 
 @call(METHOD)
-async def send_steps(services: Services, ids: tuple[AllocationId, ...]) -> list[TaskSteps]:
+async def send_steps(services: Services, ids: tuple[AllocationId, ...], *, reader: LogReader) -> list[TaskSteps]:
     """Return the steps of the requested containers on this node."""
-    return await trio.to_thread.run_sync(services.logs.steps, ids)
+    return await trio.to_thread.run_sync(reader.steps, ids)

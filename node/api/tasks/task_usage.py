@@ -8,7 +8,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import call, route
 from node.api.framework.services import Services
 from node.base.errors import NotFound
-from node.driver.task_history import UsageStep
+from node.driver.task_history import TaskHistory, UsageStep
 from node.peers.method import Method, msgpack
 from scheduler.model.task import AllocationId
 
@@ -30,6 +30,6 @@ async def show(context: RequestContext) -> list[UsageStep]:
 
 
 @call(METHOD)
-async def send_usage(services: Services, allocation: AllocationId) -> list[UsageStep]:
+async def send_usage(services: Services, allocation: AllocationId, *, history: TaskHistory) -> list[UsageStep]:
     """Return the history of one container on this node."""
-    return services.task_history.steps(str(allocation))
+    return history.steps(str(allocation))

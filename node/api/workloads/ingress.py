@@ -19,7 +19,13 @@ from node.base.errors import Conflict, InvalidValue, NotFound
 from node.base.security.tokens import check_user_name
 from node.gateway.ingress.caddy_config import AccountBinding, Certificate
 from node.gateway.ingress.caddy_process import PORTS
-from node.gateway.ingress.directory import ACCOUNT_BINDINGS, ROOT_CERTIFICATE, UPLOADED, storage_group_of
+from node.gateway.ingress.directory import (
+    ACCOUNT_BINDINGS,
+    ROOT_CERTIFICATE,
+    UPLOADED,
+    IngressDirectory,
+    storage_group_of,
+)
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.spec.ingress import HOST_NAME
 
@@ -74,47 +80,44 @@ class CertificateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     key: Pem
 
 
-def _directory(context: RequestContext) -> IngressDirectory:
-    assert context.services.ingress is not None, "every agent has it"
-    return context.services.ingress
-
-
 @route("GET /v1/host-names", OWNER)
-async def list_host_names(context: RequestContext) -> list[HostNameDocument]:
+async def list_host_names(context: RequestContext, *, directory: IngressDirectory) -> list[HostNameDocument]:
     """List host names with their targets and certificates. Operators see those of all users."""
     owner = context.owner_filter()
-    return [] if owner is None else host_names(_directory(context), owner)
+    return [] if owner is None else host_names(directory, owner)
 
 
 @route("PUT /v1/host-names/{name}", operators="route a host name to a site")
-async def route_to_sites(context: RequestContext) -> list[HostNameDocument]:
+async def route_to_sites(context: RequestContext, *, directory: IngressDirectory) -> list[HostNameDocument]:
     """Send the requests for a host name to the site that has this name, and list the name's routes."""
-    directory, host = _directory(context), context.path("name")
+    host = context.path("name")
     _check_host_name("name", host)
     await directory.route_to_sites(context.principal.name, host)
     return [each for each in host_names(directory, "") if each.host == host]
 
 
 @route("DELETE /v1/host-names/{name}")
-async def release(context: RequestContext) -> list[HostNameDocument]:
+async def release(context: RequestContext, *, directory: IngressDirectory) -> list[HostNameDocument]:
     """Release a host name, and list the remaining ones. An operator can release a name that another user routes."""
-    directory, caller = _directory(context), context.principal
+    caller = context.principal
     return host_names(directory, await directory.release(context.path("name"), caller.name, operator=caller.operator))
 
 
 @route("PUT /v1/host-names/{name}/certificate", operators="upload a certificate")
-async def upload(context: RequestContext, body: CertificateBody) -> list[HostNameDocument]:
+async def upload(
+    context: RequestContext, body: CertificateBody, *, directory: IngressDirectory
+) -> list[HostNameDocument]:
     """Use this certificate for a host name instead of obtaining one, and list the name's routes."""
-    directory, host = _directory(context), context.path("name")
+    host = context.path("name")
     _check_host_name("name", host)
     await directory.upload(host, Certificate(body.chain, body.key))
     return [each for each in host_names(directory, "") if each.host == host]
 
 
 @route("DELETE /v1/host-names/{name}/certificate", operators="delete a certificate")
-async def remove_certificate(context: RequestContext) -> list[HostNameDocument]:
+async def remove_certificate(context: RequestContext, *, directory: IngressDirectory) -> list[HostNameDocument]:
     """Delete an uploaded certificate, so that the cluster obtains one, and list the name's routes."""
-    directory, host = _directory(context), context.path("name")
+    host = context.path("name")
     if host not in directory.uploaded():
         raise NotFound(f"The host name {host[:253]} has no uploaded certificate. Run `fofoca ingress ls`.")
     await directory.credentials.remove(UPLOADED, host)
@@ -122,9 +125,9 @@ async def remove_certificate(context: RequestContext) -> list[HostNameDocument]:
 
 
 @route("GET /v1/ingress")
-async def show(context: RequestContext) -> IngressDocument:
+async def show(context: RequestContext, *, directory: IngressDirectory) -> IngressDocument:
     """Show the settings and the state of the ingress. Users see only the domains that apply to them."""
-    directory, caller = _directory(context), context.principal
+    caller = context.principal
     settings = directory.settings
     problems = node_problems(context.services, directory)
     domains = {
@@ -132,12 +135,12 @@ async def show(context: RequestContext) -> IngressDocument:
     }
     root = directory.caddy_files().get(ROOT_CERTIFICATE, b"").decode()
     closing = [node for node, report in directory.current_reports().items() if not report.preserves_websockets]
-    warnings = _proxy_warnings(context, settings) if caller.operator else []
+    warnings = _proxy_warnings(context, directory, settings) if caller.operator else []
     return IngressDocument(msgspec.structs.replace(settings, domains=domains), problems, root, closing, warnings)
 
 
-def _proxy_warnings(context: RequestContext, settings: IngressSettings) -> list[str]:
-    hosts = {node: report.address for node, report in _directory(context).current_reports().items()}
+def _proxy_warnings(context: RequestContext, directory: IngressDirectory, settings: IngressSettings) -> list[str]:
+    hosts = {node: report.address for node, report in directory.current_reports().items()}
     services = context.services
     for status in services.jobs.machine.nodes():
         if services.hosts.status(status.name).is_taken_over:  # A failover agent has another host's address.
@@ -169,9 +172,8 @@ def _is_within(host: str, network: str) -> bool:
 
 
 @route("PATCH /v1/ingress", operators="configure the ingress")
-async def configure(context: RequestContext, body: IngressBody) -> IngressDocument:
+async def configure(context: RequestContext, body: IngressBody, *, directory: IngressDirectory) -> IngressDocument:
     """Change the settings of the ingress. Setting `acme_url` accepts the terms of service of that server."""
-    directory = _directory(context)
     _check_nodes(context, [each for each in body.nodes or () if each not in directory.settings.nodes])
     _check_settings(body)
     if body.trusted_proxies:
@@ -192,7 +194,7 @@ async def configure(context: RequestContext, body: IngressBody) -> IngressDocume
         url = directory.settings.acme_url if body.acme_url is None else body.acme_url
         changes.append(directory.credentials.change(ACCOUNT_BINDINGS, storage_group_of(url), _binding(body, url)))
     await directory.stored_settings.store.commit(*changes)
-    return await show(context)
+    return await show(context, directory=directory)
 
 
 def _network(text: str) -> str:

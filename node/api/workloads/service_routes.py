@@ -213,7 +213,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
         return msgspec.structs.replace(document(context, view), would_fail=view.would_fail or msgspec.UNSET, **fields)
 
     # The controller may run the previous release, which would reject a newer feature as an unknown field.
-    require_version(msgspec.structs.replace(spec, kind=JobKind.SERVICE), context.services.cluster_version)
+    require_version(msgspec.structs.replace(spec, kind=JobKind.SERVICE), context.services.jobs.machine.version)
     return await at_controller(context, key, handle_locally)
 
 

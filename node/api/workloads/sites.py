@@ -22,8 +22,10 @@ from node.api.schema.documents import SiteDocument
 from node.api.schema.render import to_document
 from node.base.errors import NotPermitted, UnknownSite
 from node.base.security.tokens import Role
+from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.proxy.site_builder import build_site
 from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
+from node.gateway.sites.directory import SiteDirectory
 from scheduler.model.job import JobSpec
 from scheduler.model.site import SiteView
 from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
@@ -66,9 +68,10 @@ class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
 @route(
     "POST /v1/sites", WAIT, ASLEEP, responses=(ResponseType(SiteDocument), ResponseType(SiteDocument, 201)), door=True
 )
-async def want(context: RequestContext, body: SiteRequest) -> Response:
+async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirectory, catalogue: Catalogue) -> Response:
     """Create or update a site and wake it. With `wait_s`, respond when the site is awake or the time expires."""
-    wait_s, asleep, sites = context.wait_s(), context.flag("asleep"), context.services.sites
+    wait_s = context.wait_s()
+    asleep = context.flag("asleep")
     check(body)
     if asleep and wait_s:
         context.refuse("wait_s", because="a site that stays asleep has no start to wait for")
@@ -82,7 +85,7 @@ async def want(context: RequestContext, body: SiteRequest) -> Response:
         if context.principal.role is Role.DOOR
         else time.time() * (-1 if context.principal.operator else 1)
     )
-    site = with_declared_hosts(build_site(body, context.services.applications), declaration)
+    site = with_declared_hosts(build_site(body, catalogue), declaration)
     known = await _find_site(sites, body.backend)
 
     async def commit(specs: list[JobSpec]) -> SiteView:
@@ -95,61 +98,61 @@ async def want(context: RequestContext, body: SiteRequest) -> Response:
 
 
 @route("GET /v1/sites", OWNER, CACHE, headers=MISSING, door=True)
-async def list_sites(context: RequestContext) -> list[SiteDocument]:
+async def list_sites(context: RequestContext, *, sites: SiteDirectory) -> list[SiteDocument]:
     """List the sites of all controllers that respond in time. The X-Fofoca-Missing header lists the other nodes."""
     owner = context.owner_filter(sees_all=_can_access_all_sites(context))
     if owner is None:
         return []
     call_nodes = RollingCalls(context, list[SiteView], bool)
-    views, missing = await context.services.sites.list_sites(owner, call_nodes)
+    views, missing = await sites.list_sites(owner, call_nodes)
     context.missing += missing
     return list(map(document, views))
 
 
 @route("GET /v1/sites/{key}", door=True)
-async def show(context: RequestContext) -> SiteDocument:
+async def show(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Show a site."""
-    return document(await _visible(context))
+    return document(await _visible(context, sites))
 
 
 @route("DELETE /v1/sites/{key}", door=True)
-async def remove(context: RequestContext) -> SiteDocument:
+async def remove(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Stop a site's container and remove the site."""
-    return await _apply_action(context, lambda sites, key: sites.drop(key))
+    return await _apply_action(context, sites, lambda sites, key: sites.drop(key))
 
 
 @route("POST /v1/sites/{key}/sleep")
-async def sleep(context: RequestContext) -> SiteDocument:
+async def sleep(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Stop a site's container now. The next request starts it again."""
-    return await _apply_action(context, lambda sites, key: sites.sleep(key))
+    return await _apply_action(context, sites, lambda sites, key: sites.sleep(key))
 
 
 @route("POST /v1/sites/{key}/restart")
-async def restart(context: RequestContext) -> SiteDocument:
+async def restart(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Replace a site's container without downtime, using the current image. A frozen container is stopped instead."""
-    return await _apply_action(context, lambda sites, key: sites.restart(key))
+    return await _apply_action(context, sites, lambda sites, key: sites.restart(key))
 
 
 @route("POST /v1/sites/{key}/wake", WAIT, door=True)
-async def wake(context: RequestContext) -> SiteDocument:
+async def wake(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
     """Start or thaw a site's container. With `wait_s`, respond when the site is awake or the time expires."""
     wait_s = context.wait_s()
-    view = await _visible(context)
+    view = await _visible(context, sites)
     with context.services.long_polls.by(_caller_name(context)):
-        return document(await context.services.sites.wake(view.key, wait_s))
+        return document(await sites.wake(view.key, wait_s))
 
 
 @route("POST /v1/sites/{key}/busy")
-async def busy(context: RequestContext, body: Busy) -> SiteDocument:
+async def busy(context: RequestContext, body: Busy, *, sites: SiteDirectory) -> SiteDocument:
     """Mark a site as in use for a period of time."""
     for_s = busy_s(body)
-    return await _apply_action(context, lambda sites, key: sites.busy(key, for_s))
+    return await _apply_action(context, sites, lambda sites, key: sites.busy(key, for_s))
 
 
 @route("GET /v1/applications", door=True)
-async def applications(context: RequestContext) -> list[ApplicationDocument]:
+async def applications(context: RequestContext, *, catalogue: Catalogue) -> list[ApplicationDocument]:
     """List the applications in this node's catalogue."""
-    known = ((name, context.services.applications.get(name)) for name in context.services.applications.names())
+    known = ((name, catalogue.get(name)) for name in catalogue.names())
     return [to_document(ApplicationDocument, app, name=name, port=str(app.port)) for name, app in known]
 
 
@@ -159,19 +162,19 @@ def document(view: SiteView) -> SiteDocument:
 
 
 async def _apply_action(
-    context: RequestContext, action: Callable[[SiteDirectory, str], Awaitable[SiteView]]
+    context: RequestContext, sites: SiteDirectory, action: Callable[[SiteDirectory, str], Awaitable[SiteView]]
 ) -> SiteDocument:
     if context.principal.role is Role.DOOR:
         raise NotPermitted("A token with the role `gateway` can only create, view and wake sites.")
-    view = await _visible(context)
-    return document(await action(context.services.sites, view.key))
+    view = await _visible(context, sites)
+    return document(await action(sites, view.key))
 
 
-async def _visible(context: RequestContext) -> SiteView:
+async def _visible(context: RequestContext, sites: SiteDirectory) -> SiteView:
     """Return the site in the path. Raises UnknownSite if it does not exist or the caller may not see it."""
     key = context.path("key")
     if len(key) <= KEY_LENGTH_MAX:
-        view = await _find_site(context.services.sites, key)
+        view = await _find_site(sites, key)
         if view is not None and (view.owner == _caller_name(context) or _can_access_all_sites(context)):
             return view
     # Use the same error in both cases, so that another user's site is indistinguishable from a missing one.

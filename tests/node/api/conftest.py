@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -18,28 +18,49 @@ import trio
 from starlette.types import ASGIApp
 
 from cluster import KeyRing
+from cluster.volume_backups import BackupState
 from node.api.app import build
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
-from node.api.framework.services import RequestLimits, Services
+from node.api.framework.providers import Providers
+from node.api.framework.services import AdmissionRules, RequestLimits, Services
+from node.backup.collector import BackupCollector
+from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import AgentUnreachable, NotFound, UnknownImage
 from node.base.security.tokens import Tokens
+from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.log_times import TimeMark
 from node.containers.runtime.protocol import Usage
 from node.driver.host_list import HostList
+from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
+from node.driver.load_history import LoadHistory
 from node.driver.task_history import TaskHistory
+from node.driver.timings import Measures, MeasureSource
 from node.driver.trends import Trend
+from node.gateway.ingress.directory import IngressDirectory
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.sites.directory import SiteDirectory
 from node.images.build import BuildRequest
 from node.images.errors import ImageError
 from node.images.eviction import UnusedImage
+from node.images.exchange import ImageExchange
+from node.images.registry.shared import SharedRegistries
 from node.images.store import Image
+from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.peers.events.cluster import ClusterEvents
 from node.peers.events.log import EventLog
+from node.peers.gossip import GossipService
+from node.peers.joining.invitations import Invitations
+from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
 from node.store.store import Store
+from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
+from node.version.monitor import VersionMonitor
+from node.volumes.transfers import VolumeTransfers
 from scheduler.core.clock import WallClock
 from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
@@ -47,6 +68,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
 from scheduler.job_list import EVERY_JOB, JobFilter
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.events import (
@@ -88,6 +110,7 @@ class FakeJobs:
 
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
+        self.version = ActiveVersion()
         self.schedule_definitions = lambda owner: []
         self.cluster_settings = ClusterSettings()
         policy = JobPolicy(SchedulerConfig(), self.cluster_settings, WallClock())
@@ -456,6 +479,20 @@ class FakeTransport:
         pass
 
 
+def _idle_components() -> dict[type, Any]:
+    """Return the components that most tests do not use."""
+    catalogue = SimpleNamespace(policies={}, count_damaged=int, latest=lambda _: None, state=lambda _: BackupState.NONE)
+    return {
+        **dict.fromkeys([BackupCollector, HighAvailability, Invitations, VersionMonitor]),
+        **dict.fromkeys([ExecSessions, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
+        Catalogue: Catalogue(),
+        LoadHistory: FakeLoad(),
+        MeasureSource: MeasureSource(Measures),
+        SiteDirectory: SimpleNamespace(list_sites=_no_sites),
+        VolumeBackups: SimpleNamespace(catalogue=catalogue),
+    }
+
+
 @dataclass
 class FakeNode:
     """One node of the fake cluster."""
@@ -468,6 +505,20 @@ class FakeNode:
     peers: Peers
     states: dict[str, str] = field(default_factory=dict)
     usage: dict[str, Usage] = field(default_factory=dict)
+    components: dict[type, Any] = field(default_factory=_idle_components)
+
+    @property
+    def providers(self) -> Providers:
+        providers = Providers()
+        for kind, component in self.components.items():
+            providers.add_optional(kind, component, f"This node has no {kind.__name__}.")
+        return providers
+
+    def provide(self, components: dict[type, Any] | None = None, **services: Any) -> None:
+        """Rebuild the application with other components, or other fields of `Services`."""
+        self.components |= components or {}
+        self.services = replace(self.services, **services)
+        self.app = build(self.services, self.providers)
 
     def client(self, user: str | None = "ana", role: str = "user", **headers: str) -> httpx.AsyncClient:
         """Return a client for this node that sends a token for `user`, or no token if `user` is None."""
@@ -528,7 +579,11 @@ def _make_node(
     tokens, suspensions = TokenRegistry(None, store), Suspensions(store)
 
     gossip = SimpleNamespace(
-        states=states.copy, state=lambda name: states.get(name, ""), state_of=lambda _: {}, member=lambda _: None
+        states=states.copy,
+        state=lambda name: states.get(name, ""),
+        state_of=lambda _: {},
+        member=lambda _: None,
+        document=lambda: [{"name": member, "state": state} for member, state in states.items()],
     )
     records = HostList(store, gossip, set)
     homes = Homes(name, gossip, records, jobs)
@@ -536,36 +591,56 @@ def _make_node(
     async def remove_host(host: str) -> None:
         states[host] = "left"
 
+    ingress = IngressDirectory(store, None, jobs)
     services = Services(
         node=name,
-        number=lambda: number,
+        number=number,
         cluster="test",
         version="0",
+        address="",
         authenticator=Authenticator(None if key is None else KeyRing(key), tokens, suspensions=suspensions),
-        suspensions=suspensions,
-        tokens=tokens if key is not None else None,
+        admission=_admission_rules(ingress),
         jobs=jobs,
-        logs=logs,
-        images=images,
         peers=peers,
-        members=lambda: [{"name": each, "state": state} for each, state in states.items()],
-        remove_host=remove_host,
         homes=homes,
         hosts=Hosts(name, homes, records, SimpleNamespace(current_name=str), jobs),
+        recorded=None,
         bounds=RequestLimits(**bounds),  # type: ignore[arg-type]
-        load=FakeLoad(),
-        task_history=TaskHistory(lambda: usage),
         volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict), registry=SimpleNamespace(of=lambda owner: [])),
         services=SimpleNamespace(all_of=lambda owner: []),
         operations=SimpleNamespace(all=list, projects={}),
         files=None,
-        registries=None,  # tests supply their own or use a lab
-        secrets=None,
-        exec_sessions=None,
-        sites=SimpleNamespace(list_sites=_no_sites),
         events=_events(peers, wire, [other for other, _ in numbers if other != name]),
     )
-    return FakeNode(services, build(services), jobs, logs, images, peers, states, usage)
+    node = FakeNode(services, None, jobs, logs, images, peers, states, usage)
+    node.provide(
+        {
+            GossipService: gossip,
+            HostRemoval: SimpleNamespace(remove=remove_host),
+            ImageExchange: images,
+            IngressDirectory: ingress,
+            KeyRotation: SimpleNamespace(key_ids=tuple) if key is not None else None,
+            LogReader: logs,
+            Store: store,
+            Suspensions: suspensions,
+            TaskHistory: TaskHistory(lambda: usage),
+            TokenRegistry: tokens if key is not None else None,
+        }
+    )
+    return node
+
+
+def _admission_rules(ingress: IngressDirectory) -> AdmissionRules:
+    return AdmissionRules(
+        host_network=False,
+        pids_max=512,
+        strict_defaults=False,
+        admin_account=None,
+        homes_by_owner=False,
+        check_notify=lambda spec, is_trusted: None,
+        notify_warning=lambda spec: "",
+        ingress=ingress,
+    )
 
 
 async def _no_sites(_owner: str, _call_nodes: object = None) -> tuple[list[object], list[str]]:

@@ -1,6 +1,7 @@
 """Every route that creates or changes work passes `admit`, and a rerun is admitted like a submission."""
 
 import ast
+import dataclasses
 import inspect
 import sys
 from pathlib import Path
@@ -112,13 +113,13 @@ def job(**fields):
     return JobSpec(name="a", argv=("true",), request=Resources(1000, 1 << 20), **fields)
 
 
-async def admitted(cluster, kind, spec, *, role=Role.USER, **services):
+async def admitted(cluster, kind, spec, *, role=Role.USER, **rules):
     """Return the spec that `admit` commits for ana."""
     node = cluster["n1"].services
     defaults = {"services": SimpleNamespace(check_ports=lambda *_, **__: None)}
-    defaults |= {"policy": node.policy}
+    defaults |= {"policy": node.policy, "admission": dataclasses.replace(node.admission, **rules)}
     context = SimpleNamespace(
-        services=SimpleNamespace(**{**vars(node), **defaults, **services}),
+        services=SimpleNamespace(**{**vars(node), **defaults}),
         principal=Principal("ana", role),
         is_host_user=False,
         declares=lambda _name: False,
@@ -157,8 +158,9 @@ async def test_recipient_of_notifications_is_checked(cluster, kind):
 
 @pytest.mark.parametrize("kind", Work)
 async def test_feature_that_is_newer_than_the_cluster_is_refused(cluster, kind):
+    cluster["n1"].jobs.version = ActiveVersion(4)
     with pytest.raises(VersionTooLow):
-        await admitted(cluster, kind, job(literal_labels=True), cluster_version=ActiveVersion(4))
+        await admitted(cluster, kind, job(literal_labels=True))
 
 
 def test_rerun_gets_the_effects_of_its_partition_only_once():

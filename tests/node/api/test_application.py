@@ -39,7 +39,7 @@ def test_agent_start_does_not_import_request_modules() -> None:
 
 async def test_first_forwarded_request_loads_routes(cluster: Any) -> None:
     peers = Peers("n1", body_cipher("n1", KeyRing(bytes(32))))
-    application(replace(cluster["n1"].services, peers=peers))
+    application(replace(cluster["n1"].services, peers=peers), cluster["n1"].providers)
     request = ForwardedRequest("GET", "/v1/version", b"", "ana", Role.USER)
     responses = []
 

@@ -5,16 +5,15 @@ key.
 from __future__ import annotations
 
 import base64
-from dataclasses import replace
 from typing import Any
 
 import httpx
 import pytest
 
 from cluster import KeyRing
-from node.api.app import build
 from node.base.errors import KeysNotInSync
-from node.peers.key_rotation import KeyTable, NodeKeys
+from node.peers.key_rotation import KeyRotation, KeyTable, NodeKeys
+from node.store.store import Store
 from tests.node.store.nodes import lone_store
 
 NEW = bytes([7]) * 32
@@ -55,8 +54,7 @@ def keys(cluster: Any) -> FakeKeys:
     """Rebuild n1's API with a `FakeKeys`, and return the fake."""
     node, fake = cluster["n1"], FakeKeys()
     node.peers._methods.clear()
-    node.services = replace(node.services, keys=fake, store=lone_store())
-    node.app = build(node.services)
+    node.provide({KeyRotation: fake, Store: lone_store()})
     node.states |= {"n1": "alive", "n2": "alive", "n3": "down", "n4": "left"}
     return fake
 
@@ -125,7 +123,8 @@ async def test_nodes_missing_the_key_cause_conflict_naming_them(cluster: Any, ke
     assert "n2" in response.json()["detail"]
 
 
-async def test_keyless_node_has_no_key_table(cluster: Any) -> None:
+async def test_keyless_node_has_no_key_table(new_cluster) -> None:
+    cluster = new_cluster(key=None)
     assert (await request_keys(cluster, "GET")).status_code == 404
 
 

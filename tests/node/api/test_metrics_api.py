@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
 from prometheus_client.parser import text_string_to_metric_families as prometheus
 
 from node.api.cluster.metrics import NodeCollector
 from node.base.host.inventory import Pressure
-from node.driver.timings import Measures, Timings
+from node.driver.timings import Measures, MeasureSource, Timings
 
 
 async def test_metrics_parse_in_prometheus_and_openmetrics_formats(cluster) -> None:
@@ -26,8 +24,9 @@ async def test_metrics_parse_in_prometheus_and_openmetrics_formats(cluster) -> N
 
 async def test_task_pressure_is_reported_separately_from_host_pressure(cluster) -> None:
     def waiting(pressure: Pressure | None) -> dict[str, float]:
-        services = replace(cluster["n1"].services, measures=lambda: Measures(pressure=pressure))
-        families = {each.name: each.samples for each in NodeCollector(services).collect()}
+        node = cluster["n1"]
+        node.components[MeasureSource] = MeasureSource(lambda: Measures(pressure=pressure))
+        families = {each.name: each.samples for each in node.providers.bind(NodeCollector)(node.services).collect()}
         return {each.labels["resource"]: each.value for each in families["fofoca_tasks_pressure_ratio"]}
 
     assert waiting(Pressure(cpu=2, memory=50, io=0)) == {"cpu": 0.02, "memory": 0.5, "io": 0}

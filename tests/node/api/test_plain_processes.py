@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
-from node.api.app import build
 from scheduler.model.job import State
 from tests.node.api.conftest import FakeCluster
 from tests.node.api.test_services_api import serving_node
@@ -53,7 +50,7 @@ async def test_job_warning_names_nodes_without_containers(
 async def test_plain_process_instance_has_host_address() -> None:
     node = serving_node("n1")
     node.jobs.labels = PLAIN
-    node.app = build(replace(node.services, address="192.0.2.1:8642"))
+    node.provide(address="192.0.2.1:8642")
     async with node.client() as client:
         shown = (await client.get("/v1/services/web")).json()
     assert [each["addresses"] for each in shown["instances"]] == [["192.0.2.1"], []]

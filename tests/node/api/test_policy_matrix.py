@@ -16,13 +16,14 @@ import pytest
 import trio
 
 from cluster.operations import When
-from node.api.app import ROUTES, build
+from node.api.app import ROUTES
 from node.api.operations.tracking import check_restarts
 from node.base.errors import NotPermitted, OutcomeUnknown
 from node.base.security.tokens import Principal, Role
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.service_control import ServiceControl
 from node.gateway.ingress.directory import IngressDirectory
+from node.gateway.sites.directory import SiteDirectory
 from node.operations.containers import SetRunning
 from node.operations.program import Plan
 from node.operations.services import Scale
@@ -97,15 +98,15 @@ class World:
         ClusterObjects(node.effects, store).follow()
         self.ingress = IngressDirectory(store, None, self.machine)
         self.api = make_cluster(1)["n1"]
-        self.services = replace(
-            self.api.services,
+        sites = SimpleNamespace(show=FakeSites().show, ensure_awake=self._wake_site)
+        self.api.provide(
+            {SiteDirectory: sites, IngressDirectory: self.ingress},
             peers=Wire().join("n1"),
             jobs=self.home,
             services=ServiceControl(self.home, None, ()),
-            sites=SimpleNamespace(show=FakeSites().show, ensure_awake=self._wake_site),
-            ingress=self.ingress,
+            admission=replace(self.api.services.admission, ingress=self.ingress),
         )
-        self.api.app = build(self.services)
+        self.services = self.api.services
 
     async def _wake_site(self, site, wait_s):
         self.site_specs.append(site.spec)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import trio
 import trio.testing
 
-from node.api.app import build
 from node.base.errors import PeerUnreachable
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.resources import Resources
@@ -41,8 +39,7 @@ def serving_node(controller: str) -> FakeNode:
     )
     node = make_cluster()["n1"]
     control = SimpleNamespace(machine=machine, show=lambda _key: view, address_of=lambda _key: "240.0.0.9")
-    node.services = replace(node.services, peers=UnresponsivePeers(), services=control)  # type: ignore[arg-type]
-    node.app = build(node.services)
+    node.provide(peers=UnresponsivePeers(), services=control)
     return node
 
 

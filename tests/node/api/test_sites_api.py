@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from node.api.app import build
 from node.base.errors import Busy, Conflict, UnknownSite
 from node.gateway.proxy.site_request import SiteRequest
+from node.gateway.sites.directory import SiteDirectory
 from scheduler.model.site import Site, SitePhase, SiteView
 
 SITE_REQUEST = {"backend": "b:u:ana:1", "user": "ana", "application": "demo;port=8080", "domains": ["ana.br"]}
@@ -64,7 +63,7 @@ class FakeSites:
 @pytest.fixture
 def sites(cluster: Any) -> FakeSites:
     node, fake = cluster["n1"], FakeSites()
-    node.app = build(replace(node.services, peers=_StubPeers(), sites=fake))
+    node.provide({SiteDirectory: fake}, peers=_StubPeers())
     return fake
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from node.containers.runtime.protocol import Usage
+from node.driver.task_history import TaskHistory
 from scheduler.model.job import State
 from scheduler.views import HeldTask
 
@@ -15,7 +16,7 @@ async def test_usage_comes_from_the_executing_node_and_is_private(cluster):
         cluster["n2"].jobs.held = [HeldTask(job, 0, 1, "job", "ana", "n1", True, 1.0, 1000, 64)]
         for second in range(3):
             cluster["n2"].usage[f"{job}.0.1"] = Usage(10 + second, second * 250_000_000, 1)
-            cluster["n2"].services.task_history.sample(second)
+            cluster["n2"].components[TaskHistory].sample(second)
         steps = (await ana.get(f"/v1/jobs/{job}/usage")).json()
         assert [(step["cpu_milli"], step["memory_bytes"]) for step in steps] == [(250, 11), (250, 12)]
         (task,) = (await ana.get("/v1/nodes/n2/tasks")).json()

@@ -67,11 +67,11 @@ async def test_responses_never_contain_part_of_token(cluster) -> None:
 
 
 async def test_revocation_reports_a_node_that_did_not_confirm_it(cluster) -> None:
-    register = cluster["n1"].services.tokens
+    register = cluster["n1"].components[TokenRegistry]
     register._store._alive = lambda: ["n2", "n3"]  # calls are lost, but n3 is still a member
     cluster.wire.cut.add("n3:8642")
     assert await register.revoke("3fa9c1000000", 2_000_000_000) == ["n3"]
-    assert cluster["n2"].services.tokens.is_revoked("3fa9c1000000")
+    assert cluster["n2"].components[TokenRegistry].is_revoked("3fa9c1000000")
 
 
 async def test_revocation_aborts_long_polls_and_streams(cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import time
 
+from node.driver.load_history import LoadHistory
 from node.driver.trends import LoadSample
 
 
 async def test_cluster_load_history_is_served_locally_and_node_history_is_forwarded(cluster) -> None:
     now_s = time.time()
     for second in (0, 1):
-        cluster["n1"].services.load.cluster.add(
+        cluster["n1"].components[LoadHistory].cluster.add(
             now_s, LoadSample(nodes=2 + second, used_cpu_milli=100, ended=5, failed=1)
         )
-    cluster["n2"].services.load.local.add(now_s, LoadSample(nodes=1, used_memory_bytes=7))
+    cluster["n2"].components[LoadHistory].local.add(now_s, LoadSample(nodes=1, used_memory_bytes=7))
     async with cluster["n1"].client() as client:
         trend = (await client.get("/v1/trends")).json()
         assert (trend["node"], trend["step_s"], len(trend["steps"])) == ("", 60, 1)

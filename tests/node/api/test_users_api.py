@@ -36,7 +36,7 @@ async def test_unreachable_node_applies_a_suspension_when_it_returns(cluster) ->
         await olga.post("/v1/users/ana/suspend")
     cluster.wire.cut.clear()
     assert await status(cluster, "n3") == 200
-    await cluster["n2"].services.suspensions._table.store.exchange.repair_with("n3")
+    await cluster["n2"].components[Suspensions]._table.store.exchange.repair_with("n3")
     assert await status(cluster, "n3") == 403
 
 

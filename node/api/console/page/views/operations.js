@@ -36,7 +36,7 @@ export function projects(context) {
   });
 }
 
-export function operations(context) {
+export function context.services.operations {
   return listView(context, {
     title: 'Operations',
     noun: 'operation',

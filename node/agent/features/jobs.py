@@ -1,4 +1,4 @@
-"""Construct the components of the job archive."""
+"""Jobs and tasks: their archive, usage, notifications, data, logs and exec sessions."""
 
 from __future__ import annotations
 
@@ -10,10 +10,14 @@ import trio
 from cluster.copies import COPIES, Goal
 from cluster.history import Retention
 from cluster.replication.planner import quorum
+from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
 from node.base.config.agent import AgentConfig
 from node.base.supervision import start_supervised
+from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.allocations.task_logs.log_reading import LogReader
 from node.driver.archiver import Archiver
+from node.driver.dependency_service import DependencyService
 from node.history.archive import JobArchive
 from node.history.catalogue import Catalogue
 from node.history.segments import Segments
@@ -30,7 +34,25 @@ async def open_archive(directory: Path, base: BaseParts) -> JobArchive:
     return JobArchive(catalogue, segments)
 
 
-def start_archiving(
+def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: SchedulerParts, locator: RecordLocator) -> None:
+    nursery = wiring.nursery
+    parts.usage_copies.follow()
+    nursery.start_soon(parts.usage_copies.run)
+    if parts.home.activity is not None:
+        nursery.start_soon(parts.home.activity.run)
+    dependencies = DependencyService(
+        parts.driver, base.store, base.peers, base.members.alive, base.gossip.key_ring, parts.home.archive
+    )
+    nursery.start_soon(dependencies.run, parts.files, base.key_rotation)
+    nursery.start_soon(parts.handlers.run_claims.run, locator)
+    nursery.start_soon(parts.exec_sessions.run)
+    nursery.start_soon(parts.notifier.run)
+    _start_archiving(config, base, parts, locator, nursery)
+    wiring.api.add(ExecSessions, parts.exec_sessions)
+    wiring.api.add(LogReader, parts.runner.logs)
+
+
+def _start_archiving(
     config: AgentConfig, base: BaseParts, parts: SchedulerParts, locator: RecordLocator, nursery: trio.Nursery
 ) -> None:
     def goal() -> Goal:

@@ -1,4 +1,4 @@
-"""Assemble a node's volume backups, and restore the volumes of failed hosts whose owners have opted in."""
+"""User volumes, their transfers and their backups."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 import trio
 
 from fofoca.routes import API
+from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
 from node.backup.volumes.catalogue import BackupCatalogue
 from node.backup.volumes.pause import Pauses
@@ -15,14 +16,32 @@ from node.backup.volumes.runner import VolumeBackups
 from node.base import logs
 from node.base.errors import ApiProblem, NodeError
 from node.base.security.tokens import Principal, Role
+from node.base.supervision import start_supervised
 from node.operations.runner import Caller, Send
+from node.volumes.transfers import VolumeTransfers
 
 CHECK_S, RETRY_S = 5.0, 300.0
 
 log = logs.get("backups")
 
 
-def assemble(directory: Path, base: BaseParts, parts: SchedulerParts, restic: type[Restic]) -> VolumeBackups:
+def start(
+    wiring: Wiring, base: BaseParts, parts: SchedulerParts, directory: Path, restic: type[Restic], send: Send
+) -> None:
+    backups = _backups(directory, base, parts, restic)
+
+    async def restore() -> None:
+        await _restore_automatically(base, backups, send)
+
+    start_supervised(wiring.nursery, base.volumes.run)
+    start_supervised(wiring.nursery, base.instance_volumes.run, parts.driver.machine.allocations)
+    wiring.nursery.start_soon(base.volume_transfers.run)
+    wiring.host_tasks.extend([backups.run, restore])
+    wiring.api.add(VolumeTransfers, base.volume_transfers)
+    wiring.api.add(VolumeBackups, backups)
+
+
+def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: type[Restic]) -> VolumeBackups:
     def is_gone(host: str) -> bool:
         return host in base.hosts.removed() or not base.hosts.is_known(host)
 
@@ -46,7 +65,7 @@ def assemble(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
     return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, pauses)
 
 
-async def restore_automatically(base: BaseParts, backups: VolumeBackups, send: Send) -> None:
+async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: Send) -> None:
     """Start a restore for each volume whose host has failed for longer than its policy allows.
 
     The first reachable host does this. The queue leader cannot, because it may be the failed host's failover agent.

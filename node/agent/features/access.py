@@ -1,0 +1,67 @@
+"""Cluster keys, tokens, invitations, secrets and the suspension of users."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain
+
+from node.agent.features.wiring import Wiring
+from node.agent.parts import BaseParts
+from node.base.config.agent import AgentConfig
+from node.ledger.managed_etcd.ha_status import HaStatusTable
+from node.network.peer_networks import KEY as NETWORK_CARD
+from node.network.peer_networks import pools_of
+from node.peers.gossip import GossipService
+from node.peers.joining.invitations import ClusterFacts, Invitations
+from node.peers.key_rotation import KeyRotation
+from node.store.maintenance import reencrypt
+from node.store.stored_secrets import StoredSecrets
+from node.store.suspensions import Suspensions
+from node.store.token_registry import TokenRegistry
+
+NO_KEY = "This node has no cluster key (cluster.key_file)"
+
+
+def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
+    def apply_new_keys() -> None:
+        reencrypt(base.store)
+        if base.protection is not None:
+            wiring.nursery.start_soon(base.protection.rotate_certificates)
+
+    wiring.nursery.start_soon(base.tokens.persist_forever)
+    if base.key_rotation is not None:
+        base.key_rotation.subscribe(apply_new_keys)
+        wiring.nursery.start_soon(base.key_rotation.run)
+    tokens = base.tokens if base.gossip.key_ring is not None else None
+    invitations = _invitations(config, base.gossip)
+    wiring.api.add_optional(TokenRegistry, tokens, f"{NO_KEY}, so it does not use tokens.")
+    wiring.api.add_optional(KeyRotation, base.key_rotation, f"{NO_KEY}, so there are no keys to manage.")
+    wiring.api.add_optional(Invitations, invitations, f"{NO_KEY}, so hosts cannot join through it.")
+    wiring.api.add(StoredSecrets, base.secrets)
+    wiring.api.add(Suspensions, base.suspensions)
+
+
+def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | None:
+    path = config.key_file
+    if path is None:
+        return None
+
+    def pools() -> Iterable[str]:
+        return chain.from_iterable(
+            pools_of(gossip.state_of(member.name).get(NETWORK_CARD, b"")) for member in gossip.members()
+        )
+
+    facts = ClusterFacts(
+        name=config.cluster.name,
+        keys=lambda: path.read_text(encoding="ascii"),
+        members=gossip.document,
+        alive=HaStatusTable(gossip).alive,
+        pools=pools,
+        local_pool=config.runtime.address_pool,
+        routed=config.network.mode == "routed",
+        dedicated_cores=bool(config.limits.dedicated_cores),
+        login_profile=config.host.is_login,
+        strict_defaults=bool(config.limits.strict_defaults),
+        api_port=config.api.port,
+    )
+    return Invitations(facts)

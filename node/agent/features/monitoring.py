@@ -1,0 +1,31 @@
+"""Events, metrics and the history of usage."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from node.agent.features.wiring import Wiring
+from node.agent.parts import BaseParts, SchedulerParts
+from node.base.supervision import start_supervised
+from node.driver.load_history import LoadHistory
+from node.driver.task_history import TaskHistory
+from node.driver.timings import Measures, MeasureSource
+
+
+def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+    wiring.nursery.start_soon(base.events.run)
+    start_supervised(wiring.nursery, parts.load.run)
+    start_supervised(wiring.nursery, parts.task_history.run)
+    wiring.api.add(LoadHistory, parts.load)
+    wiring.api.add(TaskHistory, parts.task_history)
+    wiring.api.add(MeasureSource, MeasureSource(partial(_measures, base, parts)))
+
+
+def _measures(base: BaseParts, parts: SchedulerParts) -> Measures:
+    return Measures(
+        counts={str(name): count for name, count in parts.driver.machine.counts.items()},
+        gossip=base.gossip.counters,
+        door=parts.sites.metrics.as_dict() if parts.sites.config.listen else {},
+        timings=parts.driver.timings,
+        pressure=base.runtime.meter.pressure(),
+    )

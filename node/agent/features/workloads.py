@@ -1,0 +1,30 @@
+"""Services, sites and the ingress."""
+
+from __future__ import annotations
+
+from node.agent.features.wiring import Wiring
+from node.agent.parts import BaseParts, SchedulerParts
+from node.gateway.ingress.caddy_process import CaddyProcess
+from node.gateway.ingress.container_access import ContainerAccess
+from node.gateway.ingress.controller import IngressController
+from node.gateway.ingress.directory import IngressDirectory
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.sites.directory import SiteDirectory
+
+
+def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+    wiring.nursery.start_soon(parts.services.run, base.network)
+    wiring.api.add(SiteDirectory, parts.sites.directory)
+    wiring.api.add(Catalogue, parts.sites.catalogue)
+    wiring.api.add(IngressDirectory, parts.ingress)
+
+
+def start_ingress(wiring: Wiring, base: BaseParts, parts: SchedulerParts, process: CaddyProcess) -> None:
+    address_of = parts.services.control.address_of
+    gateway = parts.sites.config.listen
+    controller = IngressController(
+        process, parts.ingress, parts.driver.machine, base.peers, address_of, gateway, base.gossip.address[0]
+    )
+    wiring.host_tasks.append(controller.run)
+    if base.network is not None:
+        wiring.host_tasks.append(ContainerAccess(base.peers.name, parts.ingress, base.network).run)
