@@ -168,7 +168,7 @@ class RunOnce(Step, frozen=True):
     def _await_earlier_jobs(self) -> Program[None]:
         """Wait for the job of a cancelled deployment, which continues because a migration may not be interruptible."""
         owner = yield from user_name(self.owner)
-        jobs = yield from call(API.list_jobs(owner=owner, name=self.body["name"], state="pending,running"))
+        jobs = yield from call(API.list_jobs(owner=owner, name=self.body["name"], state="pending,running", whole=1))
         for job in jobs:
             request = job["asked"]
             if request.get("project", "") == self.body.get("project", "") and request.get("kind") != "service":

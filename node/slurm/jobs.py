@@ -290,15 +290,18 @@ class JobRow:
     @property
     def features(self) -> str:
         """The job's node constraints other than node names, such as `a&(b|c)`."""
-        constraints = [
-            each for each in dict.fromkeys(self.asked.get("constraints", ())) if not each.startswith(_BY_NAME)
-        ]
+        constraints = [each for each in dict.fromkeys(self._own_constraints()) if not each.startswith(_BY_NAME)]
         return "&".join(f"({each})" if "|" in each and len(constraints) > 1 else each for each in constraints)
+
+    def _own_constraints(self) -> list[str]:
+        """Return the job's constraints without those of its partition and reservation."""
+        imposed = self.job.get("imposed_constraints", ())
+        return [text for position, text in enumerate(self.asked.get("constraints", ())) if position not in imposed]
 
     def requested_nodes(self, *, excluded: bool = False) -> str:
         """Return the nodes that the job requests by name, or those that it excludes, as a host list."""
         forms = _BY_NAME[2:] if excluded else _BY_NAME[:2]
-        for each in self.asked.get("constraints", ()):
+        for each in self._own_constraints():
             if each.startswith(forms) and "|" not in each:
                 return compress_hosts(each.split("(" if "(" in each else "=")[1].rstrip(")").split(", "))
         return ""

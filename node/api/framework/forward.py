@@ -348,29 +348,6 @@ async def fan_out(
     return responses, sorted(set(nodes) - set(responses))
 
 
-async def wait_for_busy(context: RequestContext, nodes: Sequence[str]) -> dict[str, ForwardedResponse]:
-    """Repeat a request to nodes that missed the deadline of `fan_out`, and return the successful responses.
-
-    A large response can take that long every time. The wait for a node ends when gossip finds that it has failed.
-    """
-    responses: dict[str, ForwardedResponse] = {}
-
-    async def call(node: str, scope: trio.CancelScope) -> None:
-        if (response := await _try_forward(context, node, BUSY_TIMEOUT_S, None)) and response.status == 200:
-            responses[node] = response
-        scope.cancel()
-
-    async def call_while_reachable(node: str) -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(call, node, nursery.cancel_scope)
-            while context.services.homes.status(node).is_reachable:  # noqa: ASYNC110
-                await trio.sleep(STATE_POLL_S)
-            nursery.cancel_scope.cancel()
-
-    await call_all(nodes, call_while_reachable)
-    return responses
-
-
 async def collect_from_all(
     context: RequestContext, kind: type[Row], get: str | None = None, *, from_disk: bool = False
 ) -> list[Row]:
