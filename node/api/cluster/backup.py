@@ -76,7 +76,7 @@ async def back_up(
         backup = await history.with_archive(backup, jobs.segments, partial=body.partial)
     try:
         if jobs is not None and backup.archived_jobs:
-            writer = history.choose_writer(backup, recipient, services.cluster_version)
+            writer = history.choose_writer(backup, recipient, services.jobs.machine.version)
             return StreamingResponse(history.stream(backup, jobs.segments, writer), media_type=MEDIA_TYPE)
         content = await trio.to_thread.run_sync(archive.encrypt, backup, recipient)
     except ValueError:
