@@ -22,14 +22,11 @@ from scheduler.model.job import JobSpec
 from scheduler.needed_images import images_of
 
 COPY = Method("site.copy", msgpack(list[str]), TEXT)
-"""Makes a node fetch images. The response is `STORED` or `FETCHING`, or "" from release 0.5, which does not wait."""
+"""Makes a node fetch images. The response is `STORED` or `FETCHING`."""
 STORED = "stored"
 FETCHING = "fetching"
 COPY_WAIT_S = 2.0
 CALL_TIMEOUT_S = 5.0
-UNREPORTED_COPY_S = 120.0
-"""How long a copy may take on a node that does not report its result."""
-POLL_S = 0.5
 RECHECK_S = 60.0
 IMPORT_WAIT_S = 20.0
 SUBMISSION_WAIT_S = 2.0
@@ -123,15 +120,6 @@ class ImageReplicas:
         state = FETCHING
         while state == FETCHING:
             state = await self._peers.call(host, COPY, [item], CALL_TIMEOUT_S)
-        if state == STORED:
-            return
-        deadline_s = trio.current_time() + UNREPORTED_COPY_S
-        pause_s = POLL_S
-        while host not in await self._holders(item):
-            if trio.current_time() >= deadline_s:
-                raise Busy(f"the image did not arrive within {UNREPORTED_COPY_S:.0f} s")
-            await trio.sleep(pause_s)
-            pause_s *= 2
 
     async def _on_copy(self, _sender: str, digests: list[str]) -> str:
         for digest in digests:

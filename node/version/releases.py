@@ -11,8 +11,6 @@ from cluster.version import UNDECIDED, AgentVersion
 from cluster.wire import Alive
 from scheduler.model.cluster_version import CURRENT, PREVIOUS, release_name
 
-ANNOUNCEMENT_KEY = "card"
-
 
 def version_of(member: Member) -> AgentVersion:
     """Return the versions of a member, which runs this release or the previous one."""

@@ -98,9 +98,7 @@ async def single_copies(
     copies = []
     for volume in volumes:
         is_lost = services.hosts.status(volume.node).is_removed
-        copy = SingleCopyDocument(
-            "volume", volume.key, volume.node, is_lost, **backup_fields(backups, volume.key)
-        )
+        copy = SingleCopyDocument("volume", volume.key, volume.node, is_lost, **backup_fields(backups, volume.key))
         is_disposable = copy.backup is BackupState.NONE and not volume.needs_backups
         if is_lost or not (is_disposable or copy.backup is BackupState.OK):
             copies.append(copy)

@@ -159,7 +159,6 @@ class RemoteRepository:
 
     async def read(self, name: str, start: int, end: int) -> AsyncIterator[bytes]:
         offset = start
-        # Release 0.5 returns smaller chunks.
         while offset < end and (chunk := await self._call(_READ, "read", name, offset, end - offset)):
             offset += len(chunk)
             yield chunk

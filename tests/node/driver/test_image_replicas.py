@@ -6,7 +6,7 @@ import trio
 from msgspec.structs import replace
 
 from cluster.copies import Goal
-from node.driver.image_replicas import COPY, RECHECK_S, SUBMISSION_WAIT_S, ImageReplicas
+from node.driver.image_replicas import RECHECK_S, SUBMISSION_WAIT_S, ImageReplicas
 from node.images.errors import ImageError
 from node.peers.replicator import INTERVAL_S
 from scheduler.model.spec.queueing import Queueing
@@ -76,18 +76,3 @@ async def test_deferred_job_waits_briefly_and_a_slow_copy_continues(autojump_clo
     nursery.start_soon(replicas.run)
     await trio.sleep(3 * LARGE_FETCH_S)
     assert len(cluster.holders["large"]) == 2
-
-
-async def test_node_of_the_previous_release_counts_only_once_it_has_the_image(autojump_clock, nursery):
-    async def accept(sender, digests):
-        return ""
-
-    cluster = Cluster(nursery)
-    cluster.wire.join("previous").register(COPY, accept)
-    cluster.hosts = {"n1", "previous"}
-    (finished,) = cluster.nodes["n1"].copy_now(replace(SPEC, image_digest="small"))
-    await trio.sleep(5)
-    assert not finished.is_set()
-    cluster.holders["small"].add("previous")
-    await trio.sleep(5)
-    assert finished.is_set()
