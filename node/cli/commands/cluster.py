@@ -23,6 +23,7 @@ from node.command_support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, Comman
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import AgentAddress
+    from node.base.config.agent import AgentConfig
     from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 
 
@@ -80,24 +81,32 @@ def create(
     """Create a cluster with this host as its first node.
 
     The command checks the host, generates a key, writes the configuration and starts the agent with systemd. It then
-    prints the command to run on the other hosts.
+    prints the command to run on the other hosts. Repeating it leaves the host and the cluster unchanged.
     """
     from node.peers.joining import host_setup
 
-    previous_config = host_setup.existing_config(path)
-    host_start.check_host(previous_config, force)
-    address = address or host_setup.default_address()
-    ports = (previous_config.gossip.port, previous_config.api.port)
-    pool = host_start.configure_first_host(
-        path, previous_config, name, address, network, cluster_name, "", ports, routed=not nat
-    )
-    click.echo(f"Created cluster {cluster_name} with this host as its first node, at {address}.", err=as_json)
-    invitation = None
-    if is_running := host_start.start(path, previous_config, as_json, joins=False):
-        host_start.make_image(as_json)
+    config = host_setup.existing_config(path)
+    if host_setup.is_member(config):
+        requested = _requested(name, address, network)
+        requested |= {"cluster.name": cluster_name, "network.mode": "nat" if nat else None}
+        is_running = host_start.report_unchanged(path, config, requested, as_json)
+        address = host_setup.own_address(config)
+        pool = config.runtime.address_pool
         if alone:
-            set_high_availability(connect.agents(), protected=False)
-        invitation = _invite(hosts, 3_600.0)
+            click.echo("fofoca: --alone applies only to a new cluster. `fofoca cluster` shows the mode.", err=True)
+    else:
+        host_start.check_host(config, force)
+        address = address or host_setup.default_address()
+        ports = (config.gossip.port, config.api.port)
+        pool = host_start.configure_first_host(
+            path, config, name, address, network, cluster_name, "", ports, routed=not nat
+        )
+        click.echo(f"Created cluster {cluster_name} with this host as its first node, at {address}.", err=as_json)
+        if is_running := host_start.start(path, config, as_json, joins=False):
+            host_start.make_image(as_json)
+            if alone:
+                set_high_availability(connect.agents(), protected=False)
+    invitation = _invite(hosts, 3_600.0) if is_running else None
     if as_json:
         result = {
             "cluster": cluster_name,
@@ -195,38 +204,63 @@ def join(
     """Join this host to a cluster. ADDRESS is the node that created the invitation.
 
     The command checks the host, obtains the cluster key and an unused container network, writes the configuration and
-    starts the agent with systemd.
+    starts the agent with systemd. Repeating it changes nothing, even if the token has expired.
     """
-    import msgspec
-
     from node.peers.joining import host_setup
-    from node.peers.joining.invitation import Invitation, Newcomer
+    from node.peers.joining.invitation import Invitation
 
     invitation = Invitation.parse(token)
-    previous_config = host_setup.existing_config(path)
-    host_start.check_host(previous_config, force)
-    agent_address = parse_address(node_address)
-    address = address or host_setup.address_towards(agent_address.host)
-    node_name = name or previous_config.node_name
-    newcomer = Newcomer(node_name, address, () if network else host_setup.networks())
-    welcome = _request_join(agent_address, invitation, newcomer)
-    if network:
-        welcome = msgspec.structs.replace(welcome, address_pool=network)
-    host_setup.write(path, previous_config, name, address, welcome)
-    pool = welcome.address_pool
-    click.echo(f"{node_name} joined cluster {welcome.cluster}. Its container network is {pool}.", err=as_json)
-    is_running = host_start.start(path, previous_config, as_json, joins=True)
-    if is_running and (message := protection.enable_ha_if_undecided(connect.agents())):
-        click.echo(message, err=as_json)
+    config = host_setup.current_config(path)
+    has_joined = _configure_member(path, config, parse_address(node_address), invitation, name, address, network, force)
+    if has_joined:
+        previous_config = config
+        config = host_setup.current_config(path)
+        network_text = f"Its container network is {config.runtime.address_pool}."
+        click.echo(f"{config.node_name} joined cluster {config.cluster.name}. {network_text}", err=as_json)
+        is_running = host_start.start(path, previous_config, as_json, joins=True)
+        if is_running and (message := protection.enable_ha_if_undecided(connect.agents())):
+            click.echo(message, err=as_json)
+    else:
+        is_running = host_start.report_unchanged(path, config, _requested(name, address, network), as_json)
     if as_json:
         result = {
-            "cluster": welcome.cluster,
-            "node": node_name,
-            "address": address,
-            "network": pool,
+            "cluster": config.cluster.name,
+            "node": config.node_name,
+            "address": host_setup.own_address(config),
+            "network": config.runtime.address_pool,
             "runs": is_running,
         }
         output.print_json(result)
+
+
+def _configure_member(
+    path: Path, config: AgentConfig, inviter: AgentAddress, invitation: Invitation, name: str | None,
+    address: str | None, network: str | None, force: bool,
+) -> bool:  # fmt: skip
+    """Write the configuration and key of the inviter's cluster. Return False if this host already belongs to it."""
+    import msgspec
+
+    from node.peers.joining import host_setup
+    from node.peers.joining.invitation import Newcomer
+
+    if host_setup.is_member(config) and host_setup.is_known_host(config, inviter.host):
+        return False
+    host_start.check_host(config, force)
+    address = address or host_setup.address_towards(inviter.host)
+    newcomer = Newcomer(name or config.node_name, address, () if network else host_setup.networks())
+    welcome = _request_join(inviter, invitation, newcomer)
+    if host_setup.is_own_cluster(config, welcome):
+        return False
+    if config.cluster.seeds:
+        raise host_setup.already_member(path, config)
+    if network:
+        welcome = msgspec.structs.replace(welcome, address_pool=network)
+    host_setup.write(path, config, name, address, welcome)
+    return True
+
+
+def _requested(name: str | None, address: str | None, network: str | None) -> dict[str, str | None]:
+    return {"node.name": name, "node.address": address, "runtime.address_pool": network}
 
 
 def _invite(hosts: int, valid_s: float) -> InvitationDocument:

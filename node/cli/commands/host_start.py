@@ -74,6 +74,37 @@ def start(path: Path, previous_config: AgentConfig, as_json: bool, *, joins: boo
     return False
 
 
+def report_unchanged(path: Path, config: AgentConfig, requested: dict[str, str | None], as_json: bool) -> bool:
+    """Report that a repeated command has nothing to do, and return whether the agent's service is running.
+
+    `requested` has the options by their configuration keys. Raises CommandError if one differs from the configuration.
+    """
+    from node.peers.joining import host_setup
+
+    configured = {
+        "cluster.name": config.cluster.name,
+        "node.name": config.node_name,
+        "node.address": host_setup.own_address(config),
+        "runtime.address_pool": config.runtime.address_pool,
+        "network.mode": config.network.mode,
+    }
+    membership = f"This host already belongs to cluster {config.cluster.name}"
+    for key, value in requested.items():
+        if value is not None and value != configured[key]:
+            raise CommandError(
+                f"{membership}, and its {key} is {configured[key]}, not {value}. Nothing was changed. "
+                f"Edit {path}, or remove that file to set up the host again."
+            )
+    click.echo(f"{membership}. Nothing was changed.", err=as_json)
+    if not host_setup.has_service_manager() or path != host_setup.CONFIG:
+        click.echo(f"If the agent is not running, start it: fofoca agent --config {path}", err=as_json)
+        return False
+    is_running = host_setup.is_service_active()
+    if not is_running:
+        click.echo("The agent is not running. Start it: systemctl enable --now fofoca", err=as_json)
+    return is_running
+
+
 def _wait_until_ready(nodes_min: int) -> None:
     """Wait until the agent responds consistently. It is briefly unreachable after it changes its node number."""
     agents, deadline, successful_polls = connect.agents(), time.monotonic() + STARTUP_TIMEOUT_S, 0

@@ -5,6 +5,7 @@ The operator's other settings are preserved. The previous configuration and key 
 
 from __future__ import annotations
 
+import base64
 import json
 import shutil
 import socket
@@ -14,10 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.base.config import agent, reference
+from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
 from node.base.config.host import LOGIN, SANDBOX
 from node.base.errors import InvalidValue, NodeError
 from node.base.host.durable_file import write_durably
+from node.base.security.keys import read_keys
 from node.peers.joining.invitation import Welcome
 
 CONFIG = Path("/etc/fofoca/agent.toml")
@@ -78,20 +81,66 @@ def networks() -> tuple[str, ...]:
     return tuple(route["dst"] for route in json.loads(lines or b"[]") if route["dst"] != "default")
 
 
-def existing_config(path: Path) -> AgentConfig:
-    """Return this host's current configuration, or the initial one if there is none.
+def current_config(path: Path) -> AgentConfig:
+    """Return this host's configuration, or the initial one if there is none."""
+    return agent.load(path) if path.exists() else _initial_config()
 
-    Raises InvalidValue if the host already belongs to a cluster.
-    """
-    config = agent.load(path) if path.exists() else _initial_config()
+
+def existing_config(path: Path) -> AgentConfig:
+    """Return the configuration of a host that has joined no cluster. Raises InvalidValue for other hosts."""
+    config = current_config(path)
     if config.cluster.seeds:
-        raise InvalidValue(
-            "config",
-            str(path),
-            f"This host already belongs to cluster {config.cluster.name}. "
-            "To move it to another cluster, remove this file first.",
-        )
+        raise already_member(path, config)
     return config
+
+
+def already_member(path: Path, config: AgentConfig) -> InvalidValue:
+    """Return the refusal to move a host to another cluster."""
+    return InvalidValue(
+        "config",
+        str(path),
+        f"This host already belongs to cluster {config.cluster.name}. "
+        "To move it to another cluster, remove this file first.",
+    )
+
+
+def is_member(config: AgentConfig) -> bool:
+    """Return whether this host has created or joined a cluster.
+
+    The first host has no seeds. A newly installed package has a key too, but no address that others could join.
+    """
+    has_key = config.key_file is not None and config.key_file.exists()
+    has_address = config.gossip.host != AgentConfig().gossip.host or config.gossip.host == config.node.address
+    return bool(config.cluster.seeds) or (has_key and has_address)
+
+
+def own_address(config: AgentConfig) -> str:
+    return config.node.address or config.gossip.host
+
+
+def is_known_host(config: AgentConfig, host: str) -> bool:
+    """Return whether a name or address refers to this host or to one of its seeds."""
+    known = {own_address(config), *_hosts_of(config.cluster.seeds)}
+    if host in known:
+        return True
+    try:
+        resolved = socket.getaddrinfo(host, None)
+    except OSError:
+        return False
+    return any(sockaddr[0] in known for *_, sockaddr in resolved)
+
+
+def is_own_cluster(config: AgentConfig, welcome: Welcome) -> bool:
+    """Return whether a response to a join request comes from the cluster to which this host belongs."""
+    if config.key_file is None or not config.key_file.exists():
+        return False
+    has_joined = bool(config.cluster.seeds) or own_address(config) in _hosts_of(welcome.seeds)
+    primary_key = base64.b64encode(read_keys(config.key_file).primary).decode()
+    return has_joined and primary_key in welcome.keys.split()
+
+
+def _hosts_of(seeds: tuple[str, ...]) -> list[str]:
+    return [split_address("cluster.seeds", seed)[0] for seed in seeds]
 
 
 def _initial_config() -> AgentConfig:
@@ -141,9 +190,13 @@ def has_service_manager() -> bool:
     return Path("/run/systemd/system").is_dir()
 
 
+def is_service_active() -> bool:
+    return subprocess.run(["systemctl", "is-active", "--quiet", UNITS[0]]).returncode == 0
+
+
 def stop_service() -> None:
     """Stop the agent's systemd service if it is running. Raises NodeError on failure."""
-    if subprocess.run(["systemctl", "is-active", "--quiet", UNITS[0]]).returncode == 0:
+    if is_service_active():
         _systemctl("stop", UNITS[0])
 
 

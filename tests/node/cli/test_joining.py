@@ -12,7 +12,7 @@ from fofoca.transport.agents import Agents, ApiResponse
 from node.base.config import agent as agent_config
 from node.base.errors import AgentUnreachable, InvalidValue
 from node.base.host.preflight import checks
-from node.base.security.keys import read_keys
+from node.base.security.keys import create_key, read_keys
 from node.cli.commands import host_start
 from node.peers.joining import host_setup
 from node.peers.joining.invitation import Invitation, Newcomer, Welcome
@@ -59,9 +59,51 @@ def test_join_keeps_local_settings_and_adds_cluster_settings(welcoming, fofoca, 
     assert (config.cluster.seeds, config.runtime.address_pool) == (("192.168.1.11:7946",), "10.77.2.0/24")
     assert read_keys(tmp_path / "cluster.key").keys == (b"01234567890123456789012345678901",)
     assert (tmp_path / "agent.toml.former").read_text().startswith("[node]\nlabels")
-    again = fofoca("cluster", "join", "127.0.0.1", "--token", str(invitation), *options)
-    assert again.code == 2
-    assert "belongs to cluster main" in again.err
+
+
+def files_in(directory):
+    return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
+
+
+def test_repeated_create_changes_nothing(welcoming, fofoca, tmp_path):
+    path = tmp_path / "agent.toml"
+    create_key(tmp_path / "cluster.key")  # A newly installed package has a key, but is no cluster yet.
+    path.write_text(f'[cluster]\nkey_file = "{tmp_path}/cluster.key"\n')
+    command = ("cluster", "create", "--address", "192.168.1.11", "--config", str(path), "--json")
+    first = fofoca(*command)
+    assert "Created cluster main" in first.err
+    before = files_in(tmp_path)
+    for options in ((), ("--force",)):
+        again = fofoca(*command, *options)
+        assert (again.code, again.out) == (0, first.out)
+    for options in (("other",), ("--nat",), ("--name", "other"), ("--network", "10.9.0.0/24")):
+        refused = fofoca(*command, *options)
+        assert refused.code == 2
+        assert "Nothing was changed" in refused.err
+    assert files_in(tmp_path) == before
+
+
+def test_repeated_join_changes_nothing(welcoming, fofoca, tmp_path):
+    invitation, join_requests = welcoming
+    options = ("--address", "192.168.1.12", "--config", str(tmp_path / "agent.toml"), "--json")
+    assert fofoca("cluster", "create", *options).code == 0  # A single-node cluster can join another.
+
+    def join(host):
+        return fofoca("cluster", "join", host, "--token", str(invitation), *options)
+
+    first = join("192.168.1.11")
+    assert "joined cluster main" in first.err
+    before = files_in(tmp_path)
+    for host, requests in (("192.168.1.11", 1), ("127.0.0.1", 2)):
+        again = join(host)
+        assert (again.code, again.out, len(join_requests)) == (0, first.out, requests)
+    assert files_in(tmp_path) == before
+
+    (tmp_path / "cluster.key").unlink()
+    create_key(tmp_path / "cluster.key")
+    before = files_in(tmp_path)
+    assert "To move it to another cluster" in join("127.0.0.1").err
+    assert files_in(tmp_path) == before
 
 
 def test_host_check_uses_configured_data_directory(fofoca, tmp_path, monkeypatch):
