@@ -53,15 +53,11 @@ def check_new_work(rules: JobPolicy, policy: Policy, owner: str, spec: JobSpec) 
 
 
 def check_nesting(policy: Policy, spec: JobSpec) -> None:
-    if _nests_without_permission(policy, spec):
+    if spec.security.nesting and policy.nesting is not Allowed.EVERYONE:
         raise OperatorRequired(
             "Only operators can use --nesting, which builds need. An operator can allow it with `fofoca settings set "
             "policy/default nesting=everyone`."
         )
-
-
-def _nests_without_permission(policy: Policy, spec: JobSpec) -> bool:
-    return spec.security.nesting and policy.nesting is not Allowed.EVERYONE
 
 
 def check_resize(policy: Policy) -> None:
@@ -75,10 +71,10 @@ def check_freeze(policy: Policy) -> None:
 
 
 def exceeds(policy: Policy, spec: JobSpec) -> bool:
-    """Return whether a spec has a value that a regular user can no longer choose."""
+    """Return whether a spec has a value of which a regular user can start no more instances."""
     lowered, _ = clamp_stop_grace(policy, spec)
     lowered, _ = clamp_limits(policy, lowered)
-    return lowered != spec or _nests_without_permission(policy, spec)
+    return lowered != spec or (spec.security.nesting and policy.nesting is Allowed.OPERATORS)
 
 
 def clamp_stop_grace(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:

@@ -183,8 +183,9 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
 
 def _new_value(name: str, change: SettingChangeBody, known: Mapping[str, Setting]) -> Setting | None:
     old = _fields(known[name]) if name in known else {}
+    shown = document(name, known[name]) if name in known else {}
     for field, expected in change.expected.items():
-        stored = msgspec.json.decode(msgspec.json.encode(old.get(field)))
+        stored = msgspec.json.decode(msgspec.json.encode(shown.get(field)))
         if (stored or None) != (expected or None):
             raise Conflict(f"Nothing was changed, because another command has just changed {name}. Try again.")
     if change.fields is None:
@@ -229,7 +230,10 @@ def _all(context: RequestContext) -> dict[str, Setting]:
 def document(name: str, value: Setting) -> dict[str, Any]:
     """Convert a setting to its API document, with constraints formatted as strings."""
     kind, _, short_name = name.partition("/")
-    return {"kind": kind, "name": short_name, **_fields(value)}
+    fields = _fields(value)
+    if isinstance(value, settings.Policy):
+        fields["nesting"] = value.nesting or settings.Allowed.OPERATORS  # Released clients expect a string.
+    return {"kind": kind, "name": short_name, **fields}
 
 
 def _fields(value: Setting) -> dict[str, Any]:

@@ -126,6 +126,9 @@ _SIZE_FIELDS = ("request", "limit", "limits", "queueing.exclusive")
 
 
 def _nesting(request: Request, change: Change) -> None:
+    is_granted = change.old is not None and change.old.security.nesting
+    if is_granted and request.policy.nesting is None:
+        return
     has_same_program = change.old is not None and _NESTED_PROGRAM(change.old) == _NESTED_PROGRAM(change.new)
     if change.grows or not has_same_program:
         user_bounds.check_nesting(request.policy, change.new)

@@ -313,6 +313,29 @@ async def test_only_the_admitted_command_keeps_nesting(autojump_clock):
         assert (await world.send("PATCH", WEB, {"argv": ["other"]})).status_code == 403
 
 
+@pytest.mark.parametrize("withdrawal", ["deployment", "policy"])
+async def test_granted_nesting_lasts_until_an_operator_withdraws_it(autojump_clock, withdrawal):
+    nested = PLAIN | RESTRICTIONS["nesting"].body
+    operator = {"user": "olga", "role": "operator"}
+    async with new_world() as world:
+        await world.set_policy(nesting=None)
+        assert (await world.send("PUT", WEB, nested)).status_code == 403
+        await world.ok("PUT", f"{WEB}?owner=ana", nested, **operator)
+        policy = await world.ok("PATCH", "/v1/settings/policy/default", {"freeze": "operators"}, **operator)
+        assert policy["nesting"] == "operators"
+        for replicas in (0, 1, 2):
+            await world.ok("POST", f"{WEB}/scale", {"replicas": replicas})
+        await world.ok("PUT", WEB, nested | {"argv": ["other"]})
+        assert [(spec.argv, spec.security.nesting) for spec in world.work()] == [(("other",), True)] * 2
+        if withdrawal == "policy":
+            await world.ok("PATCH", "/v1/settings/policy/default", {"nesting": "operators"}, **operator)
+            assert (await world.send("POST", f"{WEB}/scale", {"replicas": 3})).status_code == 403
+        else:
+            await world.ok("PUT", f"{WEB}?owner=ana", PLAIN, **operator)
+            assert (await world.send("POST", f"{WEB}/rollback", {})).status_code == 403
+        assert (await world.send("PUT", WEB, nested)).status_code == 403
+
+
 @pytest.mark.parametrize("start", [Scale("web", 1, when=When.ALWAYS), SetRunning("web", True, when=When.ALWAYS)])
 async def test_operation_does_not_stop_a_service_that_it_could_not_start_again(autojump_clock, start):
     async with new_world() as world:
