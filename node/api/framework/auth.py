@@ -95,7 +95,7 @@ class Authenticator:
     def _verify_task(self, token: str) -> Principal:
         if (owner := self._task_owner(token)) is None:
             raise RevokedToken("The token belongs to no running task of this node. Use the task's own FOFOCA_TOKEN.")
-        principal = Principal(owner, Role.USER)
+        principal = Principal(owner, Role.USER, is_task=True)
         self.check_not_suspended(principal)
         return principal
 

@@ -377,8 +377,9 @@ def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:
     query, body = scope["query_string"], context.content or b""
     consent = context.request.headers.get(CONSENT_HEADER, "")
     return ForwardedRequest(
-        scope["method"], path or scope["path"], query, caller.name, caller.role, body, consent, context.is_host_user
-    )
+        scope["method"], path or scope["path"], query, caller.name, caller.role, body, consent, context.is_host_user,
+        caller.is_task,
+    )  # fmt: skip
 
 
 async def _try_forward(

@@ -38,6 +38,7 @@ class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True):
     consent: str = ""
     """The caller's `CONSENT_HEADER`."""
     is_host_user: bool = False
+    is_task: bool = False
 
 
 class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True):
@@ -115,7 +116,7 @@ def _scope(request: ForwardedRequest) -> Scope:
         "root_path": "",
         "query_string": request.query,
         "headers": [(CONSENT_HEADER.encode(), request.consent.encode("latin-1"))] if request.consent else [],
-        FORWARDED: Principal(request.user, request.role),
+        FORWARDED: Principal(request.user, request.role, is_task=request.is_task),
         FORWARDED_HOST_USER: request.is_host_user,
     }
 

@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from node.api.framework.request import RequestContext
+from node.api.jobs import host_accounts
 from node.api.jobs.admission_checks import Request, run_checks
 from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
@@ -122,8 +123,7 @@ async def _admit_change(
     warnings: list[JobWarning] = []
     if change.source is Source.DEFINITION:
         if kind in (Work.JOB, Work.SCHEDULE):
-            # A job's owner can run commands in it, so another user's job must not get the caller's host account.
-            # Released programs may rely on that for schedules, which therefore only get a warning.
+            # Of the work for another user, only a schedule gets the caller's host account.
             is_own = request.owner == context.principal.name
             if kind is Work.SCHEDULE or is_own:
                 spec = _with_host_user(context, spec)
@@ -132,6 +132,7 @@ async def _admit_change(
                 warnings.append(_shared_account_warning(spec.user.name, request.owner))
         if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
             spec = replace(spec, networking=replace(spec.networking, isolated=True))
+    host_accounts.check_change(context.principal, replace(change, new=spec))
     if request.is_regular_user and change.affects(_PARTITION):
         await _check_partition_groups(request, spec)
     spec, check_warnings = run_checks(request, replace(change, new=spec))
@@ -172,7 +173,7 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
 
 
 def _shared_account_warning(account: str, owner: str) -> JobWarning:
-    text = f"the jobs run as the local account {account}, and {owner} can run commands in them"
+    text = f"the jobs run as the local account {account}, so {owner} can read their output but cannot enter them"
     return JobWarning(f"{text}. To avoid that, let {owner} create the schedule", "")
 
 

@@ -30,6 +30,7 @@ from node.api.framework.parameters import TASK, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, CallRequest, CallResponse, Receiver, ResponseType, call, route
 from node.api.framework.services import Services
+from node.api.jobs.host_accounts import require_account
 from node.api.schema.documents import DoneDocument, FrozenDocument, InputTakenDocument, SessionDocument
 from node.api.tasks.task_logs import ordinal_of
 from node.base.errors import (
@@ -58,7 +59,6 @@ from scheduler.model.events import SuspendTask
 from scheduler.model.job import State
 from scheduler.model.task import AllocationId
 from scheduler.settings.user_bounds import check_freeze
-from scheduler.views import JobView
 
 SUSPENSION_TIMEOUT_S = 4.0
 OFFSET_MAX = 1 << 62
@@ -97,6 +97,7 @@ class _Open(msgspec.Struct, frozen=True, array_like=True):
     role: Role
     exec_request: ExecRequest
     access: str = ""
+    is_task: bool = False
 
 
 class _Start(msgspec.Struct, frozen=True, array_like=True):
@@ -171,7 +172,7 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
     check(exec_request)
     requested_id, services, caller = job_id(context.path("id")), context.services, context.principal
     home = known_home(services, requested_id)
-    request = _Open(requested_id, body.task, caller.name, caller.role, exec_request, caller.token)
+    request = _Open(requested_id, body.task, caller.name, caller.role, exec_request, caller.token, caller.is_task)
     try:
         response = await call_node(services, home, OPEN_AS if body.user else OPEN, request, HOME_EXTRA_TIMEOUT_S)
     except PeerUnreachable as error:
@@ -313,21 +314,11 @@ def find_running(services: Services, caller: Principal, job: int, index: int) ->
     return task.node, AllocationId(job, index, task.attempt)
 
 
-def _check_account(job: JobView, caller: Principal) -> None:
-    """Raise NotPermitted if the job runs as a host account and the caller is neither its owner nor an administrator.
-
-    A command in the task would run as that account, too.
-    """
-    if job.spec.user is not None and job.owner != caller.name and not caller.admin:
-        raise NotPermitted(
-            f"Job {job.id} runs as a host account, so only {job.owner} and administrators can run commands in it."
-        )
-
-
 async def _open(services: Services, request: _Open) -> str:
-    caller = Principal(request.user, request.role)
+    caller = Principal(request.user, request.role, is_task=request.is_task)
+    job = get_visible_job(services, caller, request.job)
+    require_account(caller, job.spec, f"run commands or copy files in job {job.id}")
     node, id = find_running(services, caller, request.job, request.index)
-    _check_account(services.jobs.machine.job(id.job, 0, 0), caller)
     start = _Start(id, request.user, request.exec_request, request.access)
     token = await call_node(services, node, START_AS if request.exec_request.user else START, start)
     return f"{token}~{node}"

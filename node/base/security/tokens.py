@@ -61,6 +61,8 @@ class Principal:
     account: HostUser | None = None
     """The principal's account on this host, if the kernel verified it."""
     token: str = field(default="", compare=False)
+    is_task: bool = False
+    """Whether the caller is a task that uses the token of `--api-access`."""
 
     @property
     def admin(self) -> bool:
