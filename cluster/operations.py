@@ -8,7 +8,8 @@ that undo or clean up still run.
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from itertools import pairwise
 from typing import Any
 
 import msgspec
@@ -20,6 +21,11 @@ RETAINED_MAX = 500
 LINES_MAX = 200
 DEPLOYMENT = "deployment"
 """The kind of the operation that deploys a project."""
+ROLLBACK = "rollback"
+PIPELINE_DELAY_S = 600.0
+"""How long after a failed deployment a rollback counts as the reaction to that failure."""
+CANCELLED = "operation-cancelled"
+"""The error code of a step that was interrupted."""
 
 
 class When(enum.StrEnum):
@@ -28,6 +34,8 @@ class When(enum.StrEnum):
     SUCCESS = "success"
     FAILURE = "failure"
     """The step undoes earlier ones, and runs only if one of those has failed or was cancelled."""
+    ERROR = "error"
+    """Like FAILURE, but the step does not run after a cancellation. It needs cluster version 7."""
     ALWAYS = "always"
     """The step starts a workload that an earlier step has stopped. It cannot be cancelled."""
 
@@ -97,7 +105,14 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         remaining = self.rules[self.position :]
         return any(each.is_exclusive and (self.error is None or self._runs(each)) for each in remaining)
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether a step has failed for another reason than a cancellation."""
+        return self.error is not None and self.error.get("code") != CANCELLED
+
     def _runs(self, rule: Rule) -> bool:
+        if rule.when is When.ERROR:
+            return self.has_failed
         return rule.when in (When.ALWAYS, When.SUCCESS if self.error is None else When.FAILURE)
 
     def may_claim(self, me: str, leader: str, alive: Collection[str]) -> bool:
@@ -138,10 +153,31 @@ def supersedes(new: Operation, earlier: Operation) -> bool:
 
 def predecessors(operation: Operation, operations: Iterable[Operation]) -> list[Operation]:
     """Return the operations that must finish before this one starts."""
-    if operation.cancellation and all(rule.when is When.SUCCESS for rule in operation.rules):
+    if operation.cancellation and all(rule.when in (When.SUCCESS, When.ERROR) for rule in operation.rules):
         return []  # It will perform no further step.
     rank = operation.created_unix_s, operation.id
     return [each for each in overlapping(operation.targets, operations) if (each.created_unix_s, each.id) < rank]
+
+
+def is_rollback_overtaken(history: Sequence[Operation], unix_s: float) -> bool:
+    """Return whether a rollback now would react to a failed deployment that a queued deployment has replaced.
+
+    `history` has the operations of one project, oldest first. A request does not identify its pipeline, so each such
+    failure accounts for one rollback.
+    """
+    deployments = [operation for operation in history if operation.kind == DEPLOYMENT]
+    if not deployments or deployments[-1].error is not None:
+        return False
+    failures_unix_s = []
+    for deployment, following in pairwise(deployments):
+        undoes_itself = any(rule.when is When.ERROR for rule in deployment.rules)
+        was_awaited = following.created_unix_s < deployment.finished_unix_s
+        is_recent = unix_s - deployment.finished_unix_s < PIPELINE_DELAY_S
+        if deployment.has_failed and was_awaited and is_recent and not undoes_itself:
+            failures_unix_s.append(deployment.finished_unix_s)
+    since_unix_s = min(failures_unix_s, default=unix_s)
+    rollbacks = sum(operation.kind == ROLLBACK and operation.created_unix_s >= since_unix_s for operation in history)
+    return rollbacks < len(failures_unix_s)
 
 
 def expired(operations: Iterable[Operation], unix_s: float) -> list[Operation]:

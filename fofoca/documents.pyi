@@ -821,6 +821,7 @@ class ProjectBody(TypedDict):
     detach: NotRequired[bool]
     shared_volumes: NotRequired[bool]
     require_nodes: NotRequired[bool]
+    rollback_on_failure: NotRequired[bool]
 
 class ProjectDocument(TypedDict):
     name: str

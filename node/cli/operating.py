@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from cluster.operations import Line, LineKind, Operation
+from cluster.operations import CANCELLED, Line, LineKind, Operation
 from fofoca.api import Request
 from fofoca.documents import OperationDocument, ServiceDocument
 from fofoca.routes import API
@@ -26,7 +26,6 @@ from node.command_support.exit_codes import INTERRUPTED, TASK_FAILED, TEMPORARY_
 from node.command_support.risk_prompt import TERMINAL
 from node.command_support.waiting import RETRY_S, is_retryable
 from node.operations.program import (
-    CANCELLED,
     FAILED,
     Activity,
     Memo,

@@ -14,8 +14,8 @@ from fofoca.documents import ServiceDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem, UserSuspended
 
-FAILED, CANCELLED, TEMPORARY = "operation-failed", "operation-cancelled", "try-again"
-"""The codes of a step that did not reach its goal, of one that was interrupted, and of an obstacle that may pass."""
+FAILED, TEMPORARY = "operation-failed", "try-again"
+"""The codes of a step that did not reach its goal, and of an obstacle that may pass."""
 PATIENCE_S = 600.0
 """How long a step is retried while a node is unreachable or a volume is locked."""
 RETRY_S = 2.0

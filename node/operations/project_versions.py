@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from node.operations.program import Plan, Program, Step, problem, progress
+from node.operations.program import Plan, Program, Step, problem, progress, warning
 from node.operations.projects import Dependencies, RecordProject, stages_of
 from node.operations.services import AwaitServices, RemoveService, RollBack, Scale
 from scheduler.model.job import JobSpec
@@ -112,6 +112,15 @@ def _default_target(project: Project, services: Mapping[str, Service]) -> Projec
         if not version.has_failed(services) and (undoes_failure or not version.is_current(services)):
             return version
     return None
+
+
+def plan_no_rollback(name: str) -> Program[Plan]:
+    """Plan the rollback of a failed deployment that a later one has replaced."""
+    yield warning(
+        f"Nothing was rolled back, because a later deployment of {name} has replaced the failed one. To undo the later "
+        "one, roll back again. In a pipeline, use `fofoca compose up --rollback-on-failure`."
+    )
+    return Plan([], project=name)
 
 
 def plan_rollback(

@@ -8,9 +8,11 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from cluster.operations import When
 from fofoca.documents import ServiceDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem
+from node.operations.deployment_undo import NoteServices, RestoreServices
 from node.operations.program import (
     FAILED,
     Definition,
@@ -66,13 +68,14 @@ class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return body | {"name": self.job_name or qualified_name(body.get("project", ""), self.name)}
 
 
-class ProjectBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ProjectBody(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The services to deploy, in order.
 
     The project's other services are unchanged, unless `remove` has their full names.
 
     With `detach`, the operation does not wait for services on which no other depends. `shared_volumes` accepts
-    several writers of one volume. `require_nodes` refuses a service that no node could run.
+    several writers of one volume. `require_nodes` refuses a service that no node could run. With
+    `rollback_on_failure`, a failed deployment returns the services to their state at its start.
     """
 
     services: Annotated[list[ProjectService], msgspec.Meta(min_length=1, max_length=SERVICES_MAX)]
@@ -80,6 +83,7 @@ class ProjectBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     detach: bool = False
     shared_volumes: bool = False
     require_nodes: bool = True
+    rollback_on_failure: bool = False
 
 
 class ProjectPlan(msgspec.Struct, frozen=True):
@@ -183,10 +187,13 @@ def _check_service(
         if error.status != 409 or service.runs_once or not (service.ports and replaced):
             raise
     others = yield from call(API.list_services(owner=owner))
-    published = (text for each in others if each["name"] in replaced for text in each["publish"])
-    freed = {(int(text.partition(":")[0]), "udp" if "/udp" in text else "tcp") for text in published}
+    freed = {port for other in others if other["name"] in replaced for port in _ports_of(other)}
     networking = body["networking"] | {"publish": [each for key, each in service.ports.items() if key not in freed]}
     return (yield from call(API.deploy_service(service.name, body | {"networking": networking}, **query)))
+
+
+def _ports_of(service: ServiceDocument) -> set[tuple[int, str]]:
+    return {(int(text.partition(":")[0]), "udp" if "/udp" in text else "tcp") for text in service["publish"]}
 
 
 def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
@@ -204,7 +211,11 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
     """Plan a deployment. `key` must be unique, and keeps a repeated step from running a job twice."""
     require_feasible(checked := (yield from check_project(owner, body)))
     removed = (yield from _select(project, owner, body.remove)) if body.remove else {}
-    steps: list[Step] = _removal([list(removed)] if removed else [], owner)
+    # A removal cannot be rolled back, so it comes last unless another service needs the ports.
+    ports = {port for service in body.services for port in service.ports}
+    deferred = [name for name in removed if body.rollback_on_failure and ports.isdisjoint(_ports_of(removed[name]))]
+    steps = _scale(dict.fromkeys(removed, 0), owner)
+    steps += [RemoveService(name, owner=owner) for name in removed if name not in deferred]
     if checked.volumes:
         steps.append(PlaceVolumes([each.as_job() for each in body.services], owner=owner))
     for each in body.services:
@@ -222,7 +233,11 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
         for each in body.services
         if not each.runs_once
     }
-    return Plan([*steps, RecordProject(project, depends_on, owner=owner)], [*names.values(), *removed], project=project)
+    changed = (*removed, *names.values())
+    if body.rollback_on_failure:
+        steps = [NoteServices(changed, owner=owner), *steps, RestoreServices(project, owner=owner, when=When.ERROR)]
+    steps += [RemoveService(name, owner=owner) for name in deferred]
+    return Plan([*steps, RecordProject(project, depends_on, owner=owner)], changed, project=project)
 
 
 def plan_stop(project: str, owner: str | None, body: Selection) -> Program[Plan]:

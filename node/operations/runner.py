@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from cluster.hosts import Host
 from cluster.operations import (
+    CANCELLED,
     DEPLOYMENT,
     Line,
     LineKind,
@@ -33,7 +34,7 @@ from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnre
 from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, restores
-from node.operations.program import CANCELLED, FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
+from node.operations.program import FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
 from node.operations.references import references_of
 from node.operations.volumes import abandon_transfer
 from node.store.kinds import Reference
@@ -253,9 +254,9 @@ class Operations:
         if unfinished >= UNFINISHED_PER_OWNER_MAX:
             raise Conflict(f"{owner} has {UNFINISHED_PER_OWNER_MAX} unfinished operations. Run `fofoca operation ls`.")
 
-    def is_deploying(self, owner: str, project: str) -> bool:
-        unfinished = overlapping([project_target(owner, project)], self.all())
-        return any(operation.kind == DEPLOYMENT for operation in unfinished)
+    def of_project(self, owner: str, project: str) -> list[Operation]:
+        """Return the deployments and rollbacks of a project, oldest first."""
+        return [operation for operation in self.all() if project_target(owner, project) in operation.targets]
 
     async def record_failure(self, owner: str, project: str) -> None:
         """Record that a project's deployment has failed. Raises the errors of the store."""

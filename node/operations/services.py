@@ -67,11 +67,11 @@ class Scale(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         query = {"shared": 1 if self.shared else None, "owner": self.owner}
-        remember(
-            memo,
-            self.key or self.name,
-            (yield from call(API.scale_service(self.name, {"replicas": self.replicas}, **query))),
-        )
+        request = API.scale_service(self.name, {"replicas": self.replicas}, **query)
+        # An operation that was ahead in the queue may have removed a service that this one only stops.
+        status = yield from (call(request) if self.replicas else unless_missing(request))
+        if status is not None:
+            remember(memo, self.key or self.name, status)
 
 
 class RollBack(Step, frozen=True):

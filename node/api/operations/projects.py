@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from cluster.operations import DEPLOYMENT
+from cluster.operations import DEPLOYMENT, ROLLBACK, is_rollback_overtaken
 from node.api.framework.parameters import OF_USER, OWNER, YES, Parameter, check_path_name
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
@@ -20,7 +20,7 @@ from node.api.schema.job_schema import decode
 from node.api.workloads.service_routes import RollBackBody, ServiceBody, documents, owner_and_name
 from node.base.errors import ApiProblem, Conflict, InvalidValue, NotFound
 from node.operations import projects
-from node.operations.project_versions import plan_rollback, recorded
+from node.operations.project_versions import plan_no_rollback, plan_rollback, recorded
 from node.operations.projects import ProjectBody, ProjectPlan, Selection
 from scheduler.model.service import Service, ServiceView
 from scheduler.services.projects import project_of
@@ -90,6 +90,10 @@ async def show(context: RequestContext) -> ProjectDocument:
 async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument | Response:
     """Check all services of a project, and then deploy them in order. If any would be refused, nothing changes."""
     owner, name = owner_and_name(context)
+    if body.rollback_on_failure:
+        context.services.cluster_version.require(7, "--rollback-on-failure")
+        if body.detach:
+            raise InvalidValue("detach", True, "Omit it, because a rollback on failure must wait for the services.")
     if len({each.name for each in body.services}) < len(body.services):
         raise InvalidValue("services", [each.name for each in body.services], "List each service only once.")
     for number, each in enumerate(body.services):
@@ -143,9 +147,12 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
     """Return all services of a project to a stored version. Services that were added since are removed."""
     (owner, name), services = owner_and_name(context), _services(_required_views(context))
     stored = context.services.operations.projects.get(f"{owner}/{name}")
-    if stored is not None and context.services.operations.is_deploying(owner, name):
+    history = context.services.operations.of_project(owner, name)
+    if not body.version and is_rollback_overtaken(history, time.time()):
+        return await start(context, ROLLBACK, name, plan_no_rollback(name))
+    if stored is not None and any(operation.kind == DEPLOYMENT and not operation.is_finished for operation in history):
         stored = replace(stored, has_failed=True)  # The rollback cancels that deployment.
-    return await start(context, "rollback", name, plan_rollback(name, owner, stored, services, body.version))
+    return await start(context, ROLLBACK, name, plan_rollback(name, owner, stored, services, body.version))
 
 
 @route("POST /v1/projects/{name}/versions", OF_USER)

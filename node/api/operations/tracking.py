@@ -18,7 +18,7 @@ from node.api.framework.routes import ResponseType, route
 from node.api.jobs.admission import Work, admit
 from node.base.errors import Conflict, NotFound, NotPermitted, PeerError
 from node.operations.containers import SetRunning
-from node.operations.program import CANCELLED, Plan, Program
+from node.operations.program import Plan, Program
 from node.operations.runner import Caller, Output, drive
 from node.operations.services import Scale
 from scheduler.model.errors import OperatorRequired
@@ -154,8 +154,8 @@ async def _visible(context: RequestContext) -> Operation:
 
 def _document(operation: Operation, activity: str = "", *, after: int | None = 0) -> OperationDocument:
     error, rules = operation.error, operation.rules
-    state: Any = "succeeded" if error is None else "cancelled" if error.get("code") == CANCELLED else "failed"
-    regular = [each.when is not When.FAILURE for each in rules]
+    state: Any = "succeeded" if error is None else "failed" if operation.has_failed else "cancelled"
+    regular = [rule.when in (When.SUCCESS, When.ALWAYS) for rule in rules]
     return OperationDocument(
         **{name: getattr(operation, name) for name in ("id", "owner", "kind", "subject", "node", "created_unix_s")},
         state=state if operation.is_finished else "running" if error is None else "undoing",

@@ -103,6 +103,7 @@ class UpCommand(click.Command):
 @project_options()
 @click.option("--detach", "-d", is_flag=True, help="Do not wait until the services are healthy.")
 @click.option("--wait", is_flag=True, help="Wait until the services are healthy, even with --detach.")
+@click.option("--rollback-on-failure", is_flag=True, help="If the deployment fails, undo its changes to the services.")
 @click.option("--plan", "--dry-run", "plan", is_flag=True, help="Show what would happen, without changing anything.")
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N instances instead of the number in the file.")
 @click.option(
@@ -148,6 +149,9 @@ def _deploy(
     names = [each for each in file.with_dependencies(named) if each in named or not flags["no_deps"]] or file.enabled()
     replicas = {name: file.replicas(name) for name in names} | dict(_scale(project, names, each) for each in scale)
     flags["detach"] &= not flags["wait"]
+    rolls_back = flags["rollback_on_failure"]
+    if rolls_back and flags["detach"]:
+        raise CommandError("--rollback-on-failure must wait for the services. Omit --detach, or add --wait.")
     words = [f"--{each.replace('_', '-')}" for each in ("detach", "copy_folders", "shared_volumes") if flags[each]]
     deployments = [project.deployment(name, [*words, f"--replicas={replicas[name]}"]) for name in names]
     for warning in move_ports_to_ingress({deployment.name: deployment.body for deployment in deployments}, ingress):
@@ -161,7 +165,8 @@ def _deploy(
     if not remove_orphans:
         _warn_about_orphans(project)
     remove = list(map(project.full_name, removed))
-    deploy_project(deployments, plan=plan, remove=remove, recreated=(named or names) * flags["force_recreate"])
+    recreated = (named or names) if flags["force_recreate"] else []
+    deploy_project(deployments, plan=plan, remove=remove, recreated=recreated, rollback_on_failure=rolls_back)
     for name in removed if plan else ():
         print(f"{name}:\n  remove")
 

@@ -1,0 +1,77 @@
+"""A pipeline undoes its own failed deployment, and never another pipeline's release."""
+
+import pytest
+import trio
+
+from tests.simulation.cluster import HostSpec, simulated
+from tests.simulation.test_deployments import SMALL, deploy, outcome, release, send
+
+
+async def up(cluster, commands, replicas=1, node="n1", **fields):
+    services = []
+    for name, command in commands.items():
+        definition = SMALL | {"argv": command.split(), "replicas": replicas}
+        services.append({"name": name, "definition": definition, "awaited": "service_healthy"})
+    return await send(cluster, "PUT", "projects/shop", {"services": services, **fields}, node)
+
+
+async def running(cluster):
+    services = await send(cluster, "GET", "services")
+    return {service["name"]: (service["command"][0], service["ready"]) for service in services}
+
+
+@pytest.mark.parametrize("loses_agent", [False, True])
+@simulated
+async def test_failed_deployment_restores_the_state_in_which_its_turn_began(cluster, loses_agent):
+    await cluster.start([HostSpec()] * 3, ha=True)
+    await outcome(cluster, await up(cluster, {"web": "old", "orphan": "old"}))
+    await up(cluster, {"web": "good"}, replicas=2)
+    commands = {"web": "bad", "added": "bad", "broken": "exit 1"}
+    failing = await up(cluster, commands, node="n2", remove=["shop-orphan"], rollback_on_failure=True)
+    with trio.fail_after(200):
+        while (await send(cluster, "GET", f"operations/{failing['id']}"))["state"] == "running":
+            await trio.sleep(0.5)
+    if loses_agent:
+        cluster.hosts["n2"].power_cut()
+    assert await outcome(cluster, failing) == "failed"
+    await trio.sleep(60)
+    assert await running(cluster) == {"shop-web": ("good", 2), "shop-orphan": ("old", 1)}
+
+
+@simulated
+async def test_queued_deployment_starts_after_the_rollback(cluster):
+    await cluster.start([HostSpec()])
+    await outcome(cluster, await up(cluster, {"web": "old", "orphan": "old"}))
+    failing = await up(cluster, {"added": "bad", "web": "exit 1"}, rollback_on_failure=True)
+    await trio.sleep(1)
+    queued = await up(cluster, {"web": "good"}, remove=["shop-added", "shop-orphan"], rollback_on_failure=True)
+    assert [await outcome(cluster, failing), await outcome(cluster, queued)] == ["failed", "succeeded"]
+    assert await running(cluster) == {"shop-web": ("good", 1)}
+
+
+@simulated
+async def test_removal_supersedes_a_deployment_without_a_rollback(cluster):
+    await cluster.start([HostSpec()])
+    await outcome(cluster, await deploy(cluster, "old"))
+    waiting = await deploy(cluster, "new", "sleep 100", rollback_on_failure=True)
+    await trio.sleep(5)
+    assert await outcome(cluster, await send(cluster, "POST", "projects/shop/remove", {})) == "succeeded"
+    cancelled = await send(cluster, "GET", f"operations/{waiting['id']}")
+    assert cancelled["state"] == "cancelled"
+    assert "Rolling back" not in str(cancelled["lines"])
+
+
+@pytest.mark.parametrize("delay_s", [0, 60])
+@simulated
+async def test_separate_rollback_spares_the_deployment_that_waited_for_the_failed_one(cluster, delay_s):
+    await cluster.start([HostSpec()])
+    await outcome(cluster, await deploy(cluster, "old"))
+    failing = await deploy(cluster, "exit 1", "sleep 5")
+    queued = await deploy(cluster, "good", "sleep 5")
+    assert await outcome(cluster, failing) == "failed"
+    await trio.sleep(delay_s)
+    assert "Nothing was rolled back" in str(await send(cluster, "POST", "projects/shop/rollback", {}))
+    assert await outcome(cluster, queued) == "succeeded"
+    assert await release(cluster) == "good"
+    await outcome(cluster, await send(cluster, "POST", "projects/shop/rollback", {}))
+    assert await release(cluster) == "old"
