@@ -79,6 +79,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     rules: tuple[Rule, ...]
     payload: bytes = b""
     """The encrypted steps, which can contain secrets. They are deleted when the operation finishes."""
+    later_parts: int = 0
+    """The number of separate objects in which a large payload continues."""
     position: int = 0
     claims: int = 0
     """The number of times that a node has started or resumed the operation. It fences earlier runs."""

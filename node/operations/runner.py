@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import secrets
 import time
 import zlib
@@ -34,6 +35,7 @@ from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnre
 from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, restores
+from node.operations.payloads import PART_BYTES, Payloads
 from node.operations.program import FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
 from node.operations.references import references_of
 from node.operations.volumes import abandon_transfer
@@ -44,7 +46,6 @@ from node.store.tables import Kind, Table
 __all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive", "restores"]
 
 PROJECTS = Kind("projects", project_versions.Project)
-PAYLOAD_BYTES_MAX = 256 << 10
 UNFINISHED_PER_OWNER_MAX = 100
 CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
 LINES_PER_CLAIM = 10**6
@@ -119,21 +120,6 @@ def _payload_decoder() -> msgspec.msgpack.Decoder[tuple[Caller, list[Step]]]:
     return msgspec.msgpack.Decoder(tuple[Caller, list[steps]])
 
 
-def _read_payload(operation: Operation, box: SecretBox) -> tuple[Caller, list[Step]]:
-    """Return the caller and the steps of an unfinished operation. Raises ApiProblem if no key decrypts them."""
-    payload = box.decrypt(operation.payload, operation.id) if box.has_key else operation.payload
-    if payload is None:
-        raise problem("The cluster key that encrypted the operation was removed. Repeat the command.", FAILED)
-    return _payload_decoder().decode(zlib.decompress(payload))
-
-
-def _references(operation: Operation, box: SecretBox) -> list[Reference]:
-    if operation.is_finished:
-        return []
-    _, steps = _read_payload(operation, box)
-    return list(references_of(operation, steps[operation.position :]))
-
-
 def _waiting_line(earlier: Operation) -> Line:
     return Line(
         LineKind.PROGRESS,
@@ -142,13 +128,7 @@ def _waiting_line(earlier: Operation) -> Line:
     )
 
 
-OPERATIONS = Kind(
-    "operations",
-    Operation,
-    encrypted={"payload": lambda operation: operation.id},
-    references=_references,
-    is_backed_up=False,
-)
+OPERATIONS = Kind("operations", Operation, encrypted={"payload": lambda operation: operation.id}, is_backed_up=False)
 
 
 class Operations:
@@ -160,12 +140,24 @@ class Operations:
     def __init__(self, store: Store, box: SecretBox, node: str, removed_hosts: Mapping[str, Host] = {}) -> None:
         self._removed_hosts = removed_hosts
         self.projects = Table(store, PROJECTS)
-        self._table = Table(store, OPERATIONS, box)
-        self._store, self._box, self._node = store, box, node
+        self._table = Table(store, dataclasses.replace(OPERATIONS, references=self._references), box)
+        self._payloads = Payloads(store, box)
+        self._store, self._node = store, node
+        self._steps: dict[str, tuple[Caller, list[Step]]] = {}
+        """The decoded payload of each operation that runs here."""
         self._changed = trio.Event()
         self._outputs: dict[str, Output] = {}
         """The output of the current step of each operation that runs here."""
         self._table.subscribe(self._on_stored)
+
+    def _read_steps(self, operation: Operation) -> tuple[Caller, list[Step]]:
+        return _payload_decoder().decode(zlib.decompress(self._payloads.read(operation)))
+
+    def _references(self, operation: Operation, _box: SecretBox) -> list[Reference]:
+        if operation.is_finished:
+            return []
+        _, steps = self._read_steps(operation)
+        return list(references_of(operation, steps[operation.position :]))
 
     def _on_stored(self, _changes: Mapping[str, Operation | None]) -> None:
         self._notify()
@@ -203,29 +195,32 @@ class Operations:
                 )
 
     async def start(
-        self, caller: Caller, owner: str, kind: str, subject: str, plan: Plan, output: Output, busy: Collection[str]
-    ) -> Operation:
+        self, caller: Caller, owner: str, kind: str, subject: str, plan: Plan, output: Output, busy: Collection[str],
+        *, may_split: bool = True,
+    ) -> Operation:  # fmt: skip
         """Store an operation, and cancel those that it supersedes. Raises Conflict or an error of the store.
 
         `busy` lists the operations that were exclusive before the plan was made. The plan may have seen a workload that
-        one of them had stopped.
+        one of them had stopped. `may_split` is false while some nodes cannot read a payload of several parts.
         """
         targets = (*(f"service/{owner}/{each}" for each in plan.services), *(f"node/{each}" for each in plan.nodes))
         if plan.project:
             targets += (project_target(owner, plan.project),)
         id_ = secrets.token_hex(5)
         unix_s = time.time()
-        payload = zlib.compress(msgspec.msgpack.encode((caller, plan.steps))) if plan.steps else b""
-        if len(payload) > PAYLOAD_BYTES_MAX:
+        payload = zlib.compress(msgspec.msgpack.encode((caller, plan.steps)))
+        if len(payload) > PART_BYTES and not may_split:
             raise TooLarge(
-                f"The request exceeds {PAYLOAD_BYTES_MAX >> 10} KiB after compression. Deploy fewer services at a time."
+                f"The request exceeds {PART_BYTES >> 10} KiB after compression, which needs cluster version 7. "
+                "Finish the upgrade, or deploy fewer services at a time."
             )
         operation = Operation(
             id=id_, owner=owner, kind=kind, subject=subject, targets=targets, node=self._node,
             created_unix_s=unix_s,
             rules=tuple(each.rule for each in plan.steps), finished_unix_s=0.0 if plan.steps else unix_s,
-            payload=self._box.encrypt(payload, id_) if self._box.has_key and payload else payload,
         ).with_lines(output.lines)  # fmt: skip
+        if plan.steps:
+            operation = await self._payloads.write(operation, payload)
 
         def create(_stored: Operation | None) -> Operation:
             nonlocal operation
@@ -282,8 +277,10 @@ class Operations:
                     if each.id not in self._outputs and is_mine(each) and not predecessors(each, unfinished):
                         self._outputs[each.id] = Output(on_change=self._notify)
                         nursery.start_soon(self._run_one, each.id, send, is_mine)
-                for each in expired(operations, time.time()) if operations and leader() == self._node else ():
-                    self._table.offer_soon(each.id, None)
+                if operations and leader() == self._node:
+                    self._payloads.prune(self._table, time.time())
+                    for operation in expired(operations, time.time()):
+                        self._table.offer_soon(operation.id, None)
                 with trio.move_on_after(CHECK_S if unfinished else EXPIRY_CHECK_S):
                     await changed.wait()
 
@@ -318,6 +315,7 @@ class Operations:
                 await self._advance(current, send, output)
         finally:
             del self._outputs[id_]
+            self._steps.pop(id_, None)
 
     def _owned(self, mine: Operation) -> Operation | None:
         """Return the stored operation, unless it has finished or another node has taken over."""
@@ -350,7 +348,9 @@ class Operations:
 
     async def _perform(self, operation: Operation, memo: Memo, send: Send, output: Output) -> None:
         """Perform the current step until it is over, cancelled or taken over. Raises ApiProblem."""
-        caller, steps = _read_payload(operation, self._box)
+        if operation.id not in self._steps:
+            self._steps[operation.id] = self._read_steps(operation)
+        caller, steps = self._steps[operation.id]
 
         def must_stop() -> bool:
             return (current := self._owned(operation)) is None or current.must_interrupt
