@@ -163,8 +163,7 @@ class Project:
         body = projects.Selection(
             [self.full_name(each) for each in names if each in self.deployed], depends_on, **fields
         )
-        plan = {"start": projects.plan_start, "stop": projects.plan_stop, "remove": projects.plan_removal}[action]
-        operate(API.control_project(self.name, action, msgspec.to_builtins(body)), plan(self.name, None, body))
+        operate(API.control_project(self.name, action, msgspec.to_builtins(body)))
 
 
 def intended_project(context: click.Context) -> str:

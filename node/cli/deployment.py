@@ -22,13 +22,13 @@ from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, lab_urls, output
 from node.cli.commands import compose_volumes
-from node.cli.operating import operate, perform_here, query, wait_for_service
+from node.cli.operating import evaluate, operate, wait_for_service
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.risk_prompt import TERMINAL
-from node.operations.program import Plan
-from node.operations.projects import ProjectBody, ProjectPlan, ProjectService, check_project, plan_deployment
+from node.operations.program import Memo, call, perform
+from node.operations.projects import ProjectBody, ProjectPlan, ProjectService
 from node.operations.services import AwaitJob, RunOnce
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 
@@ -108,8 +108,10 @@ class Deployment:
     def apply(self) -> None:
         """Deploy the service on its own, and wait for it."""
         if self.service.runs_once:
+            memo: Memo = {}
             with self.errors():
-                perform_here(Plan([RunOnce(self.name, self.service.as_job(), owner=self.owner), AwaitJob(self.name)]))
+                for step in (RunOnce(self.name, self.service.as_job(), owner=self.owner), AwaitJob(self.name)):
+                    evaluate(perform(step, memo), has_responded=True)
             return
         with self.errors():
             status = self.send()
@@ -132,7 +134,7 @@ def deploy_project(
     with _naming_the_service(deployments):
         # A refused deployment must not leave copies of directories behind.
         if plan or any(each.has_folders for each in deployments):
-            checked = msgspec.convert(query(request(plan=1), check_project(first.owner, body)), ProjectPlan)
+            checked = msgspec.convert(evaluate(call(request(plan=1))), ProjectPlan)
             if plan:
                 _print_project_plan(body, checked)
             if checked.would_fail:
@@ -140,7 +142,7 @@ def deploy_project(
             for each in () if plan else deployments:
                 each.copy_folders(checked.volumes, validate=False)
         if not plan:
-            operate(request(), plan_deployment(first.project, first.owner, body))
+            operate(request())
     if not (plan or first.as_json or given["detach"]):
         lab_urls.print_project_urls(first.project, {deployment.name for deployment in deployments}, first.owner)
 

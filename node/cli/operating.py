@@ -1,4 +1,4 @@
-"""Start operations and print their output. Perform the steps here if an operation is too large to store."""
+"""Start operations and print their output."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from cluster.operations import CANCELLED, Line, LineKind, Operation
+from cluster.operations import CANCELLED, Line, LineKind
 from fofoca.api import Request
 from fofoca.documents import OperationDocument, ServiceDocument
 from fofoca.routes import API
@@ -20,41 +20,21 @@ from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
 from node.cli import lab_urls, output
 from node.cli.progress import progress_line
-from node.cli.volume_transfer import PROGRESS_S, interrupt_on_termination
+from node.cli.volume_transfer import PROGRESS_S
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, TASK_FAILED, TEMPORARY_FAILURE, CommandError
 from node.command_support.risk_prompt import TERMINAL
 from node.command_support.waiting import RETRY_S, is_retryable
-from node.operations.program import (
-    FAILED,
-    Activity,
-    Memo,
-    Pause,
-    Plan,
-    Program,
-    call,
-    perform,
-    problem,
-)
+from node.operations.program import FAILED, Activity, Pause, Program, call
 from node.operations.services import follow, require_deployed, summary
-from node.operations.volumes import abandon_transfer
 
 WAIT_S = 2
 T = TypeVar("T")
 
 
-def operate(request: Request[OperationDocument], plan: Program[Plan] | None = None) -> None:
-    """Start an operation and follow it. `plan` is the same operation, in case it is too large to store.
-
-    Raises CommandError if it fails, and ApiProblem if it is refused.
-    """
-    try:
-        operation = evaluate(call(request))
-    except ApiProblem as error:
-        if plan is None or error.status != 413:
-            raise
-        perform_here(evaluate(plan))
-        return
+def operate(request: Request[OperationDocument]) -> None:
+    """Start an operation and follow it. Raises CommandError if it fails, and ApiProblem if it is refused."""
+    operation = evaluate(call(request))
     try:
         require_success(follow_operation(operation))
     except KeyboardInterrupt:
@@ -68,16 +48,6 @@ def _how_to_return(operation: OperationDocument) -> str:
         f"The {operation['kind']} continues. Follow it with `fofoca operation logs -f {operation['id']}`, or stop it "
         f"with `fofoca operation cancel {operation['id']}`."
     )
-
-
-def query(request: Request, program: Program[Any]) -> Any:
-    """Return the response to a request that changes nothing. `program` computes it if the request is too large."""
-    try:
-        return evaluate(call(request))
-    except ApiProblem as error:
-        if error.status != 413:
-            raise
-    return msgspec.to_builtins(evaluate(program))
 
 
 def follow_operation(operation: OperationDocument) -> OperationDocument:
@@ -115,27 +85,6 @@ def wait_for_service(
             require_deployed(status, version)
         if not as_json:
             lab_urls.print_urls(status)
-
-
-def perform_here(plan: Plan) -> None:
-    """Perform the steps of a plan by the same rules as an agent. A signal cancels them."""
-    rules = tuple(step.rule for step in plan.steps)
-    memo: Memo = {}
-    first_error = None
-    state = Operation(id="", owner="", kind="", subject="", targets=(), node="", created_unix_s=0, rules=rules)
-    with interrupt_on_termination():
-        while not state.is_finished:
-            error = None
-            try:
-                evaluate(perform(plan.steps[state.position], memo), has_responded=True)
-            except (ApiProblem, CommandError, KeyboardInterrupt) as failure:
-                if first_error is not None:
-                    print(f"fofoca: Cannot {rules[state.position].title}: {printable(str(failure))}", file=sys.stderr)
-                first_error, error = first_error or failure, problem(str(failure)).document
-                evaluate(abandon_transfer(memo))
-            state = state.after_step(error, 0)
-    if first_error is not None:
-        raise first_error
 
 
 def evaluate(program: Program[T], *, has_responded: bool = False) -> T:

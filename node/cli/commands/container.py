@@ -23,7 +23,6 @@ from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import TERMINAL
 from node.operations import containers
-from node.operations.program import Plan, Program
 from scheduler.model.risk import RiskCode
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
@@ -74,8 +73,7 @@ def create(command: tuple[str, ...], ingress: tuple[str, ...], clean: bool, keep
     job_body.reject_empty_values(context, given)
     with job_body.errors_with_option_names():
         try:
-            plan = containers.plan_creation(name, None, body, clean=clean)
-            operate(API.create_container(name, body, clean="yes" if clean else None), plan)
+            operate(API.create_container(name, body, clean="yes" if clean else None))
         except ApiProblem as problem:
             if problem.document.get("field") != "name":
                 raise
@@ -90,7 +88,7 @@ def start(names: tuple[str, ...], shared_volumes: bool) -> None:
     """Start containers, and wait until they are running."""
     if shared_volumes:
         TERMINAL.accepted.add(RiskCode.SHARED_VOLUME)
-    for_each(names, lambda name: _control(name, "start", {}, containers.plan_running(name, None, True)))
+    for_each(names, lambda name: _control(name, "start", {}))
 
 
 @container.command("stop", short_help="Stop containers and keep their files.")
@@ -98,7 +96,7 @@ def start(names: tuple[str, ...], shared_volumes: bool) -> None:
 @connect.connection_options
 def stop(names: tuple[str, ...]) -> None:
     """Stop containers, and wait until they have exited. A stopped container uses only disk space."""
-    for_each(names, lambda name: _control(name, "stop", {}, containers.plan_running(name, None, False)))
+    for_each(names, lambda name: _control(name, "stop", {}))
 
 
 @container.command("restart", short_help="Stop and start containers.")
@@ -109,7 +107,7 @@ def restart(names: tuple[str, ...], shared_volumes: bool) -> None:
     """Restart containers, and wait until they are running. A stopped container is started."""
     if shared_volumes:
         TERMINAL.accepted.add(RiskCode.SHARED_VOLUME)
-    for_each(names, lambda name: _control(name, "restart", {}, containers.plan_restart(name, None)))
+    for_each(names, lambda name: _control(name, "restart", {}))
 
 
 @container.command("attach", context_settings={"allow_interspersed_args": False}, short_help="Enter a container.")
@@ -153,7 +151,7 @@ def list_containers(owner: str | None) -> list[ContainerDocument]:
 @connect.connection_options
 def move(name: str, node: str) -> None:
     """Move a container with its snapshots and volumes. A running container is stopped, and then started again."""
-    _control(name, "move", {"node": node}, containers.plan_move(name, None, node))
+    _control(name, "move", {"node": node})
 
 
 @container.command("snapshot", short_help="Save a copy of a container's files.")
@@ -165,7 +163,7 @@ def snapshot(name: str, snapshot_name: str | None) -> None:
 
     A running container is stopped, and then started again.
     """
-    _control(name, "snapshot", {"snapshot": snapshot_name}, containers.plan_snapshot(name, None, snapshot_name))
+    _control(name, "snapshot", {"snapshot": snapshot_name})
 
 
 @container.command("restore", short_help="Return a container to a snapshot.")
@@ -177,7 +175,7 @@ def restore(name: str, snapshot_name: str) -> None:
 
     A running container is stopped, and then started again.
     """
-    _control(name, "restore", {"snapshot": snapshot_name}, containers.plan_restore(name, None, snapshot_name))
+    _control(name, "restore", {"snapshot": snapshot_name})
 
 
 @container.command("copy", short_help="Clone a container.")
@@ -192,7 +190,7 @@ def copy(name: str, new_name: str, snapshot_name: str | None) -> None:
 
     The clone publishes no ports. Unless you copy a snapshot, a running container is stopped, and then started again.
     """
-    _control(name, "copy", {"to": new_name, "snapshot": snapshot_name}, None)
+    _control(name, "copy", {"to": new_name, "snapshot": snapshot_name})
 
 
 @container.command("rm", short_help="Delete containers and their files.")
@@ -206,16 +204,15 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None, lost:
     flags = {"force": "yes" if force else None, "lost": "yes" if lost else None}
 
     def delete(name: str) -> None:
-        plan = containers.plan_removal(name, None, snapshot_name, force=force, lost=lost)
         with _refusals():
-            operate(API.remove_container(name, snapshot=snapshot_name, **flags), plan)
+            operate(API.remove_container(name, snapshot=snapshot_name, **flags))
 
     for_each(names, delete)
 
 
-def _control(name: str, action: ContainerAction, body: dict[str, Any], plan: Program[Plan] | None) -> None:
+def _control(name: str, action: ContainerAction, body: dict[str, Any]) -> None:
     with _refusals():
-        operate(API.control_container(name, action, body), plan)
+        operate(API.control_container(name, action, body))
 
 
 @contextmanager

@@ -173,8 +173,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
 
     agents, deadline_s = connect.agents(), None if deadline is None else parse_duration(deadline, "deadline")
     if move_volumes:
-        request = API.drain_nodes({"nodes": names, "deadline_s": deadline_s})
-        operate(request, volumes.plan_drain(volumes.DrainBody(list(names), deadline_s)))
+        operate(API.drain_nodes({"nodes": names, "deadline_s": deadline_s}))
     else:
         evaluate(volumes.warn_about_volumes(names))
         _send_node_action(agents, names, "drain", deadline_s=deadline_s)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import parse_qsl
 
+import msgspec
 import pytest
 
 from fofoca.api import Request
@@ -16,6 +17,7 @@ from fofoca.transport.agents import ApiResponse
 from node.base.errors import ApiProblem
 from node.cli.program import run
 from node.command_support import connect
+from tests.node.cli import prepared_operations
 
 
 @dataclass
@@ -70,8 +72,7 @@ class PreparedAgent(ResponseApi):
         if queue is None and path.startswith(("/v1/projects", "/v1/containers", "/v1/drains")):
             if path.endswith("/versions"):
                 return ApiResponse(200, {}, b"{}")
-            # The command then performs the operation's steps itself, where tests can see them.
-            raise ApiProblem(413, {})
+            return ApiResponse(200, {}, msgspec.json.encode(prepared_operations.respond(self, method, path, given)))
         self.requests.append((method, path, given))
         if queue is None:
             raise ApiProblem(404, {"title": "not found", "detail": f"no such thing: {path}"})
