@@ -17,7 +17,7 @@ Messages can be reworded, so code branches on the class or on `error_code`. That
     │   ├── BadToken             MalformedToken, ForgedToken, RevokedToken, ExpiredToken
     │   └── TooLarge             a documented limit is exceeded
     ├── PeerError                another node or the network failed
-    │   ├── PeerUnreachable      no response: HomeUnreachable, PeerNotContacted
+    │   ├── PeerUnreachable      no response: HomeUnreachable, HostUnreachable, PeerNotContacted
     │   └── PeerRefused          the node rejected the call
     ├── OutcomeUnknown           a write may or may not have taken effect
     ├── Busy                     this node is temporarily at a limit; retry later
@@ -209,6 +209,10 @@ class PeerUnreachable(PeerError):
 
 class PeerNotContacted(PeerUnreachable):
     """A node accepted no connection, so the call was not executed."""
+
+
+class HostUnreachable(PeerUnreachable):
+    """A request needs an unreachable host itself, for which a failover agent is no substitute."""
 
 
 class HomeUnreachable(PeerUnreachable):

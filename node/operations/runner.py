@@ -29,7 +29,6 @@ from cluster.operations import (
     supersedes,
 )
 from fofoca.api import Request
-from fofoca.routes import API
 from node.base import logs
 from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnreachable, TooLarge
 from node.base.security.secret_box import SecretBox
@@ -49,8 +48,6 @@ PROJECTS = Kind("projects", project_versions.Project)
 UNFINISHED_PER_OWNER_MAX = 100
 CHECK_S, RETRY_S, EXPIRY_CHECK_S = 1.0, 1.0, 3600.0
 LINES_PER_CLAIM = 10**6
-HOST_PATHS = (API.list_volumes().target, API.list_nodes().target)
-"""The prefixes of the requests that need a host itself, for which a failover agent is no substitute."""
 T = TypeVar("T")
 
 log = logs.get("operations")
@@ -293,7 +290,7 @@ class Operations:
             host = self._removed_hosts.get(name)
             if host is None or error.code != PeerUnreachable.error_code:
                 raise
-            if host.has_work and not request.target.startswith(HOST_PATHS):
+            if host.has_work and not error.document.get("needs_host"):
                 raise  # A failover agent will take over its jobs.
             raise problem(
                 f"The operation needs the host {name}, which was removed from the cluster. Run `fofoca volume ls` to "

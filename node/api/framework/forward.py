@@ -31,6 +31,7 @@ from node.base.errors import (
     Busy,
     Conflict,
     HomeUnreachable,
+    HostUnreachable,
     InvalidValue,
     NotFound,
     OutcomeUnknown,
@@ -234,11 +235,14 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
         and context.services.peers.address_of(name) is None
         and context.services.jobs.machine.node_status(name)
     ):
-        raise PeerUnreachable(name, "it was a member earlier but has not been seen recently")
+        raise HostUnreachable(name, "it was a member earlier but has not been seen recently")
     if context.forwarded or context.services.peers.address_of(name) is None:
         suggestion = did_you_mean(name, context.services.homes.states())
         raise NotFound(f"Node {shorten(name)} not found.{suggestion}")
-    return _to_http_response(await _forward(context, name, METHOD, FORWARD_TIMEOUT_S))
+    try:
+        return _to_http_response(await _forward(context, name, METHOD, FORWARD_TIMEOUT_S))
+    except PeerUnreachable as error:
+        raise HostUnreachable(name, error.why) from None
 
 
 async def at_leader(context: RequestContext, handle_locally: LocalHandler) -> Any:

@@ -25,6 +25,7 @@ from node.base.errors import (
     Conflict,
     DecryptionFailed,
     DiskFull,
+    HostUnreachable,
     InvalidValue,
     KeysNotInSync,
     LedgerUnreachable,
@@ -177,6 +178,8 @@ def _members(error: Exception) -> dict[str, Any]:
             text = value if isinstance(value, str) else _json(value)
             value = shorten(text, quoted=True)
         return {"field": error.field, "value": value, "expected": error.expected}
+    if isinstance(error, HostUnreachable):
+        return {"node": error.node, "needs_host": True}
     if isinstance(error, PeerRefused | PeerUnreachable | UpdateRefused):
         return {"node": error.node}
     if isinstance(error, SchedulerError) and error.limit is not None:

@@ -14,7 +14,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import AGE_HEADER
 from node.api.framework.routes import MISSING, route
 from node.backup.volumes.runner import VolumeBackups
-from node.base.errors import Conflict, NotFound, PeerUnreachable
+from node.base.errors import Conflict, HostUnreachable, NotFound
 from scheduler.dependencies import SERVICE_KINDS, DataKind
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
@@ -109,7 +109,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
             await volumes.forget(owner, name)
         return _basic_document(known)
     if taken_over:
-        raise PeerUnreachable(
+        raise HostUnreachable(
             node,
             f'its host has failed. Delete the volume "{name}" when the host is back, or add --lost if the host is '
             "permanently gone",
