@@ -610,6 +610,7 @@ class DeployService(ServiceEvent, frozen=True, gc=False):
     """Whether several instances may write to one user volume."""
     retained: int = 0
     """A stored version that must remain, because a rollback of the service's project needs it."""
+    request_key: str = ""
 
 
 class ScaleService(ServiceEvent, frozen=True, gc=False):
@@ -631,6 +632,7 @@ class RollBackService(ServiceEvent, frozen=True, gc=False):
     key: str
     version: int = 0
     by: str = ""
+    request_key: str = ""
 
 
 class PinServiceAddress(Event, frozen=True, gc=False):

@@ -74,6 +74,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The failure of an instance that `no_restart` left stopped. The next change by a user clears it."""
     finished_jobs: tuple[int, ...] = ()
     """The latest instances that have been subtracted from `replicas`, so that no controller subtracts them again."""
+    request_keys: tuple[str, ...] = ()
+    """The idempotency keys of the latest restarts and rollbacks, so that no controller repeats them."""
 
     @property
     def key(self) -> str:

@@ -60,6 +60,7 @@ from scheduler.settings.objects import Proposal
 from scheduler.settings.shared import Component, Shared
 
 WARNINGS_MAX = 5
+REQUEST_KEYS_MAX = 8
 
 
 class ServiceRequests(Component):
@@ -107,7 +108,7 @@ class ServiceRequests(Component):
         warnings = (*self._warnings(old, new), *ignored_replicas(event.spec, event.replicas))
         if event.plan:
             return Proposal(self._definitions, None, lambda now: replace(self._plan(old, new, now), warnings=warnings))
-        return self._propose(fx, old, new, event.by, warnings)
+        return self._propose(fx, old, new, event.by, warnings, event.request_key)
 
     def on_scale(self, fx: Effects, event: ScaleService) -> Proposal:
         old = self._definitions.require(event.key)
@@ -141,7 +142,7 @@ class ServiceRequests(Component):
         new = replace(old, version=version)
         if new.replicas:
             self._check_instances(old, new, self._job_policy.wall.unix_s(fx.now))
-        return self._propose(fx, old, new, event.by)
+        return self._propose(fx, old, new, event.by, request_key=event.request_key)
 
     def on_remove(self, fx: Effects, event: RemoveService) -> Proposal:
         """Remove a service and stop its instances. Return its last status."""
@@ -236,8 +237,9 @@ class ServiceRequests(Component):
         return any(each.ready and each.version == service.version for each in self.view(service.key, now).instances)
 
     def _propose(
-        self, fx: Effects, old: Service | None, new: Service, by: str, warnings: tuple[str, ...] = ()
-    ) -> Proposal:
+        self, fx: Effects, old: Service | None, new: Service, by: str, warnings: tuple[str, ...] = (),
+        request_key: str = "",
+    ) -> Proposal:  # fmt: skip
         def answer(now: float) -> ServiceView:
             exists = self._definitions.get(new.key) is not None  # A later request may have removed it already.
             view = self.view(new.key, now) if exists else ServiceView(new, ServiceState.UPDATING, ())
@@ -249,6 +251,8 @@ class ServiceRequests(Component):
             stopped_replicas = 0 if new.replicas else old.replicas or old.stopped_replicas
             new = replace(new, fallback_replicas=self._fallback_replicas(old, new), stopped_replicas=stopped_replicas)
             new = replace(new, final_failure="")
+        if request_key:
+            new = replace(new, request_keys=(*new.request_keys, request_key)[-REQUEST_KEYS_MAX:])
         emit_change_event(fx, old, new, by)
         return self._definitions.propose(fx, new.key, new, answer)
 

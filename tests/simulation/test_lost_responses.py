@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
@@ -19,12 +20,16 @@ async def deploy_versions(cluster, count):
     return service["keeper"], next(name for name in cluster.hosts if name != service["keeper"])
 
 
-async def lose_response(cluster, controller, node, method, path):
+async def lose_response(cluster, controller, node, method, path, *, loses_controller=False):
     async def reset_connections():
         await trio.sleep(0.2)
         cluster.network.reset_rate = 1.0
         await trio.sleep(4)
         cluster.heal()
+        if loses_controller:
+            await trio.sleep(0.01)
+            cluster.hosts[controller].crash()
+            cluster.hosts[controller].start()
 
     cluster.hosts[controller].disk.delay_s = 0.5
     async with trio.open_nursery() as nursery:
@@ -34,12 +39,15 @@ async def lose_response(cluster, controller, node, method, path):
     return response
 
 
+@pytest.mark.parametrize("loses_controller", [False, True])
+@pytest.mark.parametrize(("action", "version"), [("rollback", 2), ("restart", 4)])
 @simulated
-async def test_rollback_goes_back_one_version(cluster):
+async def test_change_takes_effect_once_and_is_confirmed(cluster, action, version, loses_controller):
     controller, node = await deploy_versions(cluster, 3)
-    response = await lose_response(cluster, controller, node, "POST", f"{WEB}/rollback")
-    assert (await cluster.request(node, "GET", WEB, user="ana")).json()["version"] == 2
-    assert response.json()["code"] == "outcome-unknown"
+    path = f"{WEB}/{action}"
+    response = await lose_response(cluster, controller, node, "POST", path, loses_controller=loses_controller)
+    assert (await cluster.request(node, "GET", WEB, user="ana")).json()["version"] == version
+    assert (response.status_code, response.json()["version"]) == (202, version)
 
 
 @simulated

@@ -8,6 +8,7 @@ request is never forwarded again, which prevents loops.
 from __future__ import annotations
 
 import re
+import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -18,12 +19,12 @@ import trio
 from starlette.responses import Response
 from starlette.routing import Route, Router
 
-from fofoca.transport.agents import CONSENT_HEADER
+from fofoca.transport.agents import CONSENT_HEADER, problem_of
 from node.api.framework import node_documents
 from node.api.framework.archived_jobs import unknown_job, use_archived_job
 from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, run_forwarded
 from node.api.framework.providers import Providers
-from node.api.framework.request import RequestContext
+from node.api.framework.request import REQUEST_KEY, RequestContext
 from node.api.framework.rolling_cache import RollingCalls
 from node.api.framework.routes import ROUTES, LocalHandler, Resource
 from node.api.framework.services import Services
@@ -44,7 +45,7 @@ from node.base.notation.task_ranges import format_ranges, parse_ranges
 from node.base.security.tokens import Principal
 from node.peers.method import Method, msgpack
 from node.peers.rpc import call_all
-from scheduler.model.errors import ForeignJob, UnknownJob
+from scheduler.model.errors import ForeignJob, UnknownJob, UnknownService
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job_id import home_number
 from scheduler.model.ranges import Ranges
@@ -260,7 +261,6 @@ async def at_controller(
     wait_s: float = 0.0,
     *,
     local_fallback: bool = False,
-    is_idempotent: bool = True,
 ) -> Any:
     """Handle a request locally if this node is the service's controller, and otherwise forward it.
 
@@ -268,8 +268,8 @@ async def at_controller(
     this node instead handles the request itself after a short timeout. The forwarded path has the full name from `key`,
     because the original path may have used a short name.
 
-    An attempt without a response may have taken effect. Raises OutcomeUnknown after such an attempt unless the request
-    `is_idempotent`, and also if a repeated removal finds no service.
+    An attempt without a response may have taken effect, so all attempts carry one idempotency key, which the service
+    stores. Raises OutcomeUnknown if that key cannot be checked, because the service is gone or during an upgrade.
     """
     services = context.services.services
     before = f"{PREFIX}services/"
@@ -277,13 +277,15 @@ async def at_controller(
     path = before + key.rpartition("/")[2] + rest
     deadline_s = trio.current_time() + CONTROLLER_TIMEOUT_S
     timeout_s = FAN_OUT_TIMEOUT_S if local_fallback and not wait_s else FORWARD_TIMEOUT_S + wait_s
-    may_be_removed = False
+    is_unconfirmed = False
     while True:
         controller = services.machine.service_keeper(key)
         if context.forwarded or controller == context.services.node:
-            if may_be_removed and services.spec_of(key) is None:
-                raise _unconfirmed_removal(key)
-            return await handle_locally()
+            try:
+                return await handle_locally()
+            except UnknownService as error:
+                raise (_unconfirmed_change(key) if is_unconfirmed else error) from None
+        context.request.scope.setdefault(REQUEST_KEY, secrets.token_hex(8))
         method = WAITING_METHOD if wait_s else METHOD
         last_error = PeerUnreachable(controller, "it is this service's controller, and is unreachable")
         if services.machine.can_control_services(controller):
@@ -292,33 +294,26 @@ async def at_controller(
             except PeerNotContacted as error:
                 last_error = error
             except PeerUnreachable as error:
-                if not is_idempotent:
-                    raise _unconfirmed_change(key, controller) from error
                 last_error = error
-                may_be_removed = context.request.method == "DELETE"
+                is_unconfirmed = True
             else:
-                if may_be_removed and response.status == 404:
-                    raise _unconfirmed_removal(key)
+                if is_unconfirmed and problem_of(response.status, response.body).code == UnknownService.error_code:
+                    raise _unconfirmed_change(key)
                 return _to_http_response(response)
         if local_fallback:
             return await handle_locally()
+        if is_unconfirmed and not context.services.cluster_version.allows(7):
+            raise _unconfirmed_change(key)
         if trio.current_time() > deadline_s:
-            raise last_error
+            raise _unconfirmed_change(key) if is_unconfirmed else last_error
         await trio.sleep(CONTROLLER_RETRY_S)
 
 
-def _unconfirmed_change(key: str, controller: str) -> OutcomeUnknown:
+def _unconfirmed_change(key: str) -> OutcomeUnknown:
     name = key.rpartition("/")[2]
     return OutcomeUnknown(
-        f"The change of {name} may have taken effect, but its controller {controller} did not confirm it. Check "
+        f"The change of {name} may have taken effect, but its controller did not confirm it. Check "
         f"`fofoca service show {name}` before you repeat it."
-    )
-
-
-def _unconfirmed_removal(key: str) -> OutcomeUnknown:
-    return OutcomeUnknown(
-        f"The service {key.rpartition('/')[2]} does not exist now. This request may have removed it, but its "
-        "controller did not confirm that. There is no need to repeat the request."
     )
 
 
@@ -382,7 +377,7 @@ def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:
     consent = context.request.headers.get(CONSENT_HEADER, "")
     return ForwardedRequest(
         scope["method"], path or scope["path"], query, caller.name, caller.role, body, consent, context.is_host_user,
-        caller.is_task,
+        caller.is_task, context.request_key,
     )  # fmt: skip
 
 

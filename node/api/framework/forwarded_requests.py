@@ -14,7 +14,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope
 
 from fofoca.api import Request
 from fofoca.transport.agents import CONSENT_HEADER, HISTORY_HEADER, RISKS_HEADER, ApiResponse, problem_of
-from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER
+from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER, REQUEST_KEY
 from node.base.errors import NotFound
 from node.base.security.tokens import Principal, Role
 from node.operations.runner import Caller
@@ -39,6 +39,7 @@ class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True):
     """The caller's `CONSENT_HEADER`."""
     is_host_user: bool = False
     is_task: bool = False
+    request_key: str = ""
 
 
 class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True):
@@ -118,6 +119,7 @@ def _scope(request: ForwardedRequest) -> Scope:
         "headers": [(CONSENT_HEADER.encode(), request.consent.encode("latin-1"))] if request.consent else [],
         FORWARDED: Principal(request.user, request.role, is_task=request.is_task),
         FORWARDED_HOST_USER: request.is_host_user,
+        REQUEST_KEY: request.request_key,
     }
 
 

@@ -28,6 +28,7 @@ FORWARDED = "fofoca.forwarded"
 DELEGATED = "fofoca.delegated"
 """The scope's key for the principal of a request that an operation sends. Such a request can be forwarded."""
 FORWARDED_HOST_USER = "fofoca.forwarded_host_user"
+REQUEST_KEY = "fofoca.request_key"
 WAIT_S_MAX = 60.0
 
 
@@ -59,6 +60,11 @@ class RequestContext:
     def is_host_user(self) -> bool:
         """Whether the caller has an account on the host that first received the request."""
         return self.principal.account is not None or bool(self.request.scope.get(FORWARDED_HOST_USER))
+
+    @property
+    def request_key(self) -> str:
+        """The idempotency key that all attempts to reach a service's controller share, or ""."""
+        return str(self.request.scope.get(REQUEST_KEY, ""))
 
     def check_risks(self, *risks: Risk, may_ask: bool = True) -> None:
         """Apply the cluster's safety setting and the caller's consent to an operation that can lose or corrupt data.

@@ -299,7 +299,8 @@ async def restart(context: RequestContext) -> Any:
 async def _redeploy(context: RequestContext, key: str, **event_fields: Any) -> ServiceView:
     """Deploy a resolved spec as a new version. By default, that is the service's current spec."""
     event = context.services.services.restart_event(key, context.principal.name, _version_in_project(context, key))
-    view: ServiceView = await context.services.jobs.request(msgspec.structs.replace(event, **event_fields))
+    event = msgspec.structs.replace(event, request_key=context.request_key, **event_fields)
+    view: ServiceView = await context.services.jobs.request(event)
     return view
 
 
@@ -340,12 +341,11 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
                     context, key, spec=admitted, replicas=old.replicas, force_restart=False, shared_volumes=True
                 )
         view: ServiceView = await context.services.jobs.request(
-            RollBackService(key, body.version, context.principal.name)
+            RollBackService(key, body.version, context.principal.name, context.request_key)
         )
         return view
 
-    # Without a version, each repetition would go back one more.
-    return await _change(context, effect, commit, is_idempotent=bool(body.version))
+    return await _change(context, effect, commit)
 
 
 def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
@@ -425,22 +425,23 @@ async def _change(
     context: RequestContext,
     effect: Callable[[Service], Change],
     commit: Callable[[Service, JobSpec], Awaitable[ServiceView]],
-    *,
-    is_idempotent: bool = True,
 ) -> Any:
     """Admit a change of an existing service on its controller. `commit` receives the service and the admitted spec."""
     key = _key(context)
 
     async def handle_locally() -> ServiceDocument:
         async with _lock(context, key):
-            service = context.services.services.show(key).service
+            view = context.services.services.show(key)
+            service = view.service
+            if context.request_key in service.request_keys:
+                return document(context, view)
             change = effect(service)
             view, warnings = await admit(
                 context, Work.SERVICE, change, lambda specs: commit(service, specs[0]), owner=service.owner
             )
         return document(context, msgspec.structs.replace(view, warnings=(*view.warnings, *map(str, warnings))))
 
-    return await at_controller(context, key, handle_locally, is_idempotent=is_idempotent)
+    return await at_controller(context, key, handle_locally)
 
 
 async def _with_consent(
