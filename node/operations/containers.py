@@ -203,6 +203,7 @@ class AwaitContainer(Step, frozen=True):
     def perform(self, memo: Memo) -> Program[None]:
         name, goal, reported = self.name, "running" if self.running else "stopped", ""
         status, placed_s = (yield from call(API.get_service(name, owner=self.owner))), (yield Pause(0))
+        checked_s = placed_s
         while _state(status) != goal:
             if bool(status["replicas"]) != self.running:
                 raise problem(f"The container {name} was {'stopped' if self.running else 'started'} meanwhile.", FAILED)
@@ -212,9 +213,12 @@ class AwaitContainer(Step, frozen=True):
             activity = next((each["reason"] for each in status["instances"]), "") if self.running else ""
             now_s = yield Pause(0)
             placed_s = now_s if any(each["node"] for each in status["instances"]) else placed_s
-            if self.running and now_s - placed_s > PLACEMENT_S:
-                yield from self._check_unplaced(status, activity or status["doing"])
-                placed_s = now_s  # The check queries all nodes, so it must be rare.
+            if self.needs_room and now_s - placed_s > PLACEMENT_S:
+                reason = activity or status["doing"]
+                raise problem(f"The container {name} cannot start on its new node: {reason}.", FAILED)
+            if self.running and now_s - checked_s > PLACEMENT_S:
+                yield from self._check_volumes(status)
+                checked_s = now_s  # The check queries all nodes, so it must be rare.
             if activity not in ("", reported):
                 yield progress(f"{name}: {(reported := activity)}")
             status = yield from call(
@@ -223,16 +227,14 @@ class AwaitContainer(Step, frozen=True):
         if not self.quiet:
             yield result(f"{name}: {goal}")
 
-    def _check_unplaced(self, status: ServiceDocument, reason: str) -> Program[None]:
-        """Raise ApiProblem if the step must not wait any longer for a node to accept the container."""
-        if self.needs_room:
-            raise problem(f"The container {self.name} cannot start on its new node: {reason}.", FAILED)
+    def _check_volumes(self, status: ServiceDocument) -> Program[None]:
+        """Raise ApiProblem if the container waits for a volume that will not return by itself."""
         for name, volume in (yield from volumes_of(self.owner)).items():
-            if name in status["volumes"] and volume.get("lost"):
+            if name in status["volumes"] and (volume.get("lost") or volume.get("missing")):
+                where = "on the removed host" if volume.get("lost") else "missing on"
                 raise problem(
-                    f"The container {self.name} cannot start: its volume {name} is on {volume['node']}, which no "
-                    f"longer belongs to the cluster. Run `fofoca volume restore {name}`, or give up the files with "
-                    f"`fofoca volume rm --lost {name}`.",
+                    f"The container {self.name} cannot start: its volume {name} is {where} {volume['node']}. Run "
+                    f"`fofoca volume restore {name}`, or give up the files with `fofoca volume rm --lost {name}`.",
                     FAILED,
                 )
 

@@ -171,3 +171,20 @@ async def test_container_start_waits_for_a_failed_host_only_until_its_removal(cl
     start = await send(cluster, "GET", f"operations/{start['id']}")
     assert start["state"] == "failed"
     assert "`fofoca volume restore container.box`" in start["error"]["detail"]
+
+
+@simulated
+async def test_container_start_fails_if_its_node_has_lost_the_root_volume(cluster):
+    await cluster.start([WITH_QUOTA] * 2)
+    await operate(cluster, "PUT", "containers/box", SERVER | {"constraints": ["node=n2"]})
+    root = cluster.hosts["n2"].data_dir / "volumes/ana/container.box"
+    root.mkdir(parents=True)  # The simulated runtime creates no root volumes.
+    await operate(cluster, "POST", "containers/box/start")
+    await trio.sleep(70)
+    await operate(cluster, "POST", "containers/box/stop")
+    root.rmdir()
+    start = await send(cluster, "POST", "containers/box/start")
+    await trio.sleep(60)
+    start = await send(cluster, "GET", f"operations/{start['id']}")
+    assert start["state"] == "failed", start
+    assert "is missing on n2" in start["error"]["detail"]
