@@ -302,7 +302,7 @@ async def at_controller(
                 return _to_http_response(response)
         if local_fallback:
             return await handle_locally()
-        if is_unconfirmed and not context.services.cluster_version.allows(7):
+        if is_unconfirmed and not context.services.jobs.machine.version.allows(7):
             raise _unconfirmed_change(key)
         if trio.current_time() > deadline_s:
             raise _unconfirmed_change(key) if is_unconfirmed else last_error
