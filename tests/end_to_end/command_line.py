@@ -7,8 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,12 +14,11 @@ from typing import Any, ClassVar
 
 from tests.end_to_end.forked_commands import launcher
 from tests.end_to_end.host_check import HostCheck
+from tests.waiting import HANG_S, TIMEOUT_FACTOR
+from tests.waiting import eventually as eventually
 
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
-COMMAND_TIMEOUT_S = 90
-TIMEOUT_FACTOR = float(os.environ.get("FOFOCA_TEST_PATIENCE", "1"))
-"""A factor for all timeouts, for use on emulated or busy machines."""
-POLL_S, POLL_MAX_S = 0.1, 1.0
+COMMAND_TIMEOUT_S = HANG_S
 
 
 @dataclass(frozen=True)
@@ -107,22 +104,6 @@ class CommandLine:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FOFOCA_")}
         ha_setting = "" if self.high_availability else "0"
         return {**inherited, "FOFOCA_LAB": self.lab, "FOFOCA_LAB_HA": ha_setting, **self.environment}
-
-
-def eventually(description: str, condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
-    """Poll `condition` until it returns a true value, and return that value. Fail after the timeout.
-
-    Most conditions run a command. During a long wait they are polled less often, so that waiting does not use a core.
-    """
-    began = time.monotonic()
-    deadline = began + timeout_s * TIMEOUT_FACTOR
-    while True:
-        polled = time.monotonic()
-        value = condition()
-        if value:
-            return value
-        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {description}"
-        time.sleep(max(POLL_S, min(POLL_MAX_S, (polled - began) / 4, 10 * (time.monotonic() - polled))))
 
 
 def stop(process: subprocess.Popen[str]) -> None:

@@ -77,18 +77,25 @@ def replaced(substitutes: Mapping[str, object]) -> Iterator[None]:
 
 
 def run_command(
-    argv: Sequence[str], account: pwd.struct_passwd, environment: Mapping[str, str], stdin: str
+    argv: Sequence[str], account: pwd.struct_passwd, environment: Mapping[str, str], stdin: str, *, on_terminal: bool
 ) -> CommandResult:
-    """Run `fofoca` or a Slurm command in an account's home directory."""
+    """Run `fofoca` or a Slurm command in an account's home directory. stdout is never a terminal."""
     identity = dict.fromkeys(("os.getuid", "os.geteuid", "os.getgid", "os.getegid"), lambda: account.pw_uid)
     with (
-        replaced({"sys.argv": list(argv), **_only_for_clients(identity)}),
+        replaced(
+            {
+                "sys.argv": list(argv),
+                "os.isatty": lambda descriptor: on_terminal and descriptor != 1,
+                **_only_for_clients(identity),
+            }
+        ),
         patch.dict(os.environ, environment, clear=True),
         chdir(account.pw_dir),
         _redirected(0, "sys.stdin", stdin),
         _redirected(1, "sys.stdout") as stdout,
         _redirected(2, "sys.stderr") as stderr,
     ):
+        stderr.isatty = lambda: on_terminal
         _reset_global_state()
         try:
             code = cli.main() if argv[0] == "fofoca" else slurm.run(argv[0], list(argv[1:]))

@@ -26,13 +26,15 @@ from typing import Any, TypeVar
 import pytest
 
 from fofoca import Client
+from fofoca.transport.agents import Agents, parse_address
 from node.containers.runtime.protocol import Exit
-from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
+from tests.end_to_end.command_line import CommandLine, CommandResult
 from tests.simulation.cluster import Cluster, Host, HostSpec, Run
 from tests.simulation.commands.accounts import AccountDatabase
 from tests.simulation.commands.client_process import client_substitutes, import_commands, replaced, run_command
 from tests.simulation.commands.guest_loop import GuestLoop
 from tests.simulation.host import API_PORT
+from tests.waiting import eventually
 
 COMMAND_TIMEOUT_S = 900.0
 T = TypeVar("T")
@@ -47,6 +49,7 @@ class Shell(CommandLine):
     accounts: AccountDatabase
     account: pwd.struct_passwd | None = None
     """The local account that identifies the user, or None if a token does."""
+    is_terminal: bool = False
     node: str = ""
     """The node that receives the requests. The default is the first one whose agent runs."""
 
@@ -57,7 +60,8 @@ class Shell(CommandLine):
         """Run one `fofoca` or Slurm command. The line can contain quotes, but no other shell syntax."""
         key_file = Path(self._host().config.cluster.key_file)
         with self.loop.time_limit(timeout_s, line), replaced({"node.cli.commands.access.DEFAULT_KEY_FILE": key_file}):
-            return run_command(shlex.split(line), self.account or self.accounts.root, self.full_environment(), stdin)
+            account = self.account or self.accounts.root
+            return run_command(shlex.split(line), account, self.full_environment(), stdin, on_terminal=self.is_terminal)
 
     def output(self, line: str) -> str:
         """Run a command that must succeed, and return its stdout without the final newline."""
@@ -72,6 +76,10 @@ class Shell(CommandLine):
         """Return the same user's shell on a given node."""
         return replace(self, node=node)
 
+    def on_terminal(self) -> Shell:
+        """Return a shell whose commands can ask questions, and read the answers from `stdin`."""
+        return replace(self, is_terminal=True)
+
     def login(self, name: str) -> Shell:
         """Return the shell of a local account, which is created on all hosts."""
         return replace(self, account=self.accounts.add(name), environment={})
@@ -85,6 +93,11 @@ class Shell(CommandLine):
         """Return a Python client with this shell's token."""
         environment = self.full_environment()
         return Client(environment["FOFOCA_API"], token=environment["FOFOCA_TOKEN"], **options)
+
+    def api(self) -> Agents:
+        """Return an HTTP client with this shell's token."""
+        environment = self.full_environment()
+        return Agents([parse_address(environment["FOFOCA_API"])], environment["FOFOCA_TOKEN"])
 
     @property
     def home(self) -> Path:
@@ -120,10 +133,23 @@ class Shell(CommandLine):
         hosts = [self.cluster.hosts[name] for name in names]
         for host in hosts:
             host.start()
-        eventually("the agents are ready", lambda: all(host.is_ready for host in hosts), 120)
+        eventually("the agents are ready", lambda: all(host.is_ready for host in hosts))
 
     def advance(self, seconds: float) -> None:
         self.call(self.cluster.clock.sleep, seconds)
+
+    def wait_for_all_nodes(self) -> None:
+        eventually("all nodes are alive", lambda: {node["state"] for node in self.nodes().values()} == {"alive"})
+
+    def wait_for_task(self, job: int, state: str, **fields: object) -> dict[str, Any]:
+        """Wait until a job's first task has this state and these fields, and return the task."""
+        wanted = {"state": state, **fields}
+        eventually(f"job {job} has {wanted}", lambda: wanted.items() <= self.task(job).items())
+        return self.task(job)
+
+    def attempts(self, job: int) -> list[int]:
+        """Return the numbers of a job's attempts that have really started."""
+        return sorted(run.attempt for run in self.cluster.runs() if run.job == job)
 
     def running(self, job: int) -> list[Run]:
         """Return the containers of a job that really run."""
@@ -131,7 +157,7 @@ class Shell(CommandLine):
 
     def finish(self, job: int, exit_code: int = 0) -> None:
         """Wait until a job runs, and let its containers exit. Scripts and unknown commands never exit by themselves."""
-        for run in eventually(f"job {job} runs", lambda: self.running(job), 120):
+        for run in eventually(f"job {job} runs", lambda: self.running(job)):
             container = self.cluster.hosts[run.host].containers[run.name]
             container.plan(self.cluster.clock.now_s, Exit(exit_code=exit_code))
 

@@ -1,0 +1,47 @@
+"""How tests wait. A test polls for a condition, and a task waits for a gate that the test opens."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import trio
+
+TIMEOUT_FACTOR = float(os.environ.get("FOFOCA_TEST_PATIENCE", "1"))
+"""A factor for all timeouts, for use on emulated or busy machines."""
+HANG_S = 120.0
+"""The time after which a wait counts as a hang. A task that must outlast a wait needs to run longer than this."""
+PAUSE_MIN_S = 0.01
+PAUSE_MAX_S = 1.0
+
+
+def eventually(description: str, condition: Callable[[], Any], timeout_s: float = HANG_S) -> Any:
+    """Poll until `condition` returns a true value, and return that value. In a simulation, the time is virtual."""
+    pauses = _pauses(description, time.monotonic, timeout_s)
+    while not (value := condition()):
+        time.sleep(next(pauses))
+    return value
+
+
+async def until(condition: Callable[[], Any], timeout_s: float = HANG_S) -> Any:
+    """Act like `eventually`, on trio's clock."""
+    pauses = _pauses("the condition holds", trio.current_time, timeout_s)
+    while not (value := condition()):
+        await trio.sleep(next(pauses))
+    return value
+
+
+def _pauses(description: str, clock: Callable[[], float], timeout_s: float) -> Iterator[float]:
+    """Yield growing pauses, so that a long wait does not use a core. Raises AssertionError after the timeout."""
+    started_s = clock()
+    while (waited_s := clock() - started_s) < timeout_s * TIMEOUT_FACTOR:
+        yield min(PAUSE_MAX_S, PAUSE_MIN_S + waited_s / 4)
+    raise AssertionError(f"not within {timeout_s:g} s: {description}")
+
+
+def until_exists(gate: Path | str) -> str:
+    """Return a shell command that waits until the test creates the file `gate`."""
+    return f"until [ -e {gate} ]; do sleep 0.05; done"
