@@ -119,7 +119,7 @@ PARTS = {
         *REAL_PATHS,
     ),
     # `make test-release` runs the others.
-    "end-to-end": ("end_to_end/", "node/gateway/test_caddy.py"),
+    "end-to-end": ("end_to_end/", "end_to_end/test_lxc_systemd.py", "node/gateway/test_caddy.py"),
     "browsers": ("end_to_end/test_console_", "end_to_end/test_report_in_browser.py"),
     "alerts": ("end_to_end/test_alerts.py",),
     "packages": (
@@ -163,8 +163,7 @@ SHARED_LABS = ("end_to_end/slurm/",)
 
 WITHOUT_HIGH_AVAILABILITY = (
     "end_to_end/test_alerts.py",  # fills and freezes the disk that holds a node's ledger
-    "end_to_end/test_contract.py",  # checks the errors for an unreachable home node, which failover would hide
-    "end_to_end/test_fault_tolerance.py",  # runs every fault both with and without it
+    "end_to_end/test_contract.py",  # is the real path of host failures and partitions without it
     "end_to_end/test_ha_cluster.py",  # enables it on a running cluster
 )
 """In all other end-to-end files, a lab of three or more nodes is highly available, as a real cluster is."""

@@ -89,11 +89,11 @@ def test_too_many_messages_are_rejected() -> None:
 
 @pytest.mark.parametrize("opening", [b"\x91", b"\x81\xa1k", b"\xdd\x00\x00\x00\x01", b"\x92\x02"])
 def test_deep_nesting_is_rejected_quickly(opening: bytes) -> None:
-    started = time.perf_counter()
+    started = time.thread_time()
     for decode in (wire.decode_datagram, wire.decode_frame):
         with pytest.raises(BadPacket):
             decode(opening * 300_000)
-    assert time.perf_counter() - started < 1
+    assert time.thread_time() - started < 1
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from node.base.security.tokens import Tokens
 from node.containers.runtime.factory import open_runtime
 from node.lab.configuration import endpoints
 from tests.end_to_end.command_line import eventually
+from tests.waiting import HANG_S
 
 CPU_MILLI = 1000
 START_TIMEOUT_S = 120.0
@@ -107,7 +108,7 @@ class AgentProcess:
         """Return this agent's view of the named node."""
         return next(node for node in self.get("/v1/nodes") if node["name"] == name)
 
-    def wait(self, job_id: int, timeout_s: float = 30.0) -> dict[str, Any]:
+    def wait(self, job_id: int, timeout_s: float = HANG_S) -> dict[str, Any]:
         """Wait until the job's only task is in a final state, and return the task."""
 
         def final() -> dict[str, Any] | None:

@@ -17,6 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from tests.waiting import eventually
+
 BROWSER = shutil.which("chromium") or shutil.which("chromium-browser")
 TIMEOUT_S = 40.0
 NETWORK_CHANGED = "net::ERR_NETWORK_CHANGED"
@@ -153,11 +155,11 @@ class Browser:
         return str(self.run(f"document.querySelector({json.dumps(selector)})?.innerText ?? ''"))
 
     def until(self, condition: str, timeout_s: float = TIMEOUT_S) -> Any:
-        deadline = time.monotonic() + timeout_s
-        while not (value := self.run(condition)):
-            assert time.monotonic() < deadline, f"never true: {condition}; the page says: {self.text()}"
-            time.sleep(0.05)
-        return value
+        try:
+            return eventually(condition, lambda: self.run(condition), timeout_s)
+        except AssertionError as error:
+            error.add_note(f"The page shows: {self.text()}")
+            raise
 
     def until_text(self, wanted: str, selector: str = "main") -> None:
         self.until(f"(document.querySelector({json.dumps(selector)})?.innerText ?? '').includes({json.dumps(wanted)})")

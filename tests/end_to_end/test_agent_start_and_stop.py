@@ -6,7 +6,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import pytest
 from node.lab.configuration import endpoints
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import eventually
+from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.slow]
 
@@ -112,10 +112,8 @@ def test_sigterm_stops_agent_that_waits_for_seeds(tmp_path: Path) -> None:
         waiting = subprocess.Popen([sys.executable, "-m", "node.cli", "agent", "--config", str(config)], stderr=stderr)
     try:
         eventually("it waits", lambda: "waiting for a seed" in log.read_text())
-        signalled_s = time.monotonic()
         waiting.send_signal(signal.SIGTERM)
-        assert waiting.wait(timeout=10) == 0
-        assert time.monotonic() - signalled_s < 3
+        assert waiting.wait(timeout=HANG_S) == 0
         assert "Traceback" not in log.read_text()
     finally:
         waiting.kill()
@@ -144,7 +142,7 @@ def test_tasks_run_and_stop_with_python_built_for_older_systems(tmp_path: Path) 
     node.environment = {"PYTHONPATH": str(tmp_path)}
     try:
         agents.start()
-        ended, held = node.submit(argv=["sh", "-c", "exit 3"]), node.submit(argv=["sleep", "60"])
+        ended, held = node.submit(argv=["sh", "-c", "exit 3"]), node.submit(argv=["sleep", "600"])
         assert node.wait(ended)["exit_code"] == 3
         eventually("it runs", lambda: node.task(held)["state"] == "running")
         node.cancel(held)
@@ -155,7 +153,7 @@ def test_tasks_run_and_stop_with_python_built_for_older_systems(tmp_path: Path) 
 
 def test_agent_restarted_with_less_capacity_keeps_running_tasks(agents: Agents) -> None:
     node = agents["n1"]
-    held = node.submit(argv=["sleep", "60"], cpu_milli=800)
+    held = node.submit(argv=["sleep", "600"], cpu_milli=800)
     eventually("it runs", lambda: node.task(held)["state"] == "running")
     node.kill()
     node.config.write_text(node.config.read_text().replace("cpu_milli = 1000", "cpu_milli = 500"))

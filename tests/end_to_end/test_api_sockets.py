@@ -25,6 +25,7 @@ from node.base.security.tokens import Tokens
 from node.peers.rpc import Peers, body_cipher
 from tests.node.api.conftest import as_loader
 from tests.node.peers.raw import raw
+from tests.waiting import HANG_S
 
 JOB = {"name": "hello", "argv": ["echo", "hi"], "cpu_milli": 250, "memory_bytes": 64 << 20}
 
@@ -245,8 +246,10 @@ async def test_encrypted_rpc_works_over_real_connection(tmp_path):
         await stranger.close()
 
 
-async def test_rpc_connection_carries_only_rpcs_and_closes_with_server(tmp_path):
-    async with served(tmp_path) as node:
+async def test_rpc_connection_carries_only_rpcs_and_closes_with_server(tmp_path, monkeypatch):
+    for timeout in ("GRACE_S", "KEEP_ALIVE_S"):  # A shutdown that waits for an idle connection now hangs.
+        monkeypatch.setattr(server, timeout, HANG_S)
+    async with served(tmp_path, stall_timeout_s=HANG_S) as node:
         sealer = body_cipher("n2", KeyRing(fakes.KEY, label="test"))
         body = sealer.encrypt(b"no call")
         call = head("POST", "/internal/v1/rpc", content_length=str(len(body))) + body
@@ -257,9 +260,7 @@ async def test_rpc_connection_carries_only_rpcs_and_closes_with_server(tmp_path)
             assert response.startswith(b"HTTP/1.1 4"), response
             assert b"connection: close" in response
         assert (await exchange(node.port, head("POST", "/internal/v1/rpc", a="1", A="2"))) == b""
-        started_s = time.monotonic()
         idle = await trio.open_tcp_stream("127.0.0.1", node.port)
         await idle.send_all(b"POST /internal/v1/rpc HTTP/1.1\r\nhost: n")
         await trio.sleep(0.05)
     assert await idle.receive_some() == b""
-    assert time.monotonic() - started_s < server.GRACE_S

@@ -57,7 +57,7 @@ class NewHost:
             "agent", "--config", self.config, output=self.directory / "log"
         )
         self._cleanup.callback(stop, agent)
-        eventually("the agent responds", lambda: self.client()("nodes").code == 0, 90)
+        eventually("the agent responds", lambda: self.client()("nodes").code == 0)
 
     def client(self) -> CommandLine:
         return replace(self._fofoca, environment={"FOFOCA_API": str(self.directory / "api.sock")})
@@ -109,7 +109,7 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
     last.ok("release", held)
     last.ok("wait", held, dependent, running, timeout_s=120)
     assert all(host.client().submit(*SMALL, "--", "true") > 1000 * later for host in (first, *others))
-    eventually("the service is ready", lambda: "2/2" in last.ok("service", "ls").out, 90)
+    eventually("the service is ready", lambda: "2/2" in last.ok("service", "ls").out)
     eventually(
         "only its instances run", lambda: [j["state"] for j in last.ok("jobs", "--json").json].count("running") == 2, 90
     )

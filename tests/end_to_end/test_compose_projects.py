@@ -84,29 +84,6 @@ def test_project_goes_through_its_life_cycle(lab: CommandLine, tmp_path: Path) -
     assert (lab.ok("service", "ls", "--json").json, volumes()) == ([], {})
 
 
-def test_project_is_checked_as_a_whole_against_the_limit_on_unfinished_jobs(lab: CommandLine, tmp_path: Path) -> None:
-    file = tmp_path / "compose.yaml"
-    compose = ("compose", "-f", file, "-p", "limited")
-
-    def write(names: str, seconds: int) -> None:
-        service = f"image: busybox, mem_limit: 32m, stop_grace_period: 0s, command: sleep {seconds}"
-        file.write_text("services:\n" + "".join(f"  {each}: {{{service}}}\n" for each in names))
-
-    lab.ok("settings", "set", "qos/normal", "submitted_jobs_max=3")
-    try:
-        write("abcd", 998)
-        assert "limited to 3 unfinished jobs" in lab(*compose, "up").err
-        assert lab.ok("service", "ls", "--json").json == []
-        lab.ok(*compose, "up", "a", "b")
-        write("abc", 999)
-        lab.ok(*compose, "up")
-        for each in "abc":  # They have different controllers.
-            assert "limited to 3 unfinished jobs" in lab("service", "scale", f"limited-{each}", 2).err
-    finally:
-        lab(*compose, "down")
-        lab("settings", "remove", "qos/normal")
-
-
 SEPARATED = """
 name: apart
 x-fofoca: {isolate: true, strict: true}

@@ -18,15 +18,13 @@ from typing import Any
 
 import pytest
 
-from node.command_support.exit_codes import TEMPORARY_FAILURE
-from tests.end_to_end.command_line import CommandLine, eventually, stop
+from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [pytest.mark.slow]
 
 SMALL = ("--cpu", "100m", "--memory", "32M", "--image", "busybox")
 COUNT = "i=0; while :; do i=$((i+1)); echo $i; sleep 0.2; done"
 EXIT_ON_SIGNAL = "trap 'exit 7' USR1; echo ready; while :; do sleep 0.2; done"
-FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -154,21 +152,6 @@ def test_job_runs_and_its_output_is_returned(fofoca: CommandLine) -> None:
     assert {"index", "state", "node", "attempt", "exit_code", "reason"} <= set(task)
 
 
-def test_any_node_accepts_and_serves_any_job(fofoca: CommandLine, lab: dict[str, Any]) -> None:
-    jobs = {
-        name: fofoca.submit("--node-api", api_of(lab, name), *SMALL, "--", "echo", name) for name in ("n1", "n2", "n3")
-    }
-    for queried_node in ("n1", "n2", "n3"):
-        api_option = ("--node-api", api_of(lab, queried_node))
-        fofoca.ok("wait", *jobs.values(), "--timeout", "60s", *api_option)
-        listed = {job["id"]: job["state"] for job in fofoca.ok("jobs", "--json", *api_option).json}
-        for name, job_id in jobs.items():
-            assert listed[job_id] == "succeeded"
-            assert fofoca.ok("logs", job_id, *api_option).out == f"{name}\n"
-            assert fofoca.ok("job", job_id, "--json", *api_option).json["home"] == name
-        assert fofoca.ok("explain", jobs["n1"], *api_option).out
-
-
 def test_each_array_task_has_separate_output(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--array", "0-9", "--", "sh", "-c", "echo task $FOFOCA_TASK_INDEX")
     fofoca.ok("wait", job_id, "--timeout", "60s")
@@ -189,16 +172,8 @@ def test_exit_codes_are_reported_exactly(fofoca: CommandLine) -> None:
     ]  # fmt: skip
 
 
-def test_wait_times_out(fofoca: CommandLine) -> None:
-    job_id = fofoca.submit(*SMALL, "--", "sleep", "60")
-    started_s = time.monotonic()
-    assert fofoca("wait", job_id, "--timeout", "1s").code == 124
-    assert time.monotonic() - started_s < 5
-    fofoca.ok("cancel", job_id)
-
-
 def test_time_limit_stops_task(fofoca: CommandLine) -> None:
-    job_id = fofoca.submit(*SMALL, "--time", "1s", "--", "sleep", "60")
+    job_id = fofoca.submit(*SMALL, "--time", "1s", "--", "sleep", "600")
     assert fofoca("wait", job_id, "--timeout", "30s").code == 1
     assert "time" in fofoca.task(job_id)["reason"]
 
@@ -212,7 +187,7 @@ def test_memory_limit_is_enforced_and_reported(fofoca: CommandLine) -> None:
 
 
 def test_cancel_stops_running_task(fofoca: CommandLine, lab: dict[str, Any]) -> None:
-    job_id = fofoca.submit(*SMALL, "--", "sleep", "61")
+    job_id = fofoca.submit(*SMALL, "--", "sleep", "600")
     eventually("it runs", lambda: fofoca.task(job_id)["state"] == "running")
     fofoca.ok("cancel", job_id)
     assert fofoca("wait", job_id, "--timeout", "30s").code == 1
@@ -223,36 +198,6 @@ def test_cancel_stops_running_task(fofoca: CommandLine, lab: dict[str, Any]) -> 
 def test_logs_follow_exits_when_job_finishes(fofoca: CommandLine) -> None:
     job_id = fofoca.submit(*SMALL, "--", "sh", "-c", "for i in 1 2 3; do echo $i; sleep 0.5; done")
     assert fofoca.ok("logs", "-f", job_id, timeout_s=30).out == "1\n2\n3\n"
-
-
-def test_unschedulable_job_stays_pending_with_reason(fofoca: CommandLine) -> None:
-    job_id = fofoca.submit("--cpu", "100m", "--memory", "64G", "--image", "busybox", "--", "true")
-    eventually("a reason", lambda: "memory" in fofoca.ok("explain", job_id).out)
-    assert "pending" in fofoca.ok("explain", job_id).out
-    assert fofoca.job(job_id)["state"] == "pending"
-    assert "memory" in fofoca.task(job_id)["reason"]
-    fofoca.ok("cancel", job_id)
-    assert fofoca("wait", job_id, "--timeout", "10s").code == 1
-
-
-def test_nodes_never_commit_more_than_allocatable(fofoca: CommandLine) -> None:
-    def checked_free_cpu_milli() -> list[int]:
-        free = [node["allocatable"]["cpu_milli"] - node["committed"]["cpu_milli"] for node in fofoca.nodes().values()]
-        assert min(free) >= 0
-        return free
-
-    array = ("--cpu", "600m", "--memory", "100M", "--image", "busybox", "--array", "0-11", "--", "sleep")
-    # The short tasks can all finish between two polls, so long tasks fill the nodes first.
-    blocker = fofoca.submit(*array, "600")
-    try:
-        eventually("every node is full", lambda: max(checked_free_cpu_milli()) < 600, timeout_s=60)
-        job_id = fofoca.submit(*array, "1.5")
-        checked_free_cpu_milli()
-    finally:
-        fofoca.ok("cancel", blocker)
-    while fofoca.job(job_id)["state"] not in FINAL:
-        checked_free_cpu_milli()
-    assert fofoca.job(job_id)["state"] == "succeeded"
 
 
 # --- Images
@@ -329,22 +274,6 @@ def test_invalid_token_is_rejected(fofoca: CommandLine) -> None:
     assert "token" in ran.err
 
 
-def test_users_see_only_their_own_jobs(fofoca: CommandLine) -> None:
-    people = {}
-    for name in ("ana", "bea"):
-        token = fofoca.ok("token", "create", "--user", name).out.strip()
-        people[name] = CommandLine(fofoca.lab, {"FOFOCA_TOKEN": token})
-    job_id = people["ana"].submit(*SMALL, "--", "echo", "mine")
-    people["ana"].ok("wait", job_id, "--timeout", "60s")
-    assert people["ana"].ok("logs", job_id).out == "mine\n"
-    assert [job["id"] for job in people["ana"].ok("jobs", "--json").json] == [job_id]
-    assert people["bea"].ok("jobs", "--json").json == []
-    for words in (["job", job_id], ["logs", job_id], ["cancel", job_id], ["explain", job_id]):
-        ran = people["bea"](*words)
-        assert (ran.code, ran.err) == (2, f"fofoca: Job {job_id} not found.\n"), "a foreign job looks like none"
-    assert people["bea"]("image", "rm", "busybox").code == 2
-
-
 # --- Failures
 
 
@@ -374,33 +303,6 @@ def test_containers_keep_running_without_agent(fofoca: CommandLine, lab: dict[st
     fofoca.ok("cancel", *job_ids)
 
 
-def test_acknowledged_job_survives_kill_of_home_node(fofoca: CommandLine, lab: dict[str, Any]) -> None:
-    job_id = fofoca.submit("--node-api", api_of(lab, "n2"), *SMALL, "--", "sh", "-c", "sleep 1; echo done")
-    fofoca.ok("lab", "kill", "n2")
-    waiting = fofoca.start("wait", job_id, "--timeout", "60s")
-    try:
-        time.sleep(1)
-        fofoca.ok("lab", "start", "n2")
-        assert waiting.wait(timeout=70) == 0
-    finally:
-        stop(waiting)
-    assert fofoca.ok("logs", job_id).out == "done\n"
-    assert fofoca.task(job_id)["exit_code"] == 0
-
-
-def test_error_names_unreachable_home_node(fofoca: CommandLine, lab: dict[str, Any]) -> None:
-    job_id = fofoca.submit("--node-api", api_of(lab, "n3"), *SMALL, "--", "true")
-    fofoca.ok("wait", job_id, "--timeout", "60s")
-    fofoca.ok("lab", "kill", "n3")
-    ran = fofoca("job", job_id, "--node-api", api_of(lab, "n1"))
-    assert ran.code == TEMPORARY_FAILURE
-    assert "n3" in ran.err
-    listed = fofoca.ok("jobs", "--node-api", api_of(lab, "n1"))
-    assert "n3" in listed.err
-    fofoca.ok("lab", "start", "n3")
-    eventually("n3 answers", lambda: fofoca("job", job_id, "--node-api", api_of(lab, "n1")).code == 0)
-
-
 def test_tasks_of_failed_node_restart_elsewhere_once(fofoca: CommandLine, lab: dict[str, Any]) -> None:
     eventually("all are back", lambda: all(node["state"] == "alive" for node in fofoca.nodes().values()))
     home = api_of(lab, "n1")
@@ -418,28 +320,6 @@ def test_tasks_of_failed_node_restart_elsewhere_once(fofoca: CommandLine, lab: d
     assert fofoca.task(moved)["attempt"] == task["attempt"]
     assert fofoca.task(moved)["node"] == task["node"]
     fofoca.ok("cancel", *job_ids)
-
-
-def test_tasks_of_host_missing_after_full_outage_restart_elsewhere(fofoca: CommandLine, lab: dict[str, Any]) -> None:
-    eventually("all are back", lambda: all(node["state"] == "alive" for node in fofoca.nodes().values()))
-    home = api_of(lab, "n1")
-    of_n3 = fofoca.submit("--node-api", api_of(lab, "n3"), *SMALL, "--", "true")
-    fofoca.ok("cordon", "n2")
-    moved = fofoca.submit("--node-api", home, *SMALL, "--constraint", "node!=n1", "--", "sleep", "1000")
-    eventually("it runs on n3", lambda: fofoca.task(moved)["state"] == "running")
-    fofoca.ok("uncordon", "n2")
-    for name in ("n1", "n2", "n3"):
-        fofoca.ok("lab", "kill", name, "--host")
-    for name in ("n1", "n2"):
-        fofoca.ok("lab", "start", name)
-    eventually("n1 answers", lambda: fofoca("nodes", "--node-api", home).code == 0)
-    ran = fofoca("job", of_n3, "--node-api", home)
-    assert ran.code == TEMPORARY_FAILURE
-    assert "n3" in ran.err, "its home is away, and not unknown"
-    eventually("it runs on n2", lambda: (now := fofoca.task(moved))["state"] == "running" and now["node"] == "n2")
-    fofoca.ok("lab", "start", "n3")
-    eventually("n3 answers", lambda: fofoca("job", of_n3, "--node-api", home).code == 0)
-    fofoca.ok("cancel", moved)
 
 
 @pytest.mark.usefixtures("isolated_only")

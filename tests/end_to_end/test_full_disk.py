@@ -75,7 +75,7 @@ def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallN
     node.running(quiet)
     # The task fills the last megabytes slowly, so that a busy host has several seconds to stop it.
     head = f"head -c {min_free - RESERVE_BYTES - (2 << 20)} /dev/zero >/fill"
-    fills = f"{head}; while head -c 262144 /dev/zero >>/fill; do sleep 0.15; done; sleep 99"
+    fills = f"{head}; while head -c 262144 /dev/zero >>/fill; do sleep 0.15; done; sleep 600"
     hog = lab.submit(*SMALL, *reuse, "--", "sh", "-c", fills)
     while lab.task(hog)["state"] in ("pending", "running"):
         min_free = min(min_free, node.free_bytes())

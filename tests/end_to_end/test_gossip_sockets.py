@@ -14,7 +14,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -23,6 +23,7 @@ import trio
 from cluster import InvalidConfig, MemberChanged, StateChanged, Status
 from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_identity import FILE_NAME
+from tests.waiting import eventually
 
 KEY = bytes(range(32))
 AGENT = Path(__file__).parents[2] / "benchmarks" / "gossip" / "agent.py"
@@ -139,21 +140,11 @@ class Fabric:
         for space in [self.hub, *(self.namespace(agent.number) for agent in self.agents)]:
             subprocess.run(["ip", "netns", "del", space], capture_output=True, timeout=30, check=False)
 
-    def wait_for_state(self, about: int, state: str, within_s: float) -> float:
-        """Wait until every other running agent sees the agent in `state`, and return the elapsed seconds."""
+    def wait_for_state(self, about: int, state: str) -> None:
+        """Wait until every other running agent sees the agent in `state`."""
         witnesses = [agent for agent in self.agents if agent.number != about and agent.process is not None]
         name = self.agents[about].name
-        return wait_until(
-            lambda: all(agent.view.get(name) == state for agent in witnesses), within_s, f"{name} {state}"
-        )
-
-
-def wait_until(condition: Callable[[], bool], within_s: float, description: str) -> float:
-    started_s = time.monotonic()
-    while not condition():
-        assert time.monotonic() - started_s < within_s, f"not within {within_s} s: {description}"
-        time.sleep(0.02)
-    return time.monotonic() - started_s
+        eventually(f"{name} is {state}", lambda: all(agent.view.get(name) == state for agent in witnesses))
 
 
 @pytest.fixture
@@ -174,23 +165,25 @@ def fabric() -> Iterator[Fabric]:
 def test_five_agents_survive_packet_loss_partition_kill_and_restart(fabric: Fabric) -> None:
     agents = fabric.agents
     for number in range(COUNT):
-        fabric.wait_for_state(number, "alive", 30)
+        fabric.wait_for_state(number, "alive")
     fabric.drop_packets(20)
     agents[1].tag("load", "42")
-    wait_until(lambda: all(a.tags.get("n1", {}).get("load") == "42" for a in agents if a.number != 1), 10, "tag")
+    eventually(
+        "the tag spreads", lambda: all(a.tags.get("n1", {}).get("load") == "42" for a in agents if a.number != 1)
+    )
     time.sleep(5)
     assert not [death for agent in agents for death in agent.deaths], "loss of a fifth kills nobody"
     fabric.stop_dropping_packets()
     fabric.unplug(2)
-    fabric.wait_for_state(2, "dead", 20)
+    fabric.wait_for_state(2, "dead")
     agents[3].tag("load", "43")
     fabric.plug(2)
-    fabric.wait_for_state(2, "alive", 40)
-    wait_until(lambda: agents[2].tags.get("n3", {}).get("load") == "43", 20, "what it missed")
+    fabric.wait_for_state(2, "alive")
+    eventually("the tag spreads", lambda: agents[2].tags.get("n3", {}).get("load") == "43")
     agents[4].kill()
-    fabric.wait_for_state(4, "dead", 10)
+    fabric.wait_for_state(4, "dead")
     agents[4].start()
-    fabric.wait_for_state(4, "alive", 20)
+    fabric.wait_for_state(4, "alive")
 
 
 # --- One process, on loopback

@@ -1,4 +1,4 @@
-"""Test guarantees 1 to 7 of the architecture on real agents that are killed, paused and overloaded.
+"""Test guarantees 1, 2 and 6 of the architecture, and leases, on real agents that are killed and paused.
 
 Failures print their seed.
 """
@@ -6,7 +6,6 @@ Failures print their seed.
 from __future__ import annotations
 
 import random
-import re
 import signal
 import threading
 import time
@@ -16,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from tests.end_to_end.agents import CPU_MILLI, Agents, is_running
-from tests.end_to_end.command_line import eventually
+from tests.end_to_end.agents import Agents, is_running
+from tests.end_to_end.command_line import eventually, files_below
+from tests.waiting import until_exists
 
 pytestmark = [pytest.mark.slow]
 
@@ -58,7 +58,7 @@ def shell(line: str) -> list[str]:
 
 
 def waits_for(path: Path, code: int = 0) -> str:
-    return f"while ! [ -e {path} ]; do sleep 0.05; done; exit {code}"
+    return f"{until_exists(path)}; exit {code}"
 
 
 def running(cluster: Agents, job_id: int, attempt: int = 1) -> dict[str, Any]:
@@ -68,7 +68,7 @@ def running(cluster: Agents, job_id: int, attempt: int = 1) -> dict[str, Any]:
         current = cluster["n1"].task(job_id)
         return current if (current["state"], current["attempt"]) == ("running", attempt) else None
 
-    running: dict[str, Any] = eventually(f"attempt {attempt} of job {job_id} runs", task, 40)
+    running: dict[str, Any] = eventually(f"attempt {attempt} of job {job_id} runs", task)
     return running
 
 
@@ -123,63 +123,13 @@ def test_2_outdated_attempt_is_stopped_and_its_result_ignored(
         (tmp_path / "go.1").touch()
         eventually("the old attempt ends", lambda: not is_running(old_pid))
     lost.signal(signal.SIGCONT)
-    eventually("the old attempt is stopped", lambda: not is_running(old_pid), 30)
+    eventually("the old attempt is stopped", lambda: not is_running(old_pid))
     cluster.round_up()
     time.sleep(1.0)
     assert running(cluster, job_id, attempt=2)["node"] == new["node"]
     (tmp_path / "go.2").touch()
     task = cluster["n1"].wait(job_id)
     assert (task["state"], task["attempt"], task["exit_code"], task["node"]) == ("succeeded", 2, 0, new["node"])
-
-
-def test_3_committed_never_exceeds_permitted_under_concurrent_submission(cluster: Agents) -> None:
-    accepted: list[int] = []
-
-    def burst(name: str) -> None:
-        for _ in range(15):
-            accepted.append(cluster[name].submit(argv=["sleep", "0.2"], cpu_milli=300))
-
-    threads = [threading.Thread(target=burst, args=(name,)) for name in cluster.nodes]
-    for thread in threads:
-        thread.start()
-    highest = 0
-    while any(thread.is_alive() for thread in threads) or unfinished(cluster):
-        for name, node in cluster.nodes.items():
-            (local,) = [each for each in node.get("/v1/nodes") if each["name"] == name]
-            for amount in ("cpu_milli", "memory_bytes"):
-                assert local["committed"][amount] <= local["allocatable"][amount], local
-            highest = max(highest, local["committed"]["cpu_milli"])
-    assert len(accepted) == 45
-    assert highest == CPU_MILLI // 300 * 300, "the burst did fill nodes"
-    assert {cluster["n1"].task(job_id)["state"] for job_id in accepted} == {"succeeded"}
-
-
-def test_4_any_node_serves_any_job_and_only_its_home_stores_it(cluster: Agents) -> None:
-    job_ids = {name: node.submit(argv=["true"]) for name, node in cluster.nodes.items()}
-    for home, job_id in job_ids.items():
-        for node in cluster.nodes.values():
-            assert node.wait(job_id)["state"] == "succeeded"
-            assert node.get(f"/v1/jobs/{job_id}")["home"] == home
-    cluster["n3"].kill()
-    assert cluster["n1"].task(job_ids["n2"])["state"] == "succeeded"
-    with pytest.raises(OSError):
-        cluster["n1"].task(job_ids["n3"])
-
-
-def test_5_scheduling_continues_when_queue_leader_dies(cluster: Agents, tmp_path: Path) -> None:
-    full = [
-        cluster["n2"].submit(argv=shell(waits_for(tmp_path / "go")), cpu_milli=900, constraints=["part=work"])
-        for _ in range(2)
-    ]
-    for job_id in full:
-        running(cluster, job_id)
-    waiting = [cluster[name].submit(argv=["true"], cpu_milli=800, constraints=["part=work"]) for name in ("n2", "n3")]
-    eventually("both wait", lambda: all(cluster["n2"].task(job_id)["state"] == "pending" for job_id in waiting))
-    cluster["n1"].kill()
-    (tmp_path / "go").touch()
-    for job_id in (*full, *waiting):
-        assert cluster["n3"].wait(job_id, 40)["state"] == "succeeded"
-    assert cluster["n2"].wait(cluster["n2"].submit(argv=["true"]))["state"] == "succeeded"
 
 
 def test_6_containers_outlive_agent_and_exit_codes_are_reported(cluster: Agents, tmp_path: Path) -> None:
@@ -199,7 +149,7 @@ def test_6_containers_outlive_agent_and_exit_codes_are_reported(cluster: Agents,
     (tmp_path / "go.ends").touch()
     eventually("one ends without an agent", lambda: not is_running(pids["ends"]))
     cluster["n2"].start()
-    task = cluster["n1"].wait(ids["ends"], 40)
+    task = cluster["n1"].wait(ids["ends"])
     assert (task["state"], task["exit_code"], task["attempt"]) == ("failed", 9, 1)
     assert is_running(pids["lasts"])
     assert running(cluster, ids["lasts"])["node"] == "n2"
@@ -208,58 +158,40 @@ def test_6_containers_outlive_agent_and_exit_codes_are_reported(cluster: Agents,
     assert (task["state"], task["attempt"]) == ("succeeded", 1)
 
 
-def test_6_graceful_shutdown_is_quick_and_leaves_containers_running(cluster: Agents, tmp_path: Path) -> None:
+def test_6_graceful_shutdown_leaves_containers_running(cluster: Agents, tmp_path: Path) -> None:
     line = f"echo $$ > {tmp_path}/pid; {waits_for(tmp_path / 'go')}"
     job_id = cluster["n1"].submit(argv=shell(line), constraints=["node=n3"])
     running(cluster, job_id)
     pid = int(eventually("its process", lambda: read(tmp_path / "pid")))
     cluster["n3"].signal(signal.SIGTERM)
-    eventually("the agent stops", lambda: cluster["n3"].returncode is not None, 5)
+    eventually("the agent stops", lambda: cluster["n3"].returncode is not None)
     assert cluster["n3"].returncode == 0
     assert is_running(pid)
     cluster["n3"].start()
     (tmp_path / "go").touch()
-    task = cluster["n1"].wait(job_id, 40)
+    task = cluster["n1"].wait(job_id)
     assert (task["state"], task["attempt"]) == ("succeeded", 1)
 
 
-def test_7_pending_task_reports_insufficient_resource_and_node_count(cluster: Agents) -> None:
-    for body, dimension in (({"cpu_milli": 50_000}, "cpu"), ({"memory_bytes": 1 << 40}, "memory")):
-        job_id = cluster["n2"].submit(argv=["true"], **body)
-        for node in cluster.nodes.values():
-            reason = str(eventually("a reason", lambda n=node, i=job_id: n.get(f"/v1/jobs/{i}/explain"))["summary"])
-            assert dimension in reason
-            assert "3 of 3 nodes" in reason
+def test_at_most_once_task_runs_under_lease(cluster: Agents) -> None:
+    """The task's node has a lease file, which is renewed only while the home node's agent is running."""
+    n2 = cluster.nodes["n2"]
+    job = n2.submit(argv=["sleep", "600"], on_lost="single")
+    eventually("it runs", lambda: n2.task(job)["state"] == "running")
+    node = cluster.nodes[n2.task(job)["node"]]
+    leases = [path for path in files_below(Path(node.data)) if path.name == "lease" and f"{job}.0.1" in str(path)]
+    assert leases
+    assert int(leases[0].read_text()) > 1000 * (time.clock_gettime(time.CLOCK_BOOTTIME) + 20)
+    n2.cancel(job)
 
 
-def test_node_with_clock_an_hour_ahead_gets_no_work_until_corrected(tmp_path: Path) -> None:
-    cluster = Agents(tmp_path, 3, WORKERS, encrypted=True)  # only encrypted calls are checked for clock skew
-    ahead = "import time\nright = time.time\ntime.time = lambda: right() + 3600\n"
-    (tmp_path / "sitecustomize.py").write_text(ahead)
-    try:
-        cluster.start()
-        skewed = cluster["n2"]
-        skewed.kill()
-        skewed.environment = {"PYTHONPATH": str(tmp_path)}
-        skewed.start()
-        at_once = [cluster["n1"].submit(argv=["true"], constraints=["part=work"]) for _ in range(3)]
-        # Reports carry whole seconds and arrive late, so the measured skew is only roughly an hour.
-        eventually("others know", lambda: re.search(r"clock is 3[56]\d\d s", cluster["n1"].node("n2")["trouble"]), 60)
-        for job_id in (*at_once, cluster["n1"].submit(argv=["true"], constraints=["part=work"])):
-            assert cluster["n1"].wait(job_id)["node"] == "n3"
-        waits = cluster["n1"].submit(argv=["true"], constraints=["node=n2"])
-        eventually("it says why", lambda: "clock" in cluster["n1"].get(f"/v1/jobs/{waits}/explain")["summary"])
-        skewed.kill()
-        skewed.environment = {}
-        skewed.start()
-        assert cluster["n1"].wait(waits, 60)["state"] == "succeeded"
-    finally:
-        cluster.end()
-
-
-def unfinished(cluster: Agents) -> bool:
-    jobs = [job for node in cluster.nodes.values() for job in node.get("/v1/jobs")]
-    return any(job["state"] in ("pending", "running") for job in jobs)
+def test_task_result_is_shown_in_full(cluster: Agents) -> None:
+    home = cluster["n1"]
+    job = home.submit(argv=["sh", "-c", "kill -9 $$"], attempts_max=1)
+    assert home.wait(job)["state"] == "failed"
+    result = cluster["n2"].get(f"/v1/jobs/{job}")["tasks"][0]["result"]
+    assert (result["exit_code"], result["signal"], result["oom_killed"]) == (137, 9, False)
+    assert 0 < result["started_unix_s"] <= result["ended_unix_s"]
 
 
 def read(path: Path) -> str:

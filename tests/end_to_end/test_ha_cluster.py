@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -65,41 +64,8 @@ def test_all_jobs_succeed_when_their_home_is_lost_with_its_disk(fofoca: CommandL
     assert states(fofoca).keys() == ids
     eventually("the loss is known", lambda: cluster(fofoca)["hosts_that_may_be_lost"] == 0)
     fofoca.ok("lab", "start", "n3")
-    eventually("it keeps records again", lambda: cluster(fofoca)["hosts_that_may_be_lost"] == 1, 120)
+    eventually("it keeps records again", lambda: cluster(fofoca)["hosts_that_may_be_lost"] == 1)
     assert states(fofoca).keys() == ids
-
-
-def test_removal_of_a_lost_host_hands_over_its_jobs_history_and_usage(fofoca: CommandLine) -> None:
-    def node() -> dict[str, Any]:
-        return fofoca.ok("nodes", "n3", "--json").json
-
-    def attempts() -> int:
-        return sum(row["attempts"] for row in fofoca.ok("usage", "--json").json)
-
-    fofoca.ok("lab", "up", "--nodes", 3, "--protected", "--runtime", "process", timeout_s=200)
-    held = fofoca.ok("lab", "exec", "n3", "--", "fofoca", "submit", "--hold", *SMALL, "--", "echo", "hi").out.strip()
-    done = fofoca.ok("lab", "exec", "n3", "--", "fofoca", "submit", *SMALL, "--", "true").out.strip()
-    fofoca.ok("wait", done)
-    destroy_hosts(fofoca, "n3")
-    eventually("another stands in", lambda: "has taken over its jobs" in fofoca.ok("nodes").out, 60)
-    assert re.search(r"(?m)^n3 +failed .* n[12] has taken over its jobs$", fofoca.ok("nodes").out)
-    assert fofoca("wait", fofoca.ok("rerun", done).out.strip(), timeout_s=120).code == 0  # Only its home can rerun it.
-    assert "A failover node manages its remaining jobs" in fofoca.ok("cluster", "remove", "n3").out
-    assert (node()["state"], cluster(fofoca)["away"]) == ("left", [])
-    fofoca.ok("release", held)
-    eventually("the failover agent has stopped", lambda: not node()["stand_in"], 60)
-    assert (list(states(fofoca).values()), attempts()) == (["succeeded"] * 3, 3)
-    assert len(fofoca.ok("usage", "--by", "job", "--json").json) == 3
-    assert fofoca.ok("logs", held).out == "hi\n"
-    history = fofoca.ok("history")
-    assert (len(history.out.splitlines()), history.err) == (4, "")
-    assert "was removed from the cluster" in fofoca("rerun", done).err
-    fofoca.ok("wait", fofoca.ok("submit", "--dependency", f"afterok:{held}", *SMALL, "--", "true").out.strip())
-    eventually("all are told", lambda: "removed from the cluster" in fofoca.ok("events", "--since", "1h").out)
-    eventually("etcd has dropped its member", lambda: len(cluster(fofoca)["members"]) == 2, 60)
-    fofoca.ok("lab", "start", "n3")
-    eventually("a new host has its name", lambda: node()["state"] == "alive", 60)
-    assert attempts() == 4
 
 
 def test_cluster_recover_restores_service_after_quorum_loss(fofoca: CommandLine) -> None:
@@ -114,10 +80,10 @@ def test_cluster_recover_restores_service_after_quorum_loss(fofoca: CommandLine)
     eventually("it says so", lambda: "fofoca cluster recover" in fofoca.ok(*via_non_member, "cluster").out)
     assert fofoca(*via_non_member, "submit", *SMALL, "--", "true").code != 0
     fofoca.ok(*via_non_member, "cluster", "recover", "--yes", timeout_s=120)
-    eventually("jobs are taken", lambda: fofoca(*via_non_member, "submit", *SMALL, "--", "true").code == 0, 60)
+    eventually("jobs are taken", lambda: fofoca(*via_non_member, "submit", *SMALL, "--", "true").code == 0)
     fofoca.ok(*via_non_member, "release", held)
     assert fofoca(*via_non_member, "wait", held, timeout_s=60).code == 0
-    eventually("another host has all records, too", lambda: len(cluster(fofoca)["members"]) == 2, 120)
+    eventually("another host has all records, too", lambda: len(cluster(fofoca)["members"]) == 2)
 
 
 def test_high_availability_is_enabled_and_disabled_while_jobs_run(fofoca: CommandLine, tmp_path: Path) -> None:

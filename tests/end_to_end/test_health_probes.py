@@ -6,7 +6,6 @@ A probe reports the failure and never outlives its timeout.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from scheduler.model.spec.health import Health, HttpCheck
 from tests.end_to_end.agents import is_running
 from tests.end_to_end.command_line import eventually
 from tests.node.containers.runtime.fake_runtime import FakeRuntime
+from tests.waiting import HANG_S, until_exists
 
 LOOPBACK = "127.0.0.1"
 
@@ -52,10 +52,13 @@ async def test_command_probe_keeps_tail_of_large_output() -> None:
     assert failure.endswith("last words")
 
 
-async def test_background_process_does_not_block_command_probe() -> None:
-    started_s = time.monotonic()
-    assert await command("sh", "-c", "sleep 30 & exit 0") == ""
-    assert time.monotonic() - started_s < 15
+async def test_background_process_does_not_block_command_probe(tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    try:
+        with trio.fail_after(HANG_S):
+            assert await command("sh", "-c", f"{until_exists(gate)} & exit 0", timeout_s=2 * HANG_S) == ""
+    finally:
+        gate.touch()
 
 
 async def test_timed_out_command_is_killed_with_its_descendants(

@@ -45,7 +45,7 @@ def wait_for_task(fofoca: CommandLine, job: int, state: str, attempt: int = 1) -
             return task if (task["state"], task["attempt"]) == (state, attempt) else None
         return None
 
-    task: dict[str, Any] = eventually(f"attempt {attempt} of job {job} is {state}", matching_task, 60)
+    task: dict[str, Any] = eventually(f"attempt {attempt} of job {job} is {state}", matching_task)
     return task
 
 

@@ -58,8 +58,8 @@ def test_certificate_is_issued_once_through_another_node_and_routes_survive_upda
         deploy(ana, "api", "shop.example/api:8000", "api", "--detach")
         deploy(ana, "web", "shop.example:8000", "one")
         for node in ("n1", "n2"):
-            eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "one\n", 60)
-        eventually("the path", lambda: fetch(lab, "n2", "https://shop.example/api/", root).out == "api\n", 60)
+            eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "one\n")
+        eventually("the path", lambda: fetch(lab, "n2", "https://shop.example/api/", root).out == "api\n")
         assert (tmp_path / "pebble.log").read_text().count("Issued certificate serial") == 1
         assert {(each["certificate"], each["issuer"]) for each in ana.ok("ingress", "ls", "--json").json} == {
             ("valid", "acme")
@@ -69,7 +69,7 @@ def test_certificate_is_issued_once_through_another_node_and_routes_survive_upda
         request = (*CURL, "--cacert", root, "--connect-to", "::127.0.0.1:", "https://shop.example/")
         load = lab.start("lab", "exec", "n2", "--", "sh", "-c", loop, "-", *request, output=tmp_path / "responses")
         try:
-            eventually("the requests have begun", (tmp_path / "responses").read_text, 60)
+            eventually("the requests have begun", (tmp_path / "responses").read_text)
             deploy(ana, "web", "shop.example:8000", "two")
             eventually("the update is served", lambda: "two" in (tmp_path / "responses").read_text())
             lab.ok("lab", "kill", "n2")
@@ -88,10 +88,10 @@ def test_new_acme_server_reaches_all_nodes_and_failing_names_are_reported(lab: C
         unusable = self_signed(tmp_path / "odd.pem", "DNS:odd.example", "secp256k1")
         lab.ok("ingress", "certificate", "create", "odd.example", unusable, unusable)
         lab.ok("ingress", "create", "odd.example", "early.example")
-        eventually("the error", lambda: "connection refused" in lab.ok("ingress", "ls").err, 60)
+        eventually("the error", lambda: "connection refused" in lab.ok("ingress", "ls").err)
         lab.ok("ingress", "set", "--trusted-proxies", "192.0.2.1")  # This reloads Caddy.
         for node in ("n1", "n2"):
-            eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "two\n", 60)
+            eventually(node, lambda node=node: fetch(lab, node, "https://shop.example/", root).out == "two\n")
         summary = lab.ok("cluster", "show").out
         assert "cannot serve odd.example" in summary
         assert "cannot obtain a certificate for early.example" in summary
@@ -138,7 +138,7 @@ def test_internal_and_uploaded_certificates_serve_projects_and_sites(lab: Comman
     lab.ok("ingress", "create", "site.example")
     (root := tmp_path / "root.pem").write_text(eventually("the CA", lambda: lab("ingress", "certificate", "show").out))
     for host, trusted in (("own.example", pem), ("lab.example", root)):
-        eventually(host, lambda host=host, root=trusted: fetch(lab, "n2", f"https://{host}/", root).out == "both\n", 60)
+        eventually(host, lambda host=host, root=trusted: fetch(lab, "n2", f"https://{host}/", root).out == "both\n")
 
     # The gateways of a lab trust its nodes, so they would obey these headers if the ingress passed them on.
     headers = ("-H", "X-User: sam", "-H", "X-Backend: b:u:sam:1", "-H", "X-Application: demo")

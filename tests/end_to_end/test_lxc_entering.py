@@ -22,6 +22,7 @@ from node.containers.runtime.session_holder import END, READ, RUNNING
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.spec import Session as HostSession
 from scheduler.model.spec.health import Health
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
@@ -127,7 +128,7 @@ async def test_children_of_exec_command_count_against_pid_limit(lxc_runtime: Lxc
 
 async def test_frozen_container_keeps_its_memory_and_refuses_exec(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     await start_container(lxc_runtime, spec(busybox_image, "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done"))
-    await trio.sleep(0.1)
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data)
     await lxc_runtime.freezer.freeze("1.1.1")
     await trio.sleep(0.02)
     frozen_size = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size
@@ -139,9 +140,7 @@ async def test_frozen_container_keeps_its_memory_and_refuses_exec(lxc_runtime: L
         lxc_runtime.access.attach_command("1.1.1")
     with trio.fail_after(0.1):
         await lxc_runtime.freezer.thaw("1.1.1")
-    with trio.fail_after(5):
-        while lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size == frozen_size:
-            await trio.sleep(0.005)
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size != frozen_size)
     counted = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.split()
     assert counted == [b"%d" % number for number in range(1, len(counted) + 1)]
 
@@ -151,9 +150,7 @@ async def test_copy_follows_symlinks_only_inside_container(
     lxc_runtime: LxcRuntime, busybox_image: Path, trick: str
 ) -> None:
     await start_container(lxc_runtime, spec(busybox_image, f"{trick}; echo done; exec sleep 60"))
-    with trio.fail_after(5):
-        while not lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data:
-            await trio.sleep(0.01)
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data)
     files = lxc_runtime.access.attach_command("1.1.1").files
     for path in ("/out", "/out/shadow"):
         done = await trio.run_process([*files, "get", path], capture_stdout=True, capture_stderr=True, check=False)

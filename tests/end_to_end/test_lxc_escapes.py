@@ -21,6 +21,7 @@ from node.containers.runtime.lxc import masked_paths, seccomp
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import CAPABILITIES, Privileges
 from tests.end_to_end.inside import ContainerShell
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 SOURCE = Path(__file__).with_name("attempts.c")
@@ -221,7 +222,5 @@ async def test_resource_bombs_do_not_affect_neighbour(inside: ContainerShell) ->
         ):
             nursery.start_soon(bomb, line)
     before = inside.output(neighbour.name).count("\n")
-    with trio.fail_after(30):
-        while inside.output(neighbour.name).count("\n") <= before:
-            await trio.sleep(0.05)
+    await until(lambda: inside.output(neighbour.name).count("\n") > before)
     assert neighbour.name in inside.runtime.meter.usage()

@@ -32,6 +32,7 @@ from node.containers.runtime.lxc.paths import OPEN_FILES_HARD
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from scheduler.model.spec.limits import Limits, Rlimit
+from tests.waiting import HANG_S, until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 CAP_SYS_RESOURCE = 24
@@ -124,9 +125,7 @@ async def test_frozen_container_is_swapped_out_and_resumes_with_its_limits(
     )
     sizes = {"memory_bytes": 64 << 20, "tmpfs_bytes": 32 << 20}
     await start_container(lxc_runtime, spec(busybox_image, None, argv=("sh", "-c", script), **sizes))
-    with trio.fail_after(120):
-        while not lxc_runtime.output.read_log("1.1.1", "stdout", 0, 100).data:
-            await trio.sleep(0.05)
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 100).data)
     squeezer, swap_files = lxc_runtime.throttler, ("memory.memsw.limit_in_bytes", "memory.swap.max")
     assert squeezer is not None
     held, swap_limit = squeezer.needed_bytes("1.1.1"), read_control_file(lxc_runtime, "memory", *swap_files)
@@ -391,9 +390,7 @@ async def test_memory_limit_below_usage_is_refused_and_changes_nothing(
     holding = ("sh", "-c", "dd if=/dev/zero of=/tmp/held bs=1M count=24 && echo held && sleep 60")
     before = spec(busybox_image, argv=holding, memory_bytes=64 << 20, tmpfs_bytes=32 << 20, pids_max=20)
     await start_container(lxc_runtime, before)
-    with trio.fail_after(10):
-        while not lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data:
-            await trio.sleep(0.01)
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data)
     with pytest.raises(UpdateError, match="in use"):
         await lxc_runtime.limits.update(replace(before, memory_bytes=8 << 20, pids_max=9))
     assert read_control_file(lxc_runtime, "memory", "memory.limit_in_bytes", "memory.max") == str(64 << 20)
@@ -416,7 +413,7 @@ async def test_raised_cpu_quota_takes_effect(lxc_runtime: LxcRuntime, busybox_im
     await lxc_runtime.limits.update(before)
     assert await rate() < 0.25
     await lxc_runtime.limits.update(replace(before, cpu_limit_milli=600))
-    with trio.fail_after(20):  # a busy machine may briefly give less than the quota
+    with trio.fail_after(HANG_S):  # a busy machine may briefly give less than the quota
         while await rate() <= 0.25:
             pass
 

@@ -13,6 +13,7 @@ from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
 from tests.end_to_end.inside import BASE, ContainerShell
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
@@ -60,9 +61,7 @@ async def test_container_root_is_unprivileged_on_host(inside: ContainerShell) ->
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)
     delta = inside.runtime.output.log_path(spec.name, "stdout").parent / "fs" / "delta"
-    with trio.fail_after(10):
-        while not (delta / "root.txt").exists():
-            await trio.sleep(0.01)
+    await until(lambda: (delta / "root.txt").exists())
     assert (delta / "root.txt").stat().st_uid == BASE
     inner = [pid for pid in inside.runtime._cgroups.processes(spec.name) if os.stat(f"/proc/{pid}").st_uid >= BASE]
     assert inner, "its processes belong to the mapped range"

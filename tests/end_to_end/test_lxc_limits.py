@@ -19,6 +19,7 @@ from node.images.stack import locate
 from node.network.interface import NetworkSpec
 from scheduler.overcommit.relief import kernel_score
 from tests.end_to_end.command_line import TIMEOUT_FACTOR, eventually
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 SETTINGS = (
@@ -116,9 +117,12 @@ async def test_cpu_weight_applies_between_containers(lxc_runtime: LxcRuntime, bu
         await lxc_runtime.prepare(wanted)
         await lxc_runtime.start(wanted)
     before = lxc_runtime.meter.usage()  # the first had the cores to itself while the second started
-    await trio.sleep(1.5)
-    after = lxc_runtime.meter.usage()
-    used = {name: after[name].cpu_ns - before[name].cpu_ns for name in after}
+
+    def used_ns() -> dict[str, int]:
+        return {name: usage.cpu_ns - before[name].cpu_ns for name, usage in lxc_runtime.meter.usage().items()}
+
+    await until(lambda: sum(used_ns().values()) > 2e9)
+    used = used_ns()
     assert used["2.1.1"] > 3 * used["1.1.1"], used
 
 
@@ -175,9 +179,7 @@ async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it
     )  # fmt: skip
     await lxc_runtime.prepare(within_request)
     await lxc_runtime.start(within_request)
-    with trio.fail_after(30 * TIMEOUT_FACTOR):
-        while squeezer.needed_bytes("1.1.1") < 105 << 20:
-            await trio.sleep(0.05)
+    await until(lambda: squeezer.needed_bytes("1.1.1") >= 105 << 20)
     await lxc_runtime.prepare(greedy)
     await lxc_runtime.start(greedy)
     await trio.sleep(3 * TIMEOUT_FACTOR)
@@ -341,9 +343,7 @@ async def test_demand_includes_cpu_wait_time_and_excludes_caches(lxc_runtime: Lx
     wanted = spec(busybox_image, argv=("sh", "-c", line), memory_bytes=64 << 20, cpu_limit_milli=1000)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
-    with trio.fail_after(60):
-        while lxc_runtime.meter.usage()["1.1.1"].memory_bytes < 16 << 20:
-            await trio.sleep(0.1)
+    await until(lambda: lxc_runtime.meter.usage()["1.1.1"].memory_bytes >= 16 << 20)
     await trio.sleep(0.7)
     usage, demand = lxc_runtime.meter.usage()["1.1.1"], lxc_runtime.meter.demand()["1.1.1"]
     assert 0 < demand.memory_bytes < 12 << 20

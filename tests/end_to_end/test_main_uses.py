@@ -88,5 +88,5 @@ def test_job_restarts_on_another_node_after_its_host_fails(lab: CommandLine) -> 
 
     failed = eventually("the job runs", running_on)
     lab.ok("lab", "kill", failed, "--host")
-    eventually("the job runs on another node", lambda: running_on() not in (None, failed), 90)
+    eventually("the job runs on another node", lambda: running_on() not in (None, failed))
     assert lab.nodes()[failed]["state"] == "failed"

@@ -145,7 +145,7 @@ def wait_until_served(owners: Owners, node: str, port: int) -> None:
     def response() -> str:
         return owners.host(node, "busybox", "nc", "-w", "2", "10.78.0.1", str(port)).stdout
 
-    eventually(f"{node} reaches port {port} of n1", lambda: response() == "served\n", 10)
+    eventually(f"{node} reaches port {port} of n1", lambda: response() == "served\n")
 
 
 def test_unavailable_port_is_refused_with_reason(owners: Owners, server: tuple[str, str, int]) -> None:
@@ -308,7 +308,7 @@ def test_removed_host_network_state_is_restored_for_running_tasks(
     assert owners.outcome("ann", "n1", "true", "--attempts", "1") == 0
     probe = f"nslookup task-0.job-{far}.fofoca | grep -q 10.77.2 && nc -w 1 {addresses[0]} 80 </dev/null"
     again = ("exec", str(near), "--", "sh", "-c", probe)
-    eventually("names and routes lead there", lambda: "served" in owners.command(*again, user="ann").stdout, 15)
+    eventually("names and routes lead there", lambda: "served" in owners.command(*again, user="ann").stdout)
     wait_until_served(owners, "n2", 8099)
     assert owners.outcome("ann", "n1", connect(server[0])) == 0
     assert owners.outcome("bob", "n1", f"nc -w 1 {server[0]} 80 </dev/null && exit 0; exit 9") == 9

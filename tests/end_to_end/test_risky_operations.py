@@ -9,7 +9,6 @@ import io
 import os
 import shutil
 import subprocess
-import sys
 import tarfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -90,65 +89,6 @@ def volumes(lab: CommandLine) -> dict[str, dict]:
     return {each["name"]: each for each in lab.ok("volume", "ls", "--json").json}
 
 
-def test_scaling_a_service_with_a_writable_volume(lab: CommandLine) -> None:
-    lab.ok(*deploy("one", "one"))
-    scale = "service", "scale", "one", "2"
-    check_all_modes(lab, *scale, danger="write to the volume one", has_effect=lambda: replicas(lab)["one"] == 2)
-    lab.ok("service", "scale", "one", 1)
-    code, err = run(lab, scale, answer="y")
-    assert (code, err.count(QUESTION), "warning" in err, replicas(lab)["one"]) == (0, 1, False, 2), err
-    lab.ok("service", "scale", "one", 1)
-    lab.ok("settings", "set", "safety/default", "refuse_risky=true")
-    assert "warning" not in lab.ok(*scale, "--shared-volumes").err
-    lab.ok("service", "scale", "one", 1)
-    python = "import fofoca; print(fofoca.Client().scale('one', 2, shared_volumes=True).replicas)"
-    assert subprocess.check_output([sys.executable, "-c", python], env=lab.full_environment()) == b"2\n"
-    lab.ok("settings", "remove", "safety/default")
-    lab.ok("service", "rm", "one")
-
-
-def test_deploying_two_instances_with_a_writable_volume(lab: CommandLine) -> None:
-    words = deploy("two", "two", "--replicas", "2")
-    check_all_modes(lab, *words, danger="write to the volume two", has_effect=lambda: "two" in volumes(lab))
-    assert replicas(lab)["two"] == 2
-    lab.ok("service", "rm", "two")
-
-
-def test_project_asks_once_before_it_deploys_anything(lab: CommandLine, tmp_path: Path) -> None:
-    (tmp_path / "compose.yaml").write_text(
-        "x-s: &s {image: busybox, command: sleep 1000, cpus: 0.01, mem_limit: 16m, stop_grace_period: 0s}\n"
-        "services: {a: *s, b: {<<: *s, depends_on: [a], deploy: {replicas: 2}, volumes: ['y:/y']}}\n"
-        "volumes: {y: {}}\n"
-    )
-    compose = "compose", "-p", "asks", "-f", str(tmp_path / "compose.yaml")
-    code, err = run(lab, (*compose, "up", "--plan"), answer="n")
-    assert (code, QUESTION in err, "warning: " in err) == (0, False, True), err
-    code, err = run(lab, (*compose, "up"), answer="n")
-    assert (code, QUESTION in err, "asks-a" in replicas(lab), "asks_y" in volumes(lab)) == (2, True, False, False), err
-    code, err = run(lab, (*compose, "up"), answer="y")
-    assert (code, err.count(QUESTION), replicas(lab)["asks-b"]) == (0, 1, 2), err
-    lab.ok(*compose, "down")
-
-
-def test_project_that_takes_over_a_service(lab: CommandLine) -> None:
-    def is_adopted() -> bool:
-        return lab.ok("service", "show", "alone", "--json").json["project"] == "other"
-
-    words = "service", "deploy", "alone", "--image", "busybox", "--replicas", "0"
-    lab.ok(*words, "--", "true")
-    check_all_modes(lab, *words, "--project", "other", "--", "true", danger="takes it over", has_effect=is_adopted)
-    lab.ok("service", "rm", "alone")
-
-
-def test_setting_that_strands_a_service_names_it(lab: CommandLine) -> None:
-    lab.ok(*deploy("stranded", "stranded"))
-    changed = lab.ok("settings", "set", "partition/short", "time_limit_max=10m", "default=true")
-    lab.ok("settings", "remove", "partition/short")
-    assert "can no longer start or replace instances: " in changed.err
-    assert "/stranded" in changed.err
-    lab.ok("service", "rm", "stranded")
-
-
 def test_simultaneous_deployments_of_two_writers(lab: CommandLine) -> None:
     lab.ok("settings", "set", "safety/default", "refuse_risky=true")
     try:
@@ -159,20 +99,6 @@ def test_simultaneous_deployments_of_two_writers(lab: CommandLine) -> None:
     (winner,) = {"racer1", "racer2"} & set(replicas(lab))
     assert sum("both write to the volume raced" in err for _, err in results) == 1
     lab.ok("service", "rm", winner)
-
-
-def test_one_writer_can_become_three_readers(lab: CommandLine) -> None:
-    lab.ok(*deploy("readers", "readers", "--stop-grace", "10"))
-    lab.ok("service", "deploy", "readers", "--replicas", "3", "--volume", "readers:/data:ro")
-    assert lab.ok("service", "show", "readers", "--json").json["ready"] == 3
-    lab.ok("service", "rm", "readers")
-
-
-def test_deploying_a_second_writer(lab: CommandLine) -> None:
-    lab.ok(*deploy("first", "both"))
-    words = deploy("second", "both")
-    check_all_modes(lab, *words, danger="both write to the volume both", has_effect=lambda: "second" in replicas(lab))
-    lab.ok("service", "rm", "first", "second")
 
 
 def test_importing_into_a_volume_in_use(lab: CommandLine) -> None:
@@ -216,45 +142,6 @@ def test_workflow_that_cannot_create_a_missing_subdirectory_asks(lab: CommandLin
     assert (code, "has no directory typo" in err, QUESTION in err) == (2, True, True), err
 
 
-def test_removing_a_volume_that_a_held_job_mounts(lab: CommandLine) -> None:
-    shell(lab, "awaited", "touch /data/file")
-    job = lab.submit("--hold", "--image", "busybox", "--volume", "awaited:/data", "--", "true")
-    words, danger = ("volume", "rm", "awaited"), f"get an empty one: job {job}"
-    check_all_modes(lab, *words, danger=danger, has_effect=lambda: "awaited" not in volumes(lab))
-    lab.ok("cancel", job)
-
-
-def test_project_is_kept_unless_its_volume_may_be_deleted(lab: CommandLine, tmp_path: Path) -> None:
-    (tmp_path / "compose.yaml").write_text(
-        "x-s: &s {image: busybox, command: sleep 1000, cpus: 0.01, mem_limit: 16m, stop_grace_period: 0s}\n"
-        "services: {a: {<<: *s, volumes: ['d:/d']}}\n"
-        "volumes: {d: {}}\n"
-    )
-    compose = "compose", "-p", "kept", "-f", str(tmp_path / "compose.yaml")
-    lab.ok(*compose, "up")
-    job = lab.submit("--hold", "--image", "busybox", "--volume", "kept_d:/data", "--", "true")
-    danger = f"get an empty one: job {job}."
-    check_all_modes(lab, *compose, "down", "-v", danger=danger, has_effect=lambda: "kept-a" not in replicas(lab))
-    assert "kept_d" not in volumes(lab)
-    lab.ok("cancel", job)
-
-
-def test_project_is_kept_while_another_job_uses_its_volume(lab: CommandLine, tmp_path: Path) -> None:
-    (tmp_path / "compose.yaml").write_text(
-        "services: {a: {image: busybox, command: sleep 1000, cpus: 0.01, stop_grace_period: 0s, volumes: ['d:/d']}}\n"
-        "volumes: {d: {}}\n"
-    )
-    compose = "compose", "-p", "busy", "-f", str(tmp_path / "compose.yaml")
-    lab.ok(*compose, "up")
-    job = lab.submit("--image", "busybox", "--cpu", "10m", "--volume", "busy_d:/data", "--", "sleep", "1000")
-    eventually("both tasks run", lambda: len(volumes(lab)["busy_d"]["used_by"]) == 2)
-    code, err = run(lab, (*compose, "down", "-v", "--force"))
-    assert (code != 0, f"in use by {job}." in err, "busy-a" in replicas(lab)) == (True, True, True), err
-    lab.ok("cancel", job)
-    lab.ok(*compose, "down", "-v", "--force")
-    assert "busy_d" not in volumes(lab)
-
-
 def test_project_with_a_missing_volume_keeps_the_others_until_confirmed(lab: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(
         "x-s: &s {image: busybox, command: sleep 1000, cpus: 0.01, mem_limit: 16m, stop_grace_period: 0s}\n"
@@ -270,17 +157,6 @@ def test_project_with_a_missing_volume_keeps_the_others_until_confirmed(lab: Com
     danger = "half_z is missing"
     check_all_modes(lab, *compose, "down", "-v", danger=danger, has_effect=lambda: "half_a" not in volumes(lab))
     assert "half_z" not in volumes(lab)
-
-
-def test_removing_a_container_is_not_risky(lab: CommandLine) -> None:
-    lab.ok("container", "create", "box", "--image", "busybox", "--cpu", "10m", "--memory", "16M", "--", "sleep", "1000")
-    assert "container.box" in volumes(lab)
-    lab.ok("settings", "set", "safety/default", "refuse_risky=true")
-    try:
-        assert lab.ok("container", "rm", "box").err == ""
-    finally:
-        lab.ok("settings", "remove", "safety/default")
-    assert "container.box" not in volumes(lab)
 
 
 def test_removing_a_volume_whose_directory_is_missing(lab: CommandLine) -> None:

@@ -106,7 +106,7 @@ def test_no_request_fails_during_rollout_rollback_drain_and_controller_loss(lab:
     assert results["seen"] == ["version 1", "version 2", "version 4"]
     lab.ok("lab", "start", controller)
     lab.ok("uncordon", drained)
-    eventually("the former keeper follows", lambda: {each["version"] for each in show(lab)["instances"]} == {4}, 90)
+    eventually("the former keeper follows", lambda: {each["version"] for each in show(lab)["instances"]} == {4})
 
 
 def test_new_requests_succeed_when_controllers_host_fails(lab: CommandLine) -> None:

@@ -37,7 +37,7 @@ def wait_for_task(fofoca: CommandLine, id: int, **wanted: object) -> dict[str, A
         current = task(fofoca, id)
         return current if wanted.items() <= current.items() else None
 
-    reached: dict[str, Any] = eventually(f"job {id} is {wanted}", matching_task, 40)
+    reached: dict[str, Any] = eventually(f"job {id} is {wanted}", matching_task)
     return reached
 
 
@@ -87,7 +87,7 @@ def test_frozen_state_survives_kill_of_home_and_executing_agent(fofoca: CommandL
     assert "1 running, 1 frozen" in fofoca.ok("jobs").out
     fofoca.ok("lab", "kill", "n1")
     fofoca.ok("lab", "start", "n1")
-    eventually("n1 answers for its job", lambda: fofoca("job", id).code == 0, 40)
+    eventually("n1 answers for its job", lambda: fofoca("job", id).code == 0)
     wait_for_task(fofoca, id, state="running", frozen=True)
     fofoca.ok("thaw", id)
     wait_for_task(fofoca, id, state="running", frozen=False)
@@ -98,9 +98,9 @@ def test_task_gets_requested_warning_and_stop_signals(fofoca: CommandLine) -> No
     line = "trap 'echo warned' USR1; trap 'echo asked; exit 0' INT; echo ready; while :; do sleep 0.1; done"
     signals = ("--time", "60s", "--signal", "B:USR1@54", "--stop-signal", "INT")
     id = fofoca.submit(*SMALL, *signals, "--", "sh", "-c", line)
-    eventually("it is warned", lambda: fofoca.ok("logs", id).out == "ready\nwarned\n", 40)
+    eventually("it is warned", lambda: fofoca.ok("logs", id).out == "ready\nwarned\n")
     fofoca.ok("cancel", id)
-    eventually("it is asked", lambda: fofoca.ok("logs", id).out == "ready\nwarned\nasked\n", 40)
+    eventually("it is asked", lambda: fofoca.ok("logs", id).out == "ready\nwarned\nasked\n")
 
 
 def test_task_result_is_shown_in_full(fofoca: CommandLine) -> None:
@@ -153,7 +153,7 @@ def test_output_is_followed_through_every_node_during_log_rotation(fofoca: Comma
     try:
         for burst in range(1, 8):
             for name, file in files.items():
-                eventually(f"{name} has burst {burst}", lambda file=file, n=burst: _size(file) == n * BURST, 40)
+                eventually(f"{name} has burst {burst}", lambda file=file, n=burst: _size(file) == n * BURST)
             fofoca.ok("exec", id, "--", "touch", f"/tmp/go{burst}")
         assert [follower.wait(40) for follower in followers] == [0] * 3
     finally:
@@ -176,7 +176,7 @@ def test_output_of_next_attempt_is_followed_from_start(fofoca: CommandLine, tmp_
     follower = fofoca.start("logs", "-f", id, "--stdout", output=followed)
     try:
         for attempt in (1, 2, 3):
-            eventually(f"attempt {attempt} is followed", lambda n=attempt: f"attempt {n}" in followed.read_text(), 60)
+            eventually(f"attempt {attempt} is followed", lambda n=attempt: f"attempt {n}" in followed.read_text())
             wait_for_task(fofoca, id, state="running", attempt=attempt)
             fofoca("exec", id, "--", "touch", "/tmp/done")  # The container may exit before this command does.
         assert follower.wait(40) == 0
@@ -202,7 +202,7 @@ def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
     cpu = f"{_two_thirds_cpu(fofoca, 'n2')}m"
     options = ("--cpu", cpu, "--memory", "16M", "--image", "busybox", "--constraint", "node=n2")
     low = fofoca.submit(*options, "--", "sh", "-c", COUNTER)
-    eventually("it counts", lambda: "2\n" in fofoca("logs", low).out, 40)
+    eventually("it counts", lambda: "2\n" in fofoca("logs", low).out)
     high = fofoca.submit(*options, "--partition", "urgent", "--", "sh", "-c", UNTIL_DONE)
     wait_for_task(fofoca, high, state="running", node="n2")
     frozen = wait_for_task(fofoca, low, state="running", frozen=True, attempt=1)
@@ -216,14 +216,14 @@ def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
     fofoca.ok("lab", "kill", "n2")
     assert _is_frozen(lab_name, low)
     fofoca.ok("lab", "start", "n2")
-    eventually("it answers", lambda: fofoca("exec", high, "--", "true").code == 0, 40)
-    eventually("it is known again", lambda: "by preemption" in fofoca.ok("explain", low).out, 40)
+    eventually("it answers", lambda: fofoca("exec", high, "--", "true").code == 0)
+    eventually("it is known again", lambda: "by preemption" in fofoca.ok("explain", low).out)
     assert _is_frozen(lab_name, low)
     assert fofoca.ok("logs", low).out == counted
     fofoca.ok("exec", high, "--", "touch", "/tmp/done")
     wait_for_task(fofoca, high, state="succeeded")
     wait_for_task(fofoca, low, state="running", frozen=False, attempt=1)
-    eventually("it counts again", lambda: fofoca.ok("logs", low).out != counted, 40)
+    eventually("it counts again", lambda: fofoca.ok("logs", low).out != counted)
     fofoca("exec", low, "--", "touch", "/tmp/done")  # The container may exit before this command does.
     wait_for_task(fofoca, low, state="succeeded", attempt=1)
     numbers = fofoca.ok("logs", low).out.split()

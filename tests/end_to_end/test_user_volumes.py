@@ -84,10 +84,10 @@ def test_external_volume_keeps_its_last_writes_and_is_never_recreated(lab: Comma
     archive = transfer(lab, "export", "books").stdout
     eventually("deleted", lambda: lab("volume", "rm", "books").code == 0)
     lab.ok("service", "scale", "bank-db", 1, "--detach")
-    eventually("it waits", lambda: "external volume books is missing" in lab.ok("service", "show", "bank-db").out, 60)
+    eventually("it waits", lambda: "external volume books is missing" in lab.ok("service", "show", "bank-db").out)
     assert "books" not in volumes(lab)
     assert transfer(lab, "import", "books", data=archive).returncode == 0
-    eventually("it is ready", lambda: lab.ok("service", "show", "bank-db", "--json").json["ready"] == 1, 120)
+    eventually("it is ready", lambda: lab.ok("service", "show", "bank-db", "--json").json["ready"] == 1)
     lab.ok("service", "rm", "bank-db")
     assert b"opened\nclosed\nclosed\n" in transfer(lab, "export", "books").stdout
 
@@ -170,13 +170,13 @@ def test_job_waits_for_node_that_has_its_volume(lab: CommandLine) -> None:
     node = volumes(lab)["far"]
     lab.ok("lab", "kill", node, "--host")
     other = next(name for name in ("n1", "n2", "n3") if name != node)
-    eventually("it is known to be gone", lambda: lab.nodes()[node]["state"] == "failed", 60)
+    eventually("it is known to be gone", lambda: lab.nodes()[node]["state"] == "failed")
     there = ("lab", "exec", other, "--", "fofoca")
     job = int(lab.ok(*there, "submit", "--image", "busybox", "--volume", "far:/data", "--", "cat", "/data/x").out)
     explanation = lab.ok(*there, "explain", job).out
     assert f'volume "far" is on {node}' in explanation
     lab.ok("lab", "start", node)
-    eventually("it ran", lambda: lab.job(job)["state"] == "succeeded", 60)
+    eventually("it ran", lambda: lab.job(job)["state"] == "succeeded")
     assert lab.ok("logs", job).out == "here\n"
 
 
@@ -334,16 +334,16 @@ def test_halt_stops_a_container_but_a_drain_does_not(lab: CommandLine, tmp_path:
     lab.ok("container", "create", "system", "--image", "systemd", "--cpu", "100m", "--memory", "128M", "--clean")
     try:
         lab.ok("container", "start", "system")
-        eventually("it has booted", is_booted, 60)
+        eventually("it has booted", is_booted)
         node = volumes(lab)["container.system"]
         try:
             lab.ok("drain", node, "--deadline", "1s")
-            eventually("it has exited", has_exited, 50)
+            eventually("it has exited", has_exited)
         finally:
             lab.ok("uncordon", node)
-        eventually("it has booted again", is_booted, 60)
+        eventually("it has booted again", is_booted)
         lab("exec", "system", "--", "systemctl", "halt")
-        eventually("it is stopped", lambda: state() == "stopped", 60)
+        eventually("it is stopped", lambda: state() == "stopped")
     finally:
         lab.ok("container", "rm", "--force", "system")
 
@@ -365,7 +365,7 @@ def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandL
             lab.ok("settings", "remove", "qos/normal")
         assert node not in volumes(lab).values()
         assert len(set(volumes(hal).values())) == 1
-        eventually("it runs again", lambda: hal("exec", "db", "--", "cat", "/a/x").out == "began\n" * 2, 60)
+        eventually("it runs again", lambda: hal("exec", "db", "--", "cat", "/a/x").out == "began\n" * 2)
     finally:
         lab.ok("uncordon", node)
         hal.ok("service", "rm", "db")
@@ -408,7 +408,7 @@ def test_volume_created_on_both_sides_of_partition_loses_no_files(lab_without_ha
         at("n2", "run", *twice("n2"), "echo second >/data/x")
     finally:
         lab.ok("lab", "heal")
-    eventually("both are listed", lambda: {("twice", "n2"), ("twice-on-n1", "n1")} <= volumes(lab).items(), 60)
+    eventually("both are listed", lambda: {("twice", "n2"), ("twice-on-n1", "n1")} <= volumes(lab).items())
     assert "set aside, formerly twice" in lab.ok("volume", "ls").out
     eventually("it is told", lambda: "the files on n1 are now volume twice-on-n1" in lab.ok("events").out)
     assert f"in use by {job}.0" in lab("volume", "rm", "twice-on-n1").err
@@ -428,7 +428,7 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
     shutil.rmtree(data / "volumes")
     lab.ok("lab", "start", node)
     missing = f"rows is missing on {node}"
-    eventually("the service reports it", lambda: missing in lab("service", "show", "db").out, 90)
+    eventually("the service reports it", lambda: missing in lab("service", "show", "db").out)
     (instance,) = lab.ok("service", "show", "db", "--json").json["instances"]
     eventually("explain reports it", lambda: missing in lab.ok("explain", instance["job"]).out)
     eventually("the node serves its volumes", lambda: f"missing on {node}" in lab.ok("volume", "ls").out)
@@ -439,7 +439,7 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
     assert "rows" not in lab.ok("nodes", "--json").out, "other users can read this"
     assert not list(data.glob("volumes/*/rows"))
     lab.ok("volume", "rm", "--lost", "rows")
-    eventually("it starts empty", lambda: lab("exec", "db", "--", "cat", "/data/x").out == "started\n", 60)
+    eventually("it starts empty", lambda: lab("exec", "db", "--", "cat", "/data/x").out == "started\n")
     lab.ok("service", "rm", "db")
 
 

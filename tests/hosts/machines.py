@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.hosts.images import CACHE, CHECKOUT, Image, run, working_files
+from tests.waiting import eventually
 
 TIMEOUT_S = 900.0
 """The limit for every command and wait. It only ends a test that hangs, so it allows for a very busy machine."""
@@ -49,11 +50,7 @@ Result = TypeVar("Result")
 
 def wait_for(condition: Callable[[], Result], description: str) -> Result:
     """Poll until the condition returns a true value, and return that value."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(2)
-    return result
+    return eventually(description, condition, TIMEOUT_S)
 
 
 def on_each(hosts: Iterable[Host], work: Callable[[Host], Result]) -> list[Result]:

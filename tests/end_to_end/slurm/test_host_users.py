@@ -60,7 +60,7 @@ def test_other_image_has_same_user_and_home_directory(ana: User) -> None:
 
 
 def test_commands_inside_job_run_as_its_user(ana: User) -> None:
-    ana.write("job.sh", "#!/bin/sh\nfofoca jobs --json > seen; sleep 60")
+    ana.write("job.sh", "#!/bin/sh\nfofoca jobs --json > seen; sleep 600")
     job = ana("submit", *SMALL, "--output", "x", "job.sh").out.strip()
     eventually("it asks its node's agent", lambda: (ana.home / "seen").exists() and (ana.home / "seen").read_text())
     assert {each["owner"] for each in eventually("all", lambda: ana("jobs", "--json").json)} == {ana.name}
@@ -131,7 +131,7 @@ def test_setuid_programs_grant_no_privileges_in_the_sandbox(ana: User, ben: User
 
 
 def test_user_cannot_access_other_users_jobs(ana: User, ben: User) -> None:
-    job = ben("submit", *SMALL, "--image", "host", "--", "sleep", "60").out.strip()
+    job = ben("submit", *SMALL, "--image", "host", "--", "sleep", "600").out.strip()
     eventually("it runs", lambda: ben.fofoca.task(int(job))["state"] == "running")
     for words in (
         ["job", job],

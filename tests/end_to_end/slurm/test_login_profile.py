@@ -31,7 +31,7 @@ def test_everyday_commands_give_the_same_results_as_in_a_login_shell(ana: User, 
         command = f"{site}/everyday.sh run {site}"
         limits = "ulimit -St 500; ulimit -Sf 4000000; ulimit -Sn 3000"
         expected = ana.shell(f"{limits}; {command}").out
-        eventually("the group is known", lambda: "users" in ana.run("id -Gn", "--constraint", "node=n1").out, 30)
+        eventually("the group is known", lambda: "users" in ana.run("id -Gn", "--constraint", "node=n1").out)
         assert ana.shell(f"{limits}; sbatch --wait --mem=600M -w n1 -o everyday.out --wrap '{command}'").code == 0
     finally:
         subprocess.run(["gpasswd", "--delete", ana.name, "users"], check=True, capture_output=True)
@@ -173,7 +173,7 @@ def test_commands_and_jobs_use_the_same_cluster_name(ana: User) -> None:
 
 
 def test_copy_into_a_project_directory_keeps_its_group(ana: User) -> None:
-    job = ana.shell("mkdir -p tree/sub; mkdir -m 2770 team; sbatch --parsable --mem=50M --wrap 'sleep 99'").out.strip()
+    job = ana.shell("mkdir -p tree/sub; mkdir -m 2770 team; sbatch --parsable --mem=50M --wrap 'sleep 600'").out.strip()
     eventually("it is copied", lambda: ana("cp", "tree", f"{job}:{ana.home}/team").code == 0)
     ana.fofoca.ok("cancel", job)
     assert ana.shell("find team -type d -perm -2000 | wc -l").out == "3\n"

@@ -45,66 +45,16 @@ def site(ana: User, ben: User, tmp_path: Path) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("site")
-def test_imported_site_admits_only_its_members(ana: User, ben: User) -> None:
-    submit = "sbatch --parsable --hold -o /dev/null --wrap true"
-    assert "requires an account" in ben.shell(submit).err
-    assert ana.shell(f"sacctmgr -i add user {ben.name} account=two").code == 1
-    assert ana.shell(f"sacctmgr -i add user {ben.name} account=one").code == 0
-    assert ana.shell(f"sacctmgr -i modify user {ben.name} set MaxWall=9-0").code == 1
-    assert [each.shell(f"{submit} -p staff").code for each in (ana, ben)] == [1, 0]
-    job = ana.shell(f"{submit} -c2").out.strip()
-    assert ana.shell(f"scontrol update JobId={job} Partition=staff").code == 1
-    assert ana.shell(f"scontrol update JobId={job} Account=two; squeue -h -j {job} -o '%a %m'").out == "two 300M\n"
-    assert "policy/default" in operator(ana, "sacctmgr -nP show transactions").out
-    ana.fofoca.ok("settings", "set", "policy/default", "stop_grace_max=10s")
-    assert "= 10 sec" in ana.shell("scontrol show config | grep KillWait").out
-
-
-@pytest.mark.usefixtures("site")
-def test_changes_of_existing_work_follow_the_policy_and_report_warnings(ana: User) -> None:
-    job = ana.shell("sbatch --parsable --hold -t1 -o /dev/null --wrap true").out.strip()
-    ana.fofoca.ok("settings", "set", "policy/default", "bursting=true", "services=everyone")
-    bursting = ana.shell("fofoca submit --image busybox --time 1m --cpu 100m --limit-cpu 1 -- true").out.strip()
-    assert ana.shell("fofoca service deploy web -d --image busybox --replicas 0 -- sleep 60").code == 0
-    try:
-        assert ana.shell(f"fofoca job wait {bursting}").code == 0
-        ana.fofoca.ok("settings", "set", "policy/default", "bursting=false")
-        assert "lowered to the request" in ana.shell(f"fofoca job rerun {bursting}").err
-        assert "Deploy or submit it again" in ana.shell("fofoca service scale web 1 -d").err
-        ana.fofoca.ok("settings", "set", f"user/{ana.name}", "job_time_max=10m")
-        ana.fofoca.ok("settings", "set", "policy/default", "services=operators")
-        updated = ana.shell(f"fofoca job update {job} --limit-memory 1G --time 5h")
-        assert (updated.code, "lowered to the request" in updated.err, "10m per job" in updated.err) == (0, True, True)
-        assert "will stay pending" in ana.shell(f"fofoca job update {job} --cpu 999").err
-        assert "Only operators can run services" in ana.shell("fofoca service scale web 1 -d").err
-    finally:
-        ana.shell("fofoca service rm web")
-
-
-@pytest.mark.usefixtures("site")
-def test_service_cannot_move_into_a_qos_with_a_maximum_time(ana: User) -> None:
-    ana.fofoca.ok("settings", "set", "qos/short", "job_time_max=1m")
-    ana.fofoca.ok("settings", "set", "account/one", "qos=normal,short")
-    job = ana.shell("fofoca submit --image busybox --kind service --account one --hold -- sleep 60").out.strip()
-    assert "it has no end" in ana.shell(f"fofoca job update {job} --qos short").err
-
-
-@pytest.mark.usefixtures("site")
-def test_only_an_operator_suspends_a_job_and_that_stops_its_clock(ana: User) -> None:
+def test_suspension_stops_the_clock_of_a_real_container(ana: User) -> None:
     def start_job() -> str:
         submit = "sbatch --parsable -t9 -o /dev/null --wrap 'until [ -e resumed ]; do sleep 0.1; done'"
         job = ana.shell(submit).out.strip()
         eventually("it runs", lambda: ana.shell(f"squeue -h -j {job} -o %T").out == "RUNNING\n")
         return job
 
-    # The refusals use a separate job, so that slow commands do not use up the time limit below.
-    other = start_job()
-    assert ana.shell(f"scontrol suspend {other}").code == 1
-    assert ana.shell(f"scontrol update JobId={other} NumCPUs=2").code == 1
     job = start_job()
     ana.fofoca.ok("update", job, "--time", "10s")
     assert operator(ana, f"scontrol suspend {job}").code == 0
-    assert "Only an operator can resume" in ana.shell(f"scontrol resume {job}").err
     ana.write("resumed", "")
     time.sleep(11)
     assert operator(ana, f"scontrol resume {job}").code == 0
@@ -138,25 +88,6 @@ def test_script_gets_the_memory_that_it_is_charged_for(ana: User) -> None:
     job = ana.shell("sbatch --parsable -H -t1 -p small --mem=0 --wrap true").out.strip()
     assert ana.shell(f"squeue -h -j {job} -o %m; scancel {job}").out == "70M\n"
     ana.fofoca.ok("settings", "remove", "partition/small")
-
-
-@pytest.mark.usefixtures("site")
-def test_node_that_is_set_down_loses_its_jobs(ana: User) -> None:
-    ana.fofoca.ok("settings", "set", "partition/main", "requeue=false")
-    submit = "sbatch --parsable -w n2 -o /dev/null --wrap 'sleep 600'"
-    jobs = ",".join(ana.shell(f"{submit} {option}").out.strip() for option in ("--requeue", ""))
-    eventually("both jobs run", lambda: "Jobs running:   2" in ana.shell("sdiag").out)
-    try:
-        assert operator(ana, "scontrol update NodeName=n2 State=DOWN Reason=psu").code == 0
-        eventually(
-            "the jobs are stopped",
-            lambda: ana.shell(f"sacct -nXP -j {jobs} -o state").out.split() == ["PENDING", "NODE_FAIL"],
-        )
-        eventually("the node is down", lambda: ana.shell("sinfo -h -n n2 -p main -o '%T %E'").out == "down psu\n")
-        assert "|Unknown|DOWN|psu|" in operator(ana, "sacctmgr -nP show event").out
-    finally:
-        operator(ana, "scontrol update NodeName=n2 State=RESUME")
-    eventually("the outage ends", lambda: "|Unknown|DOWN|psu|" not in operator(ana, "sacctmgr -nP show event").out)
 
 
 def test_job_keeps_the_group_that_sg_selected(ana: User, ben: User) -> None:

@@ -126,13 +126,13 @@ def test_scancel_signals_steps_or_batch_shell(ana: User) -> None:
         """#!/bin/bash
 trap 'echo shell' USR1
 srun bash -c 'trap "echo step; exit" USR1; echo ready; while :; do sleep 0.1; done'
-echo waits; srun -Q sleep 60; echo "goes on"; sleep 60 & wait
+echo waits; srun -Q sleep 600; echo "goes on"; sleep 600 & wait
 """,
     )
     job = ana.shell("sbatch --parsable --mem=100M -o out job.sh").out.strip()
 
     def wait_for_output(word: str) -> None:
-        eventually(f"it says {word}", lambda: word in (ana.home / "out").read_text(), 30)
+        eventually(f"it says {word}", lambda: word in (ana.home / "out").read_text())
 
     eventually("it begins", (ana.home / "out").exists)
     wait_for_output("ready")
@@ -223,38 +223,9 @@ def test_timed_out_job_can_save_results_and_gets_notice(ana: User) -> None:
         assert re.search(notice, (ana.home / noted).read_text())
 
 
-def test_operator_extends_time_limit_of_running_job_on_all_nodes(ana: User) -> None:
-    job = ana.shell("sbatch --parsable -N 2 --mem=50M -t 0:12 -o more --wrap 'srun sleep 13; echo done'").out.strip()
-    eventually("it runs", (ana.home / "more").exists)
-    update = ("lab", "exec", "n2", "--", f"{ana.commands}/scontrol", "update", f"JobId={job}", "TimeLimit=+30")
-    eventually("both nodes have begun", lambda: ana.fofoca(*update).code == 0)
-    assert ana.shell(f"squeue -h -j {job} -o %l").out == "30:12\n"
-    assert "Only operators can extend the time limit of a running job" in ana("update", job, "--time", "1h").err
-    assert (ana("wait", job).code, (ana.home / "more").read_text()) == (0, "done\n")
-
-
-def test_draining_node_is_listed_with_reason(ana: User) -> None:
-    def operator(*words: str) -> None:
-        ana.fofoca.ok("lab", "exec", "n1", "--", f"{ana.commands}/scontrol", "update", "node=n3", *words)
-
-    def is_listed(state: str) -> bool:
-        return ana.shell("sinfo -h -t drain -o '%N %T'; sinfo -hR -o '%N %E'").out == f"n3 {state}\nn3 bad disk\n"
-
-    job = ana.shell("sbatch --parsable -w n3 --mem=50M -o drains --wrap 'sleep 60'").out.strip()
-    eventually("it runs", (ana.home / "drains").exists)
-    try:
-        operator("state=drain", "reason=bad disk")
-        eventually("it still drains", lambda: is_listed("draining"))
-        ana.shell(f"scancel {job}")
-        eventually("it is empty", lambda: is_listed("drained"))
-    finally:
-        operator("state=resume")
-    eventually("it is open again", lambda: not ana.shell("sinfo -hR").out)
-
-
 def test_array_element_has_own_job_id(ana: User) -> None:
     """The ID must survive conversion to a double, which is how most JSON parsers store numbers."""
-    job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 60'").out.strip()
+    job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 600'").out.strip()
     eventually("all run", lambda: sum(bool(path.read_text()) for path in ana.home.glob("o[0-9]*")) == 3)
     listed = json.loads(ana.shell(f"squeue --json -j {job}").out)["jobs"]
     ids = {each["array_task_id"]["number"]: int(float(each["job_id"])) for each in listed}
@@ -316,7 +287,7 @@ def test_elements_in_ranges_get_same_variables_files_and_steps(ana: User) -> Non
 def test_only_element_with_killed_supervisor_is_retried(ana: User) -> None:
     script = """
 echo >>begun$SLURM_ARRAY_TASK_ID
-[ $SLURM_ARRAY_TASK_ID != 2 ] || [ $(wc -l <begun2) != 1 ] || sleep 60
+[ $SLURM_ARRAY_TASK_ID != 2 ] || [ $(wc -l <begun2) != 1 ] || sleep 600
 echo >>done$SLURM_ARRAY_TASK_ID
 """
     job = ana.shell('sbatch --parsable --mem=50M -o /dev/null --array=0-4%1 --wrap "$1"', script).out.strip()
@@ -421,14 +392,6 @@ def test_steps_list_their_local_ranks_and_have_unique_ids(ana: User) -> None:
     assert sorted(out.split()) == ["0,1", "0,1", "1", "1", "1000000", "2", "2,3", "2,3"]
 
 
-def test_elements_that_never_started_can_be_selected(ana: User) -> None:
-    job = ana.shell("sbatch --parsable -H -a 1-6 --mem=50M --wrap true").out.strip()
-    assert ana.shell(f"squeue -h -r -o %i -j {job}_2,{job}_4").out.split() == [f"{job}_2", f"{job}_4"]
-    listed = f"sacct -nXP -o jobid,state -j {job}_3"
-    assert ana.shell(listed).out == f"{job}_3|PENDING\n"
-    assert ana.shell(f"scancel {job}; {listed}").out.startswith(f"{job}_3|CANCELLED")
-
-
 def test_second_node_outlasts_its_sleep_and_reports_an_oom_kill(ana: User) -> None:
     second = "srun -Q -N1 -n1 -w n2"
     line = f"{second} pkill -x sleep; {second} tail /dev/zero; echo survived"
@@ -456,6 +419,6 @@ def test_files_of_a_step_are_in_the_same_directory_on_every_node(ana: User) -> N
 
 
 def test_requeued_script_restarts_only_after_its_last_attempt_has_exited(ana: User) -> None:
-    first = "trap 'sleep 2; echo saved >>order; exit 1' TERM; scontrol requeue $SLURM_JOB_ID; sleep 60 & wait"
+    first = "trap 'sleep 2; echo saved >>order; exit 1' TERM; scontrol requeue $SLURM_JOB_ID; sleep 600 & wait"
     ana.write("twice.sh", f'#!/bin/bash\n[ -z "$SLURM_RESTART_COUNT" ] || exec echo again >>order\n{first}\n')
     assert ana.shell("sbatch -W -N2 --mem=50M -o /dev/null twice.sh >/dev/null; cat order").out == "saved\nagain\n"

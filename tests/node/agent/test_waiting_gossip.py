@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -18,18 +17,13 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import IdentityTaken
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.peers.gossip import HOST_ID_KEY, GossipService, GossipSettings
+from tests.waiting import until
 
 
 def settings(name: str, *seeds: Address, directory: Path | None = None) -> GossipSettings:
     return GossipSettings(
         name, "127.0.0.1", 0, None, seeds, data_directory=directory, config=GossipConfig(sync_interval_s=1.0)
     )
-
-
-async def until(condition: Callable[[], object]) -> None:
-    with trio.fail_after(60):
-        while not condition():
-            await trio.sleep(0.02)
 
 
 async def test_copy_of_a_running_host_is_refused_but_its_predecessor_is_not(

@@ -14,7 +14,8 @@ from node.base.errors import DiskFull
 from node.base.security.tokens import Tokens, id_of
 from node.store import token_registry
 from node.store.token_registry import TokenRegistry
-from tests.node.store.nodes import eventually, lone_store
+from tests.node.store.nodes import lone_store
+from tests.waiting import until
 
 KEY = bytes(range(32))
 TRUNCATED = 0
@@ -123,7 +124,7 @@ async def test_failed_revocation_write_is_reported_and_retried(tmp_path: Path, m
             await register.revoke("3fa9", 2_000_000_000)
         assert register.is_revoked("3fa9")
         path.parent.mkdir()
-        await eventually(path.exists)
+        await until(path.exists)
         nursery.cancel_scope.cancel()
     assert TokenRegistry(path, lone_store()).is_revoked("3fa9")
     assert not await store.cache.save()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from node.cli.program import program
 from node.cli.progress import progress_line
 from node.cli.quick import find_quick_command
 from node.lab import state
+from tests.waiting import eventually
 
 
 def commands(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...], click.Command]]:
@@ -164,12 +164,7 @@ def test_lab_node_in_power_transition_is_reported(fofoca: Callable[..., Any], mo
 def test_progress_is_printed_once_without_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     with progress_line(0.01) as report:
         report("making 3 nodes")
-        said = ""
-        for _ in range(1_000):
-            said += capsys.readouterr().err
-            if said:
-                break
-            time.sleep(0.01)
+        said = eventually("the step is printed", lambda: capsys.readouterr().err)
     assert said + capsys.readouterr().err == "making 3 nodes ...\n"
 
 

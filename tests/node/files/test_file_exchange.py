@@ -14,7 +14,7 @@ from node.base.errors import InvalidValue, NotFound, PeerUnreachable, TooLarge
 from node.files.exchange import READ_BYTES, FileExchange
 from node.files.store import FileStore
 from tests.node.shell import Wire
-from tests.node.store.nodes import eventually
+from tests.waiting import until
 
 NAMES = ("n1", "n2", "n3")
 
@@ -50,7 +50,7 @@ async def test_download_continues_and_second_copy_returns_after_a_node_fails(
     wire.cut.add(second)
     assert b"".join([chunk async for chunk in stream]) == content
     nursery.start_soon(nodes["n1"].run)
-    await eventually(lambda: nodes[third].store.size("ana", digest))
+    await until(lambda: nodes[third].store.size("ana", digest))
     wire.cut.add("n1")
     assert (await nodes[third].fetch("ana", digest)).read_bytes() == content
 

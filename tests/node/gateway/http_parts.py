@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import h11
 import msgspec
@@ -21,17 +22,13 @@ from node.gateway.proxy.metrics import GatewayMetrics
 from node.gateway.proxy.server import serve
 from node.gateway.proxy.trusted_proxies import Verify
 from scheduler.model.site import Site, SitePhase, SiteView
+from tests import waiting
 
 HOST = "shop.example"
 KEY = "b:u:shop:1"
 PATIENCE_S = 30.0
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition` is true, or fail after `PATIENCE_S` seconds."""
-    with trio.fail_after(PATIENCE_S):
-        while not condition():
-            await trio.sleep(0.01)
+until = partial(waiting.until, timeout_s=PATIENCE_S)
+"""Fails before the gateway's own timeouts could make a condition true."""
 
 
 @dataclass

@@ -14,7 +14,6 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -25,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
 from tests.node.images.packing import digest
+from tests.waiting import eventually
 
 PROGRAM = shutil.which("docker-registry")
 USER, PASSWORD = "ana", "secret"
@@ -67,17 +67,15 @@ class DockerRegistry:
             self._process = subprocess.Popen(
                 [PROGRAM, "serve", directory / "config.yml"], stdout=log, stderr=subprocess.STDOUT
             )
-        self._wait()
+        eventually("the registry responds", self._is_responding)
 
-    def _wait(self) -> None:
-        deadline = time.monotonic() + 20
-        while True:
-            with suppress(OSError):
-                self.request("GET", "/v2/")
-                return
-            assert self._process.poll() is None, self._log.read_text()
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+    def _is_responding(self) -> bool:
+        assert self._process.poll() is None, self._log.read_text()
+        try:
+            self.request("GET", "/v2/")
+        except OSError:
+            return False
+        return True
 
     def stop(self) -> None:
         self._process.kill()

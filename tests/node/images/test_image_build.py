@@ -6,7 +6,6 @@ A shell script replaces the real program.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from contextlib import aclosing
 from pathlib import Path
@@ -22,6 +21,7 @@ from node.images.build import BuildRequest
 from node.images.errors import ArchiveError, ImageError
 from node.images.store import Image, ImageStore
 from tests.end_to_end.agents import is_running
+from tests.waiting import HANG_S
 
 REQUEST = BuildRequest("bookworm", ("curl", "g++"), "minbase")
 InstallScript = Callable[[str], None]
@@ -138,7 +138,6 @@ async def test_build_output_is_bounded_in_line_length_and_count(
 ) -> None:
     monkeypatch.setattr(build, "LINES_MAX", 20)
     play("i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo \"I: $i $(head -c 2000 /dev/zero | tr '\\0' x)\" >&2; done")
-    started_s = time.monotonic()
     store = await ImageStore.open(tmp_path / "images")
     lines: list[str] = []
 
@@ -146,11 +145,10 @@ async def test_build_output_is_bounded_in_line_length_and_count(
         async for step in store.build("deb:1", REQUEST, ImagesSection()):
             lines.append(str(step))
 
-    with pytest.raises(ImageError):
+    with pytest.raises(ImageError), trio.fail_after(HANG_S):
         await listen()
     assert len(lines) <= 21
     assert max(map(len, lines)) <= build.LINE_BYTES_MAX
-    assert time.monotonic() - started_s < 30
 
 
 def test_build_uses_host_package_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

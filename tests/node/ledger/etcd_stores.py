@@ -7,7 +7,6 @@ from __future__ import annotations
 import shutil
 import socket
 import subprocess
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import trio
 from node.ledger.etcd.client import EtcdError
 from node.ledger.etcd.connection import GrpcError
 from tests.simulation.edges.etcd_data import EtcdData
+from tests.waiting import eventually
 
 ETCD = shutil.which("etcd")
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
@@ -86,10 +86,11 @@ class RealEtcd:
                  "--initial-advertise-peer-urls", peer, "--initial-cluster", f"test={peer}", *self._tls],
                 stdout=log, stderr=log,
             )  # fmt: skip
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while not self._healthy():
-            assert time.monotonic() < deadline, (self.directory / "etcd.log").read_text()[-3000:]
-            time.sleep(0.1)
+        try:
+            eventually("etcd is healthy", self._healthy, START_TIMEOUT_S)
+        except AssertionError as error:
+            error.add_note((self.directory / "etcd.log").read_text()[-3000:])
+            raise
 
     def stop(self) -> None:
         if self._process is not None:

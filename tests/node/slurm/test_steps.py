@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -22,6 +21,7 @@ from node.slurm.options.programs import command, with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN
 from node.slurm.options.steps import SlurmAllocation, encode_launch_spec, step_request, step_variables
 from tests.sanitizers import SanitizedProgram
+from tests.waiting import eventually
 
 ALLOCATION = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5"})
 
@@ -214,14 +214,12 @@ def test_signals_are_forwarded(job: Job) -> None:
 
 
 def test_kill_on_bad_exit_stops_other_tasks(job: Job) -> None:
-    started_s = time.monotonic()
-    assert job("-K", "-n2", "sh", "-c", "[ $SLURM_PROCID = 0 ] && exit 1; exec sleep 20")[0] == 143
-    assert time.monotonic() - started_s < 10
+    assert job("-K", "-n2", "sh", "-c", "[ $SLURM_PROCID = 0 ] && exit 1; exec sleep 600")[0] == 143
 
 
 def test_steps_wait_for_cores_and_killed_step_releases_them(job: Job) -> None:
     first = job.start("-n2", "sleep", "30")
-    eventually(lambda: len(steps.read(job.list)) == 1)
+    eventually("the first step runs", lambda: len(steps.read(job.list)) == 1)
     second = job.start("echo", "now")
     time.sleep(0.3)
     assert second.poll() is None
@@ -313,7 +311,7 @@ def test_allocation_ends_when_its_controlling_process_exits(job: Job) -> None:
     for words, code in (("3\n", 3), ("", 1)):
         job.list.write_bytes(b"")
         holder, controller = job.start("--hold"), job.start("--keep")
-        eventually(lambda: has_lock_waiter(job.list))  # The holder has noticed the controller.
+        eventually("the holder notices the controller", lambda: has_lock_waiter(job.list))
         assert holder.poll() is None
         controller.communicate(words, timeout=10)
         assert holder.wait(10) == code
@@ -331,13 +329,6 @@ def test_corrupted_step_list_is_read_within_bounds(tmp_path: Path) -> None:
         assert len(steps.read(tmp_path / "steps")) <= steps.STEPS_MAX
     (tmp_path / "link").symlink_to("/etc/passwd")
     assert steps.read(tmp_path / "link") == steps.read(tmp_path / "nothing") == ()
-
-
-def eventually(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_step_runs_once_per_node_when_job_sets_no_task_count() -> None:

@@ -93,9 +93,3 @@ async def running_nodes(directory, url=""):
     async with trio.open_nursery() as nursery:
         yield Nodes(directory, nursery, url)
         nursery.cancel_scope.cancel()
-
-
-async def eventually(condition):
-    with trio.fail_after(60):
-        while not condition():
-            await trio.sleep(0.02)

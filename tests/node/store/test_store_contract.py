@@ -19,7 +19,8 @@ from scheduler.model.settings import User
 from tests.node.driver.test_home_service import home_of
 from tests.node.ledger.etcd_stores import ETCD, RealEtcd
 from tests.node.shell import CountingLedger, running
-from tests.node.store.nodes import eventually, fail, lone_store, running_nodes
+from tests.node.store.nodes import fail, lone_store, running_nodes
+from tests.waiting import until
 
 COUNTS = Kind("counts", int)
 with_etcd = pytest.mark.parametrize("mode", ["etcd"])
@@ -106,7 +107,7 @@ async def test_node_that_missed_a_change_gets_it_after_the_writer_has_died(nodes
     nodes.kill("n1", lose_disk=True)
     nodes.wire.cut.discard("n3")
     nodes.gossip()
-    await eventually(lambda: third.get("a") == 7)
+    await until(lambda: third.get("a") == 7)
 
 
 @in_both_modes
@@ -117,7 +118,7 @@ async def test_returning_node_does_not_restore_a_removed_object(nodes):
     await first.update("a", lambda _: None)
     (second,) = start(nodes, "n2")
     assert second.get("a") == 7
-    await eventually(lambda: second.get("a") is None)
+    await until(lambda: second.get("a") is None)
     assert first.get("a") is None
 
 
@@ -149,7 +150,7 @@ async def test_concurrent_changes_on_several_nodes_are_all_applied(nodes):
     async with trio.open_nursery() as nursery:
         for table in tables * 4:
             nursery.start_soon(table.update, "a", lambda count: (count or 0) + 1)
-    await eventually(lambda: [each.get("a") for each in tables] == [12] * 3)
+    await until(lambda: [each.get("a") for each in tables] == [12] * 3)
 
 
 @with_etcd
@@ -167,7 +168,7 @@ async def test_concurrent_changes_of_a_setting_on_several_nodes_build_on_each_ot
         async with trio.open_nursery() as nursery:
             for home in [home_of(first), home_of(second)] * 3:
                 nursery.start_soon(add_share, home)
-        await eventually(lambda: dict(first.effects.machine.settings())["user/ana"].shares == 6)
+        await until(lambda: dict(first.effects.machine.settings())["user/ana"].shares == 6)
 
 
 @with_etcd
@@ -199,7 +200,7 @@ async def test_lost_response_is_an_unknown_outcome_and_the_change_appears_later(
     nodes.locators["n1"].after = lambda body: fail(body) if body.get("compare") else None
     with pytest.raises(OutcomeUnknown):
         await table.update("a", lambda _: 7)
-    await eventually(lambda: table.get("a") == 7)
+    await until(lambda: table.get("a") == 7)
 
 
 @with_etcd
@@ -212,7 +213,7 @@ async def test_offer_without_a_quorum_applies_at_once_and_is_committed_by_anothe
     nodes.kill("n1", lose_disk=True)
     nodes.wire.cut.add("n2")
     (third,) = start(nodes, "n3")
-    await eventually(lambda: third.get("a") == 7)
+    await until(lambda: third.get("a") == 7)
 
 
 @with_etcd
@@ -223,7 +224,7 @@ async def test_enabling_high_availability_copies_the_objects_to_etcd(nodes, url)
     nodes.url = url
     nodes.wire.cut.add("n1")
     (second,) = start(nodes, "n2")
-    await eventually(lambda: len(second.items()) == 300)
+    await until(lambda: len(second.items()) == 300)
 
 
 @in_both_modes

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 import signal
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -38,21 +38,15 @@ from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.model.task_range import RangeId, RangeProgress, TaskRange
 from tests.conftest import shared_directory
-from tests.end_to_end.command_line import TIMEOUT_FACTOR
 from tests.node.base.host.folders import import_folder
 from tests.node.conftest import SPEC, Disk, FakeNftables
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lxc]
 
 JOB, SINGLE_JOB = 7001, 8001
 BRIDGE, SUBNET = f"ffrange{os.getpid() % 100_000}", "10.213.11.0/27"
 MIB = 1 << 20
-
-
-async def until(condition: Callable[[], object]) -> None:
-    with trio.fail_after(60 * TIMEOUT_FACTOR):
-        while not condition():
-            await trio.sleep(0.02)
 
 
 class Node(Disk):

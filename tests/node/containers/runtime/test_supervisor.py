@@ -24,6 +24,7 @@ from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import SpawnedSupervisor, spawn, wait_gone
 from tests.end_to_end.agents import is_running
+from tests.waiting import eventually, until, until_exists
 
 Start = Callable[..., ContainerDirectory]
 
@@ -65,11 +66,6 @@ async def output(directory: ContainerDirectory, size: int = 1) -> bytes:
         while len(chunk := read_log(directory.path, "stdout", 0, 1 << 20).data) < size:
             await trio.sleep(0.005)
     return chunk
-
-
-def until_exists(path: Path) -> str:
-    """Return a shell command that waits until the test creates `path`."""
-    return f"until [ -e {path} ]; do sleep 0.01; done"
 
 
 def now_ms() -> int:
@@ -184,9 +180,7 @@ async def test_command_waits_for_reader_only_until_timeout(start: Start, tmp_pat
     directory = start(f"{until_exists(go)}; seq -f %07.0f 1 30000; echo end >&2", log_bytes=16384)
     await_reader(directory.path, "stdout", 0, 60)
     go.touch()
-    with trio.fail_after(20):
-        while read_log(directory.path, "stdout", 0, 1).size < 16384:
-            await trio.sleep(0.005)
+    await until(lambda: read_log(directory.path, "stdout", 0, 1).size >= 16384)
     await trio.sleep(0.5)
     assert directory.exit() is None
     assert read_log(directory.path, "stdout", 0, 1).size == 16384
@@ -291,11 +285,7 @@ async def test_ctrl_c_for_agent_does_not_stop_starting_container(start: Start) -
 
 
 def directory_pid(directory: ContainerDirectory) -> int:
-    deadline = time.monotonic() + 10
-    while (pid := directory.supervisor_pid()) is None:
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-    return pid
+    return eventually("the supervisor starts", directory.supervisor_pid)
 
 
 async def test_supervisor_uses_less_than_a_megabyte(program: tuple[str, ...], tmp_path: Path) -> None:
