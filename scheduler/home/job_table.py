@@ -71,7 +71,8 @@ class JobTable(dict[int, Job]):
     def earlier_runs(self, rerun: Job) -> list[int]:
         """Return the IDs of the jobs that a rerun repeats. The first one may have left the history."""
         first = rerun.record.first_run
-        return [job_id for job_id in (first, *self._reruns.get(first, ())) if job_id < rerun.id]
+        runs = {first, rerun.spec.original_job or first, *self._reruns.get(first, ())}
+        return sorted(job_id for job_id in runs if job_id < rerun.id)
 
     def resolve(self, id_: int, task: int | None = None) -> tuple[Job, int | None] | None:
         """Resolve an ID to (job, None), or to (array, index) for an array element. Return None if the ID is unknown.

@@ -233,7 +233,7 @@ class JobWatches(Component):
         """Send a changed job's status to its watchers, immediately if the job has finished and otherwise after a short
         delay.
         """
-        if job.record.rerun_of and has_exited(job):
+        if (job.record.rerun_of or job.spec.original_job) and has_exited(job):
             self._on_rerun_exited(fx, job)
         watched = self._watched.get(job.id)
         if watched is None or (watched.sent == self._status_fingerprint(job) and not has_exited(job)):

@@ -25,7 +25,27 @@ def successes(jobs: JobTable, job: Job) -> dict[int, Job]:
 
 
 def progress_with_reruns(jobs: JobTable, job: Job, index: int | None, now: float) -> JobProgress:
-    """Return the progress of a job, or of its task `index`."""
+    """Return the progress of a job, or of its task `index`.
+
+    A rerun that continues a script overwrites its files. As in Slurm, the latest run of each task therefore decides.
+    """
+    progress = _best_progress(jobs, job, index, now)
+    runs = [run for run in jobs.continuations_of(job.id) if index is None or index in run.indices]
+    if not runs or not progress.ended:
+        return progress
+    if not all(has_exited(run) if index is None else progress_of_task(run, index, now).ended for run in runs):
+        return JobProgress(begun_s=progress.begun_s, is_rerunning=True)
+    runs += (run for run in jobs.reruns_of(job) if run.state is State.SUCCEEDED)
+    runs = sorted((run for run in runs if index is None or index in run.indices), key=lambda run: run.id)
+    latest = {task: run for run in runs for task in (run.indices if index is None else (index,))}
+    # A gang can succeed although the members that only reserve capacity were stopped.
+    if any(State.SUCCEEDED not in (run.state, run.task(task).state) for task, run in latest.items()):
+        progress.succeeded = False
+    return progress
+
+
+def _best_progress(jobs: JobTable, job: Job, index: int | None, now: float) -> JobProgress:
+    """Return the progress in which each task counts with its first success."""
     progress = progress_of(job) if index is None else progress_of_task(job, index, now)
     reruns = jobs.reruns_of(job)
     if not reruns or not progress.ended or progress.succeeded:

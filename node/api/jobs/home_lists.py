@@ -59,12 +59,12 @@ class HomeLists:
                 await trio.sleep(STATE_POLL_S)
             scope.cancel()
 
+        pages = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_on_failure, nursery.cancel_scope)
             pages = await self._with_retries(home)
             nursery.cancel_scope.cancel()
-            return pages
-        return await self._from_record(home)
+        return pages or await self._from_record(home)
 
     async def _with_retries(self, home: str) -> Pages | None:
         deadline_s = trio.current_time() + BUSY_TIMEOUT_S

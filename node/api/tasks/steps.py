@@ -42,7 +42,8 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
         try:
             for first in range(0, len(ids), TASKS_PER_CALL):
                 page = tuple(ids[first : first + TASKS_PER_CALL])
-                lists += await context.services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
+                received = await context.services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
+                lists += received
         except (PeerError, Busy):
             context.missing.append(node)
         for id_, task_steps in zip(ids, lists, strict=False):

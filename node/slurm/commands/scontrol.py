@@ -150,6 +150,8 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
         created = _rerun(agent, job, ranges)
         ids = ", ".join(map(str, created["jobs"].values()))
         print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
+        for warning in created.get("warnings", ()):
+            print(f"scontrol: warning: {warning}", file=sys.stderr)
         for dependent in created.get("dependents", ()):
             print(f"scontrol: A cancelled dependent job was submitted again as job {dependent}", file=sys.stderr)
 

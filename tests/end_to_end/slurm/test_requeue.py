@@ -11,3 +11,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 def test_requeued_job_and_element_match_slurm(ana: User) -> None:
     done = ana.shell('mkdir requeue && cd requeue && bash -c "$1"', REQUEUE_SCRIPT.read_text())
     assert done.out == REQUEUE_OUTPUT.read_text(), done.err
+
+
+def test_requeued_elements_of_a_long_array_write_the_same_files(ana: User) -> None:
+    """Enough elements are requeued to run in ranges, whose variables are generated separately."""
+    script = "echo $SLURM_ARRAY_TASK_COUNT ${SLURM_RESTART_COUNT:-0} >>long/$SLURM_ARRAY_JOB_ID.$SLURM_JOB_ID"
+    line = """mkdir long && job=$(sbatch --parsable -W -a 0-79 --mem=64M -o /dev/null --wrap "$1") &&
+        scontrol requeue "${job}_[10-79]" && sbatch -Q -W -d afterok:$job -o long.out --wrap 'paste -s long/*' &&
+        cat long.out"""
+    done = ana.shell(line, script)
+    assert sorted(done.out.splitlines()) == ["80 0"] * 10 + ["80 0\t80 1"] * 70, done.err

@@ -94,3 +94,28 @@ def test_rerun_can_submit_a_job_that_depends_on_it(shell):
     shell.finish(again.id.job)
     shell.advance(5)
     assert ana.output(f"squeue -h -j {follower} -o %T") == "RUNNING"
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@with_shell
+def test_dependencies_follow_the_latest_run_of_a_successful_array(shell, node):
+    shell.start_cluster([HostSpec()] * 2)
+    ana = shell.login("ana")
+    job = int(ana.output("sbatch --parsable --mem=100M -a 2-3 --wrap true"))
+    shell.advance(5)
+    shell.finish(job)
+    ana.ok("wait", job)
+    ana.output(f"scontrol requeue {job}_3")
+    for kind in ("afterok", "afterany"):
+        ana.at(node).output(f"sbatch -J {kind} --mem=100M -d {kind}:{job} --wrap true")
+
+    def pending():
+        shell.advance(30)
+        return ana.output("squeue -h -t PD -o %j").split()
+
+    assert pending() == ["afterok", "afterany"]
+    shell.finish(latest(shell).id.job, 1)
+    assert pending() == ["afterok"]
+    ana.output(f"scontrol requeue {job}_3")
+    shell.finish(latest(shell).id.job)
+    assert pending() == []
