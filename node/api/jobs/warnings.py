@@ -5,6 +5,7 @@ This node can detect most causes itself. For a dependency on a job of another ho
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 
 from cluster.ingress import host_name_problem
@@ -13,6 +14,7 @@ from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.request import RequestContext
 from node.api.framework.services import Services
 from node.base.errors import WouldWait
+from node.base.notation.output_paths import private_directory_warnings
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
 from scheduler.model.job import DEFAULT_PIDS_MAX, JobKind, JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
@@ -72,10 +74,21 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
             yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
+    yield from _lost_files(spec)
     # Local accounts have a higher limit, and a default is not the user's choice.
     if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.admission.pids_max):
         limit = f"this node allows {services.admission.pids_max} processes per task"
         yield JobWarning(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max", "")
+
+
+def _lost_files(spec: JobSpec) -> Iterator[JobWarning]:
+    """Warn about a script's files. Without a local account, or under `srun` and `salloc`, it has no output file."""
+    script = spec.script
+    if spec.user is None or script is None or not script.has_text:
+        return
+    if script.stdout != os.devnull or script.stderr:
+        for text in private_directory_warnings(script.directory, {"output": script.stdout, "error": script.stderr}):
+            yield JobWarning(text, WarningCode.PRIVATE_DIRECTORY)
 
 
 async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from node.base.host.login_environment import login_environment
+from node.base.notation.output_paths import missing_directory_warnings, private_directory_warnings
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -102,10 +103,15 @@ def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any
     """Print sbatch's warnings about a script. With `strict`, raise a usage error instead."""
     fields = {"output": "stdout", "error": "stderr", "chdir": "directory"}
     options = {**directives, **{name: overrides[field] for name, field in fields.items() if field in overrides}}
+    directory = os.path.abspath(options.get("chdir", ""))
+    files = {option: options.get(option, "") for option in ("output", "error")}
+    mistakes = [*submission_warnings(options), *missing_directory_warnings(directory, files)]
+    if strict:  # The agent reports these only after it has accepted the job.
+        mistakes += private_directory_warnings(directory, files)
     warnings = [
-        f"{path}: {each.removeprefix('Warning: ')}"
-        for each in submission_warnings(options, os.getcwd())
-        if "output" in directives or not each.startswith("--output")  # The script has no such directive to correct.
+        f"{path}: {text.removeprefix('Warning: ')}"
+        for text in mistakes
+        if "output" in directives or not text.startswith("--output")  # The script has no such directive to correct.
     ]
     ignored = ignored_options(directives, SBATCH)
     if warnings and strict:

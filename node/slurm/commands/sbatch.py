@@ -10,6 +10,7 @@ from typing import Any
 
 from node.base.errors import NodeError
 from node.base.host.login_environment import login_environment
+from node.base.notation.output_paths import missing_directory_warnings
 from node.command_support.task_pages import with_all_tasks
 from node.command_support.umask import current_umask
 from node.slurm.agent_client import AgentClient
@@ -64,7 +65,7 @@ def main(arguments: Sequence[str]) -> int:
 
         print("\n".join(f"sbatch: {line}" for line in describe_options(parsed)), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
-    for warning in submission_warnings(options, submission.directory, _writes_output_files):
+    for warning in submission_warnings(options):
         print(f"sbatch: {warning}", file=sys.stderr)
     has_own_ports = "exclusive" in options or options.get("network") in ("bridge", "none")
     if not has_own_ports and (warning := port_warning(text)):
@@ -83,9 +84,13 @@ def main(arguments: Sequence[str]) -> int:
     )
 
 
-def _writes_output_files() -> bool:
-    """Return whether the job would write its output to files. For root and a lab's owner, it is only in the log."""
-    return os.geteuid() != 0 and not AgentClient().lab_runtime()
+def _warn_about_missing_directories(body: Mapping[str, Any]) -> None:
+    """Check the output files. With an image, the default file may not be written, so only named files count."""
+    script = body["script"]
+    files = {"output": script.get("stdout", ""), "error": script.get("stderr", "")}
+    if body.get("image") == "host" or any(files.values()):
+        for warning in missing_directory_warnings(script["directory"], files):
+            print(f"sbatch: {warning}", file=sys.stderr)
 
 
 def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
@@ -145,9 +150,12 @@ def _submit(body: dict[str, Any], options: Mapping[str, str], may_wait_for_nodes
 
         print(f"sbatch: {adapt_script(body, runtime)[1]}", file=sys.stderr)
     if "test-only" in options:
-        print(f"sbatch: {dry_run(agent.request, body)}", file=sys.stderr)
+        forecast = dry_run(agent.request, body)
+        _warn_about_missing_directories(body)
+        print(f"sbatch: {forecast}", file=sys.stderr)
         return 0
     job = submit(agent.request, body, BATCH_FAILED, may_wait_for_nodes)
+    _warn_about_missing_directories(body)
     if "parsable" in options:
         print(job)
     elif "quiet" not in options:

@@ -30,6 +30,10 @@ from node.slurm.options.submission_messages import (
 from node.slurm.syntax import parse_memory
 
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
+PRINTED_WARNINGS = (
+    "nobody-told", "image-ignored", "qos-ignored", "beyond-limit", "whole-budget", "operators-only",
+    "private-directory",
+)  # fmt: skip
 
 SendRequest = Callable[[str, str, Any], Any]
 """Sends a request with a method, a path and a body. Returns the JSON response or raises ApiProblem."""
@@ -188,7 +192,7 @@ def dry_run(send_request: SendRequest, body: Mapping[str, Any]) -> str:
 def _id_of(response: SubmittedDocument) -> int:
     """Return the job's ID, and print warnings about ignored settings and exceeded quotas."""
     for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
-        if code in ("nobody-told", "image-ignored", "qos-ignored", "beyond-limit", "whole-budget", "operators-only"):
+        if code in PRINTED_WARNINGS:
             text = BEYOND_LIMIT.format(warning) if code == "beyond-limit" else warning
             print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
     return int(response["id"])

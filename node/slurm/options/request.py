@@ -21,6 +21,7 @@ from node.base.notation.job_syntax import (
     parse_mail_types,
     parse_warning,
 )
+from node.base.notation.output_paths import PRIVATE_DIRECTORIES
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options import ulimits
 from node.slurm.options.option_warnings import NETWORKS
@@ -31,8 +32,7 @@ from scheduler.model.job_name import job_name
 
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
 """Prefixes of variables that describe the submitting job. They are not inherited."""
-PRIVATE_DIRECTORIES = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names only, never written to)
-"""Directories of which each job has a private copy."""
+
 PIDS_MAX = 1 << 22
 """Higher than any node's per-core process limit for a host user."""
 NICE_DEFAULT = 100
@@ -143,47 +143,11 @@ def _environment(options: Mapping[str, str], submission: Submission) -> dict[str
     return {**environment("ALL", submission.login()), **chosen, "SLURM_GET_USER_ENV": "1"}
 
 
-def submission_warnings(
-    options: Mapping[str, str], directory: str, writes_files: Callable[[], bool] = lambda: True
-) -> Iterator[str]:
-    """Yield warnings about probable mistakes that do not prevent the submission.
-
-    `writes_files` returns whether the job writes its output to files. It is called only if that matters.
-    """
+def submission_warnings(options: Mapping[str, str]) -> Iterator[str]:
+    """Yield warnings about probable mistakes that do not prevent the submission."""
     minimum, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
     if minimum.isdecimal() and tasks.isdecimal() and 0 < int(tasks) < int(minimum):
         yield f"Warning: can't run {tasks} processes on {minimum} nodes, setting nnodes to {tasks}"
-    directory = os.path.normpath(os.path.join(directory, options.get("chdir", "")))
-    loses_output = False
-    for name in ("output", "error") if options.get("error") else ("output",):
-        output_directory = os.path.normpath(os.path.dirname(os.path.join(directory, options.get(name, ""))))
-        if private := _private_directory(output_directory):
-            loses_output = True
-            if not writes_files():
-                return
-            consequence = (
-                "the file will be deleted when the job finishes"
-                if output_directory == private
-                else "the job will fail because that directory does not exist there"
-            )
-            yield (
-                f"--{name} writes to {output_directory}, but each job has a private {private} on its node: "
-                f"{consequence}"
-            )
-        elif "%" not in output_directory and not os.path.isdir(output_directory) and writes_files():
-            yield (
-                f"--{name} writes to {output_directory}: the job will fail unless this directory exists when it starts"
-            )
-    if not loses_output and (private := _private_directory(directory)) and writes_files():
-        yield (
-            f"the working directory is {directory}, but each job has a private {private} on its node: files that the "
-            "job writes there will be deleted when it finishes"
-        )
-
-
-def _private_directory(path: str) -> str:
-    """Return the private directory of jobs that is or contains a path, or ""."""
-    return next((each for each in PRIVATE_DIRECTORIES if f"{path}/".startswith(f"{each}/")), "")
 
 
 def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:

@@ -42,3 +42,11 @@ def test_only_the_task_without_an_input_file_is_not_started(ana: User, options: 
     assert sorted(exit_codes(ana, job)) == ["0:0"] * (count - 1) + ["0:53"]
     tasks = ana("job", job, "--json").json["tasks"]
     assert [task["index"] for task in tasks if task["result"]["not_started"]] == [missing]
+
+
+def test_agent_warns_about_a_private_directory_only_if_the_job_writes_there(ana: User) -> None:
+    script = str(ana.write("job.sh", "#!/bin/sh\ntrue\n"))
+    warning = "each job has a private /tmp"
+    assert ana.shell("sbatch --wait --mem=64M --chdir=/tmp job.sh").err.count(warning) == 1
+    assert ana.run("true", "--chdir", "/tmp").err.count(warning) == 1
+    assert warning not in ana.fofoca.ok("run", *SMALL, "--image", "busybox", "--chdir", "/tmp", script).err

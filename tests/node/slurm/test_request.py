@@ -15,11 +15,12 @@ from node.base.errors import InvalidValue
 from node.base.host.public_programs import PROGRAMS
 from node.base.notation.job_components import VARIABLE, component_variables, variables
 from node.base.notation.job_syntax import parse_dependencies
+from node.base.notation.output_paths import missing_directory_warnings, private_directory_warnings
 from node.base.notation.task_ranges import element_number
 from node.slurm.commands.program import COMMANDS
 from node.slurm.options.directives import script_components
 from node.slurm.options.option_parser import OptionError, check_support
-from node.slurm.options.request import Submission, environment, job_body, submission_warnings
+from node.slurm.options.request import Submission, environment, job_body
 from node.slurm.options.sbatch_options import SBATCH
 from node.slurm.options.sizes import nodes_for
 from scheduler.model.task_range import can_use_ranges
@@ -243,9 +244,10 @@ def test_tasks_that_exceed_one_node_are_spread_over_enough_nodes() -> None:
     ],
 )
 def test_unreachable_output_path_gets_warning(options: dict[str, str], directory: str, told: str) -> None:
-    (warning,) = submission_warnings(options, directory)
+    files = {"output": "", **options}
+    (warning,) = [*private_directory_warnings(directory, files), *missing_directory_warnings(directory, files)]
     assert re.search(told, warning)
-    assert not list(submission_warnings({"output": "slurm-%j.out"}, "/"))
+    assert not list(missing_directory_warnings("/", {"output": "slurm-%j.out"}))
 
 
 @pytest.mark.parametrize(
@@ -264,5 +266,5 @@ def test_switches_option_has_a_maximum_waiting_time() -> None:
 
 
 def test_private_working_directory_causes_a_warning_if_the_output_is_elsewhere() -> None:
-    (warning,) = submission_warnings({"output": "/out"}, "/tmp/work")
+    (warning,) = private_directory_warnings("/tmp/work", {"output": "/out"})
     assert "the working directory is /tmp/work" in warning

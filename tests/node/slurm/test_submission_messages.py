@@ -242,12 +242,11 @@ def test_options_of_later_components_take_effect_or_are_reported(
     assert "All components must use the same value (5)" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("uid", "is_warned"), [(0, False), (1000, True)])
+@pytest.mark.parametrize(("option", "is_warned"), [("--image=busybox", False), ("--output=out", True)])
 def test_only_job_that_writes_an_output_file_is_warned_about_its_directory(
-    uid: int, is_warned: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    option: str, is_warned: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = [node(allocatable={"cpu_milli": 4000})]
     fake_cluster(monkeypatch, nodes, nodes)
-    monkeypatch.setattr("os.geteuid", lambda: uid)
-    assert program.run("sbatch", ["--image=busybox", "--chdir=/tmp/work", "--wrap", "true"]) == 0
+    assert program.run("sbatch", [option, "--chdir=/no/work", "--wrap", "true"]) == 0
     assert ("the job will fail" in capsys.readouterr().err) == is_warned
