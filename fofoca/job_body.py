@@ -228,7 +228,7 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "huge-pages": _each(limit_syntax.parse_huge_pages),
     "rlimit": _each(limit_syntax.parse_rlimit),
     "warning": lambda value, _: job_syntax.parse_warning(value),
-    "signal": lambda value, keyword: job_syntax.normalize_signal(str(getattr(value, "name", value)), keyword),
+    "signal": lambda value, _: job_syntax.normalize_signal(str(getattr(value, "name", value))),
     "occasions": lambda value, _: job_syntax.parse_mail_types(
         value if isinstance(value, str) else ",".join(value) or "NONE"
     ),

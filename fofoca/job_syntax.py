@@ -20,8 +20,8 @@ _TARGET = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
 SELF = "self"
 WARN_DEFAULT = "60s"
 SIGNAL_NAMES = {
-    "1": "HUP", "2": "INT", "3": "QUIT", "6": "ABRT", "10": "USR1", "12": "USR2", "14": "ALRM", "15": "TERM",
-    "18": "CONT", "23": "URG", "24": "XCPU", "28": "WINCH",
+    "1": "HUP", "2": "INT", "3": "QUIT", "6": "ABRT", "9": "KILL", "10": "USR1", "12": "USR2", "14": "ALRM",
+    "15": "TERM", "18": "CONT", "19": "STOP", "20": "TSTP", "23": "URG", "24": "XCPU", "28": "WINCH",
 }  # fmt: skip
 """The signals of jobs by their numbers on Linux. The client's own system may number them differently."""
 MAIL_TYPE_EVENTS = {
@@ -98,13 +98,13 @@ def _dependency(kind: str, target: str, text: str, unit: str, parse_job: JobPars
     return dependency
 
 
-def normalize_signal(text: str, _option: str = "") -> str:
+def normalize_signal(text: str) -> str:
     """Convert `sigusr1` or `10` into `USR1`. The node checks whether the signal is supported."""
     word = text.strip().upper().removeprefix("SIG")
-    return SIGNAL_NAMES.get(word, word)
+    return SIGNAL_NAMES.get(word.removeprefix("0"), word)
 
 
-def parse_warning(text: str | None, parse_signal: Callable[[str, str], str] = normalize_signal) -> dict[str, Any]:
+def parse_warning(text: str | None, parse_signal: Callable[[str], str] = normalize_signal) -> dict[str, Any]:
     """Parse a warning signal such as `B:USR1@60`, as in sbatch's `--signal`. The default unit is seconds."""
     if not text:
         return {}
@@ -114,7 +114,7 @@ def parse_warning(text: str | None, parse_signal: Callable[[str, str], str] = no
     from fofoca.quantities import parse_duration
 
     name, _, time = rest.partition("@")
-    warning = {"warn_signal": parse_signal(name, "signal"), "warn_s": parse_duration(time or WARN_DEFAULT, "signal")}
+    warning = {"warn_signal": parse_signal(name), "warn_s": parse_duration(time or WARN_DEFAULT, "signal")}
     return {**warning, "warn_alone": True} if colon else warning
 
 

@@ -55,7 +55,9 @@ def parse_signal(text: str) -> int:
     """Parse a signal such as `USR1`, `SIGUSR1` or `10` into its number."""
     import signal  # imported lazily: most commands do not need it
 
-    name = text.strip().upper().removeprefix("SIG")
+    from fofoca.job_syntax import normalize_signal
+
+    name = normalize_signal(text)
     number = int(name) if name.isdecimal() and len(name) < 3 else getattr(signal, f"SIG{name}", None)
     if not isinstance(number, int) or not 0 < number < signal.NSIG:
         raise InvalidValue("signal", text, "Use a signal name or number.")

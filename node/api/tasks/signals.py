@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal as signals
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Literal
@@ -10,6 +9,7 @@ from typing import Literal
 import msgspec
 import trio
 
+from fofoca.job_syntax import normalize_signal
 from node.api.framework.forward import at_home
 from node.api.framework.parameters import TASKS
 from node.api.framework.request import RequestContext
@@ -101,10 +101,7 @@ def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tupl
 
 def _name(text: str) -> str:
     """Parse a signal name or number, and return the name without the SIG prefix. Raises InvalidValue."""
-    word = text.strip().upper().removeprefix("SIG")
-    if word.isdecimal() and len(word) < 3 and int(word) in signals.valid_signals():
-        number = int(word)
-        word = next((each.name.removeprefix("SIG") for each in signals.Signals if each == number), word)
+    word = normalize_signal(text)
     if word not in SIGNALS:
         raise InvalidValue("signal", text, f"Use one of {', '.join(SIGNALS)}.")
     return word

@@ -30,7 +30,7 @@ def parse_warning(text: str | None) -> dict[str, Any]:
     return adapted(job_syntax.parse_warning)(text, parse_signal)
 
 
-def parse_signal(text: str, option: str) -> str:
+def parse_signal(text: str, option: str = "signal") -> str:
     """Return the name that job specifications use for a signal. Raises InvalidValue if it is not supported."""
     if not (name := signal_name(text)):
         from scheduler.model.spec.life import SIGNALS

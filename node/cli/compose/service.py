@@ -16,6 +16,7 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
+from fofoca.job_syntax import normalize_signal
 from node.base.notation.quantities import parse_size
 from node.base.notation.signal_names import is_systemd_halt_signal
 from node.base.plain_text import printable
@@ -284,7 +285,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             _check_templates(field_name, field, file)
             for option, value in _field(field_name, field, file).items():
                 options[option] = [*options.get(option, ()), *value] if isinstance(value, list) else value
-        if str(options.get("stop-signal")).upper().removeprefix("SIG") in ("KILL", "9"):
+        if normalize_signal(str(options.get("stop-signal"))) == "KILL":
             options |= {"stop-signal": None, "stop-grace": "0s"}
         field_name = "networks"
         options |= networks(file)

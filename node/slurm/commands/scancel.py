@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 
 from fofoca.documents import SignalBody
+from fofoca.job_syntax import normalize_signal
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
@@ -138,7 +139,7 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges =
     name = parsed.get("signal") or os.environ.get("SCANCEL_SIGNAL", "")
     selector = str(job) + (f".{format_ranges(tasks)}" if tasks else "")
     try:
-        if name and name.upper().removeprefix("SIG") not in ("KILL", "9"):
+        if name and normalize_signal(name) != "KILL":
             body: SignalBody = {
                 "signal": name,
                 "whom": "all" if "full" in parsed else "script" if "batch" in parsed else "steps",
