@@ -317,6 +317,11 @@ def test_allocation_ends_when_its_controlling_process_exits(job: Job) -> None:
         assert holder.wait(10) == code
 
 
+def test_allocation_ends_if_its_client_disconnects_before_it_is_noticed(job: Job) -> None:
+    job.start("--keep").communicate("", timeout=60)
+    assert job.start("--hold").wait(60) == 1
+
+
 def has_lock_waiter(path: Path) -> bool:
     """Return whether a process is blocked on a lock of the file."""
     inode = f":{path.stat().st_ino} "

@@ -425,6 +425,7 @@ static int control_allocation(void) {
         fail("cannot open the allocation's step table");
     }
     lock(CONTROLLER, F_WRLCK);
+    list->was_attached = 1; /* the lock alone could come and go between two polls of `--hold` */
     if (scanf("%d", &code) == 1) {
         list->code = code;
         list->has_code = 1;
@@ -437,7 +438,8 @@ static int hold_allocation(void) {
     if (!list) {
         fail("cannot open " STEPS);
     }
-    for (int turns = CONTROLLER_TIMEOUT_S * 20; !list->has_code && !is_locked(CONTROLLER); usleep(50000)) {
+    for (int turns = CONTROLLER_TIMEOUT_S * 20; !list->was_attached && !list->has_code && !is_locked(CONTROLLER);
+         usleep(50000)) {
         if (!turns--) {
             print_message("error: timed out waiting for a client to attach to this allocation");
             return 1;

@@ -26,8 +26,8 @@ struct step {                           /* node/containers/runtime/steps.py depe
 };
 
 struct list {
-    /* The next step ID; whether an allocation has an exit code, and that code. */
-    uint32_t next, has_code, code, unused;
+    /* The next step ID; whether an allocation has an exit code, that code, and whether its client has attached. */
+    uint32_t next, has_code, code, was_attached;
     struct step steps[STEPS_MAX];
 };
 
