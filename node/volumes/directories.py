@@ -13,12 +13,16 @@ import stat
 import struct
 import subprocess
 from collections.abc import Iterable
+from contextlib import aclosing
 from pathlib import Path
+from typing import BinaryIO
 
+import trio
 from msgspec.structs import replace
 
 from node.base import logs
 from node.base.host.durable_file import sync_directory
+from node.base.processes import start_process
 from node.volumes import staging
 from node.volumes.registry import UserVolume, new_id
 
@@ -90,33 +94,41 @@ def volume_paths(directory: Path) -> list[Path]:
     return list(directory.glob("[!.]*/[!.]*"))
 
 
-def sizes(directory: Path) -> dict[str, int]:
+async def sizes(directory: Path) -> dict[str, int]:
     """Return the disk usage of each volume in bytes. Files may disappear during the scan."""
-    paths = (*volume_paths(directory), *directory.glob(f"*/{staging.INSTANCE}*"))
-    return {f"{each.parent.name}/{each.name}": _size(each) for each in paths}
+    paths = await trio.to_thread.run_sync(
+        lambda: [*volume_paths(directory), *directory.glob(f"*/{staging.INSTANCE}*")], abandon_on_cancel=True
+    )
+    return {f"{path.parent.name}/{path.name}": await _size(path) for path in paths}
 
 
-def _size(path: Path) -> int:
+async def _size(path: Path) -> int:
     # A walk in Python would take the interpreter lock from the event loop once per file.
     command = ["find", "-H", str(path), "-mindepth", "1", "!", "-type", "d", "-printf", "%b %n %D:%i\n"]
     try:
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as find:
+        async with aclosing(await start_process(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)) as find:
             assert find.stdout is not None
-            blocks = _count_blocks(find.stdout)
+            os.set_blocking(find.stdout.fileno(), True)
+            lines = os.fdopen(os.dup(find.stdout.fileno()), "rb")
+            blocks = await trio.to_thread.run_sync(_count_blocks, lines, abandon_on_cancel=True)
     except OSError as error:
         log.warning("cannot measure a volume", directory=str(path), why=str(error))
         return 0
     return blocks * 512
 
 
-def _count_blocks(lines: Iterable[bytes]) -> int:
-    """Add up lines of a file's blocks, link count and inode. A file with several hard links counts once."""
+def _count_blocks(listing: BinaryIO) -> int:
+    """Return the number of 512-byte blocks that the listed files use, and close the listing.
+
+    Each line is `BLOCKS LINKS DEVICE:INODE`. A file with several hard links counts once.
+    """
     total = 0
     linked: dict[bytes, int] = {}
-    for line in lines:
-        blocks, links, inode = line.split()
-        if links == b"1":
-            total += int(blocks)
-        else:
-            linked[inode] = int(blocks)
+    with listing:
+        for line in listing:
+            blocks, links, inode = line.split()
+            if links == b"1":
+                total += int(blocks)
+            else:
+                linked[inode] = int(blocks)
     return total + sum(linked.values())

@@ -559,7 +559,7 @@ class UserVolumes:
                 except OSError as error:
                     log.warning("cannot rename a superseded volume", folder=str(path), why=str(error))
             await self._reconcile()
-            self.sizes = await trio.to_thread.run_sync(directories.sizes, self.directory, abandon_on_cancel=True)
+            self.sizes = await directories.sizes(self.directory)
             with self._sleep_scope:
                 await aligned_sleep(MEASURE_S)
 

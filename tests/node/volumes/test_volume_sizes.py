@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import trio
+
 from node.volumes import directories
 
 
@@ -17,4 +19,4 @@ def test_file_with_several_hard_links_counts_once(tmp_path: Path) -> None:
 
     (volume / "link").hardlink_to(volume / "linked")
 
-    assert directories.sizes(tmp_path) == {"ana/data": expected_bytes}
+    assert trio.run(directories.sizes, tmp_path) == {"ana/data": expected_bytes}

@@ -85,8 +85,12 @@ async def run_program(_command: Sequence[str], *_: object, **__: object) -> tupl
     return 0, b"", ""
 
 
-def size_of_files(directory: Path) -> int:
-    return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*") if not path.is_dir())
+async def size_of_files(directory: Path) -> int:
+    def measure() -> int:
+        statuses = [path.lstat() for path in directory.rglob("*") if not path.is_dir()]
+        return sum({status.st_ino: status.st_blocks * 512 for status in statuses}.values())
+
+    return await trio.to_thread.run_sync(measure)
 
 
 class SimulatedView:
