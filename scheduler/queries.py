@@ -41,7 +41,13 @@ from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
 from scheduler.settings.imposed_constraints import imposed_constraints
-from scheduler.settings.quotas import describe_exceeded_quotas, describe_whole_budget, quota_demands, units_within
+from scheduler.settings.quotas import (
+    describe_exceeded_quotas,
+    describe_whole_budget,
+    exceeded_quotas,
+    quota_demands,
+    units_within,
+)
 from scheduler.settings.store import ClusterSettings
 from scheduler.settings.user_bounds import check_new_work
 from scheduler.shares_view import SharesView, shares_view
@@ -411,8 +417,8 @@ class Queries(LedgerQueries, WorkloadQueries):
         warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
         queued = self._as_queued(owner, spec, now)
         total = self.parts.job_policy.exclusive_demand(owner, queued).total
-        limits = describe_exceeded_quotas(self.parts.settings.settings, owner, queued, total)
-        warnings += [JobWarning(each, WarningCode.BEYOND_LIMIT) for each in limits]
+        limits = exceeded_quotas(self.parts.settings.settings, owner, queued, total)
+        warnings += [JobWarning(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
         if spec.time_limit_s is None and (
             text := describe_whole_budget(self.parts.settings.settings, owner, queued, total)
         ):
@@ -450,7 +456,8 @@ class Queries(LedgerQueries, WorkloadQueries):
     def _missing_dependency_warning(self, dependency: Dependency, reason: str) -> JobWarning:
         known = self.home_of(home_number(dependency.job))
         code = WarningCode.HOME_AWAY if known else WarningCode.NEVER_MET
-        return JobWarning(f"{format_dependency(dependency)}: {reason}", code)
+        subject = format_dependency(dependency)
+        return JobWarning(f"{subject}: {reason}", code, subject)
 
     def validate_for(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
         """Return the spec as it would be queued. Raises InvalidSpec if this owner could not submit it."""

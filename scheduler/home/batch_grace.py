@@ -9,7 +9,7 @@ from __future__ import annotations
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobKind, State
-from scheduler.model.reasons import SET_DOWN
+from scheduler.model.released_reasons import is_set_down
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component
@@ -29,7 +29,7 @@ class BatchGrace(Component):
 
     def end_if_set_down(self, fx: Effects, node: str, reason: str) -> None:
         """End a host's period now if an operator has set it down. Its failover agent reports that drain."""
-        if reason.startswith(SET_DOWN) and self.due_s(node) is not None:
+        if is_set_down(reason) and self.due_s(node) is not None:
             self._timers.set(("batch_grace", node), fx.now)
             fx.report_only = False
 

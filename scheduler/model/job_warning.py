@@ -40,20 +40,29 @@ class WarningCode(enum.StrEnum):
 
 
 class JobWarning(str):
-    """A warning message with a `code` attribute, which is "" if no code applies."""
+    """A warning message with a `code` attribute, which is "" if no code applies.
 
-    __slots__ = ("code",)
+    `subject` is the quota or the dependency that the warning is about, if any.
+    """
+
+    __slots__ = ("code", "subject")
     code: str
+    subject: str
 
-    def __new__(cls, text: str, code: str) -> JobWarning:
+    def __new__(cls, text: str, code: str, subject: str = "") -> JobWarning:
         """Create a string that also carries a warning code."""
         warning = super().__new__(cls, text)
         warning.code = code
+        warning.subject = subject
         return warning
 
 
 def warning_code(warning: str) -> str:
     return warning.code if isinstance(warning, JobWarning) else ""
+
+
+def warning_subject(warning: str) -> str:
+    return warning.subject if isinstance(warning, JobWarning) else ""
 
 
 def warning_fields(warnings: Sequence[str]) -> dict[str, Any]:

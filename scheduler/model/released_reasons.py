@@ -1,15 +1,19 @@
 """Recover the code or arguments of a reason from its text, for the records and peers of releases up to 0.6.
 
-Callers use the structured field first. The texts here are those of the releases, so never reword them.
+Callers use the structured field first. The texts here are those of the releases, so never reword them. Three
+tags have no such field, and `reasons.py` still writes them: another user's job, a node that was set down, and the
+operator's reason in an event. Released agents and clients read them.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
-from scheduler.model.reasons import MOVE_FAILED_CODE, Limit
+from scheduler.model.reasons import MOVE_FAILED_CODE, SET_DOWN, Limit
 
 _LIMIT = re.compile(r"(?:^| ?\[)((?:user|account|association|qos)/\S+) ([^\s\]]+)\]?$")
+_OTHER_JOB = re.compile(r"\b(for|past) job (\d+)")
 _CANCELLED_BY = "cancelled by "
 
 
@@ -27,6 +31,31 @@ def is_reservation(refusal: str) -> bool:
 
 def is_file_failure(last_lines: str) -> bool:
     return "can't write the output file" in last_lines or "can't read the input file" in last_lines
+
+
+def is_licence_shortage(warning: str) -> bool:
+    return "but the cluster has" in warning
+
+
+def is_set_down(reason: str) -> bool:
+    return reason.startswith(SET_DOWN)
+
+
+def without_down_tag(reason: str) -> str:
+    return reason.removeprefix(SET_DOWN)
+
+
+def operators_reason(event_text: str) -> str:
+    return event_text.partition("; reason: ")[2]
+
+
+def hide_jobs(text: str, is_visible: Callable[[int], bool]) -> str:
+    """Return a reason without the IDs from `for_job` and `past_job` that the reader may not see."""
+
+    def hide(mark: re.Match[str]) -> str:
+        return mark[0] if is_visible(int(mark[2])) else f"{mark[1]} another job"
+
+    return _OTHER_JOB.sub(hide, text) if " job " in text else text
 
 
 def backup_error_code(error: str) -> str:

@@ -24,9 +24,15 @@ from sim.replay.job_shapes import Host, JobShapes
 from sim.replay.outages import Outage
 from sim.replay.workload import Details, Workload
 
-EXCEEDS_CAPACITY = "request exceeds the capacity"
-TOO_LARGE = f"{EXCEEDS_CAPACITY} of the nodes"
-UNEQUAL_SHARES = f"{EXCEEDS_CAPACITY} of the nodes unless they get unequal shares, which Fofoca does not support"
+
+class Oversized(str):
+    """The reason for rejecting a job that only larger nodes could run."""
+
+    __slots__ = ()
+
+
+TOO_LARGE = Oversized("request exceeds the capacity of the nodes")
+UNEQUAL_SHARES = Oversized(f"{TOO_LARGE} unless they get unequal shares, which Fofoca does not support")
 
 
 class Rules(NamedTuple):
@@ -94,8 +100,9 @@ class JobResolver:
         if spec is None and self.shapes.needs_unequal_shares(need, details):
             return UNEQUAL_SHARES
         if spec is None:
-            in_partition = details.partition and settings.get(Partition, details.partition)
-            return f"{EXCEEDS_CAPACITY} of partition {details.partition}" if in_partition else TOO_LARGE
+            if details.partition and settings.get(Partition, details.partition):
+                return Oversized(f"request exceeds the capacity of partition {details.partition}")
+            return TOO_LARGE
         try:
             spec = self.policy.apply(owner, spec, self.policy.wall.unix_s(now_s))
         except (InvalidSpec, OperationNotAllowed) as error:

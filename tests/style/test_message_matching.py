@@ -30,20 +30,11 @@ ALLOWED = {
     "node/api/schema/setting_fields.py": {" - at `$."},
     "node/containers/runtime/lxc/exec_failure.py": {"NOISE"},
     "sim/planning/cluster.py": {"matching"},
-    # These split a message for display.
-    "node/base/host/preflight/checks.py": {"; "},
-    "node/slurm/commands/submission.py": {"\n"},
-    "node/cli/sim/size.py": {"EXCEEDS_CAPACITY"},
-    # scontrol itself writes this tag into the reason of a drain.
-    "node/slurm/output/node_outages.py": {"SET_DOWN"},
-    "scheduler/home/batch_grace.py": {"SET_DOWN"},
     # Slurm's reason codes.
     "node/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
     "node/slurm/limit_reasons.py": {"_IRREGULAR"},
     "node/slurm/commands/sprio.py": {"JobHeld"},
     "node/slurm/jobs.py": {"JobHeld"},
-    # Released programs depend on the warning code `beyond-limit`, which covers licences and quotas alike.
-    "node/slurm/options/submission_messages.py": {"but the cluster has"},
 }
 
 

@@ -57,7 +57,7 @@ from scheduler.model.errors import (
     UnknownService,
     UpdateRefused,
 )
-from scheduler.model.job_warning import warning_fields
+from scheduler.model.job_warning import warning_fields, warning_subject
 from scheduler.model.risk import ConfirmationRequired
 
 TYPE_PREFIX = "urn:fofoca:problem:"
@@ -185,7 +185,7 @@ def _members(error: Exception) -> dict[str, Any]:
     if isinstance(error, SchedulerError) and error.limit is not None:
         return {"limit": error.limit}
     if isinstance(error, WouldWait):
-        return warning_fields(error.warnings)
+        return warning_fields(error.warnings) | {"warning_subjects": list(map(warning_subject, error.warnings))}
     if isinstance(error, ConfirmationRequired):
         return {"warnings": [each.danger for each in error.risks], "warning_codes": [each.code for each in error.risks]}
     return {}

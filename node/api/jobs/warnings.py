@@ -17,7 +17,7 @@ from node.base.errors import WouldWait
 from node.base.notation.output_paths import private_directory_warnings
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
 from scheduler.model.job import DEFAULT_PIDS_MAX, JobKind, JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
+from scheduler.model.job_warning import JobWarning, WarningCode, warning_code, warning_subject
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.queueing import Dependency
 
@@ -37,7 +37,9 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
         ]
         job_warnings.append(context.services.admission.notify_warning(spec))
         warnings += [
-            each if isinstance(work, JobSpec) else JobWarning(f"[{index}]: {each}", warning_code(each))
+            each
+            if isinstance(work, JobSpec)
+            else JobWarning(f"[{index}]: {each}", warning_code(each), warning_subject(each))
             for each in job_warnings
             if each
         ]
@@ -58,8 +60,7 @@ async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec
             continue
         if await get_from(context, home, f"{PREFIX}jobs/{dependency.job}?count=0") is None:
             break  # Each further request could wait for a timeout.
-        prefix = f"{format_dependency(dependency)}: "
-        warnings = [warning for warning in warnings if not warning.startswith(prefix)]
+        warnings = [warning for warning in warnings if warning_subject(warning) != format_dependency(dependency)]
     return warnings
 
 

@@ -187,7 +187,7 @@ def _batch(
     from sim.planning.node_fit import describe_oversized
     from sim.planning.sweep import parallel_map
     from sim.planning.trials import BatchInputs
-    from sim.replay.job_resolver import EXCEEDS_CAPACITY
+    from sim.replay.job_resolver import Oversized
     from sim.replay.jobs import AGENTS, check_policy
 
     check_policy(policy)
@@ -215,7 +215,7 @@ def _batch(
     if uses_agents_queue:  # Count the jobs that are rejected at any cluster size.
         queue = trials.queue(0, machine(ample))
         refused = queue.refusals(source.workload)
-        too_large = sum(count for reason, count in refused.items() if reason.startswith(EXCEEDS_CAPACITY))
+        too_large = sum(count for reason, count in refused.items() if isinstance(reason, Oversized))
         if too_large and on_nodes:
             raise CommandError(
                 f"{too_large} of {len(source.workload)} jobs need more cores, memory or GPUs per node than any "

@@ -31,7 +31,7 @@ def lxc_problems() -> list[str]:
     if shutil.which("lxc-execute") is None:
         problems.append("lxc-execute is not installed (install the lxc package)")
     elif release := lxc_release.incompatibility(lxc_release.installed_version(), v1=layout.has_v1):
-        problems.append(release)
+        problems.append("; ".join(release))
     if not Path("/proc/self/ns/user").exists():
         problems.append("the kernel has no user namespaces (enable CONFIG_USER_NS)")
     missing = [controller for controller in ("memory", "cpu", "pids") if layout.hierarchy_for(controller) is None]

@@ -25,7 +25,7 @@ from node.slurm.options.submission_messages import (
     lasting_cause,
     node_shortages,
     rejection_for,
-    unschedulable_message,
+    unschedulable_rejection,
 )
 from node.slurm.syntax import parse_memory
 
@@ -128,7 +128,7 @@ def on_enough_nodes(
     except SubmissionRejected as rejected:
         cluster_nodes = _FunctionApi(send_request).list_nodes()
         can_wait = isinstance(rejected, NoSuitableNodes)
-        if can_wait or str(rejected).endswith(IMPOSSIBLE):
+        if can_wait or rejected.sentence == IMPOSSIBLE:
             # The job's partition or constraints may exclude the largest nodes.
             for count in larger_node_counts(options, cluster_nodes):
                 with suppress(SubmissionRejected):  # the last attempt below reports the cause
@@ -143,10 +143,8 @@ def on_enough_nodes(
     except SubmissionRejected as refused:
         if nodes <= len(cluster_nodes) or "ntasks" not in options:
             raise
-        sentence = str(refused).rpartition("\n")[2]
-        raise SubmissionRejected(
-            f"{describe_node_need(options, nodes)}, but the cluster has {len(cluster_nodes)}\n{sentence}"
-        ) from None
+        detail = f"{describe_node_need(options, nodes)}, but the cluster has {len(cluster_nodes)}"
+        raise refused.with_detail(detail) from None
 
 
 def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_wait_for_nodes: bool = True) -> int:
@@ -164,18 +162,17 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_
                     raise
                 warnings, codes = problem.document["warnings"], problem.document["warning_codes"]
                 nodes = _FunctionApi(send_request).list_nodes()
-                reason = unschedulable_message(warnings, nodes, failed, codes, body)
-            if not reason and not may_wait_for_nodes and (causes := node_shortages(warnings, codes)):
-                raise NoSuitableNodes(f"{causes[0]}\n{failed}: {IMPOSSIBLE}")
-            if not reason:
+                subjects = problem.document.get("warning_subjects", ())
+                rejection = unschedulable_rejection(warnings, nodes, failed, codes, body, subjects)
+            if rejection is None and not may_wait_for_nodes and (causes := node_shortages(warnings, codes)):
+                raise NoSuitableNodes(IMPOSSIBLE, failed, causes[0])
+            if rejection is None:
                 break
             if not can_retry:  # retry once: a node may have returned between the two requests
-                detail, _, sentence = reason.rpartition("\n")
-                if not sentence.endswith(NEVER_MET):
-                    detail = (
-                        lasting_cause(body, nodes, _FunctionApi(send_request).submit_job(body, test_only=1)) or detail
-                    )
-                raise SubmissionRejected(f"{detail}\n{sentence}")
+                if rejection.sentence == NEVER_MET:
+                    raise rejection
+                forecast = _FunctionApi(send_request).submit_job(body, test_only=1)
+                raise rejection.with_detail(lasting_cause(body, nodes, forecast))
         return _id_of(_FunctionApi(send_request).submit_job(body))
     except ApiProblem as problem:
         raise rejection_for(problem, failed) from None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import zip_longest
 from typing import Any
 
 from fofoca.documents import ForecastDocument, NodeDocument
@@ -72,7 +73,16 @@ def invalid_option_message(error: InvalidValue) -> tuple[str, int]:
 
 
 class SubmissionRejected(NodeError):
-    """A submission failed. The message has one or two lines and is printed after `error: `."""
+    """A submission failed. `sentence` is Slurm's message, `failed` is its prefix, and `detail` is the line before."""
+
+    def __init__(self, sentence: str, failed: str = "", detail: str = "") -> None:
+        last_line = f"{failed}: {sentence}" if failed else sentence
+        super().__init__(f"{detail}\n{last_line}" if detail else last_line)
+        self.sentence = sentence
+        self.failed = failed
+
+    def with_detail(self, detail: str) -> SubmissionRejected:
+        return SubmissionRejected(self.sentence, self.failed, detail) if detail else self
 
 
 class NoSuitableNodes(SubmissionRejected):
@@ -83,14 +93,14 @@ def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> Submission
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
     if reason := refusal_reason(problem):
         detail = released_reasons.without_limit_tag(str(problem))
-        return SubmissionRejected(f"{reason}: {detail}\n{failed}: {VIOLATES_POLICY}")
+        return SubmissionRejected(VIOLATES_POLICY, failed, f"{reason}: {detail}")
     if (problem.document.get("field"), problem.document.get("value")) == ("script.stdout", "/dev/null"):
         reason = "srun, salloc and --output need a local account. Submit on a node as a regular user, without a token."
-        return SubmissionRejected(f"{failed}: {reason}")
+        return SubmissionRejected(reason, failed)
     sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
     if sentence is None:
-        return SubmissionRejected(f"{failed}: {problem}")
-    return SubmissionRejected(f"{_with_option_name(problem)}\n{failed}: {sentence}")
+        return SubmissionRejected(str(problem), failed)
+    return SubmissionRejected(sentence, failed, _with_option_name(problem))
 
 
 def _with_option_name(problem: ApiProblem) -> str:
@@ -133,32 +143,36 @@ def _unschedulable_cause(forecast: ForecastDocument) -> str:
     return "; ".join([forecast["unschedulable"], *exclusions])
 
 
-def unschedulable_message(
+def unschedulable_rejection(
     warnings: Sequence[str],
     nodes: Iterable[NodeDocument],
     failed: str = BATCH_FAILED,
     codes: Sequence[str] = (),
     body: Mapping[str, Any] = {},
-) -> str:
-    """Return the error for a job whose warnings show that it can never start, or "" if it may start.
+    subjects: Sequence[str] = (),
+) -> SubmissionRejected | None:
+    """Return the error for a job whose warnings show that it can never start, or None if it may start.
 
-    As in Slurm, unreachable and drained nodes are assumed to come back. `codes` are the warnings' codes.
+    As in Slurm, unreachable and drained nodes are assumed to come back. `codes` and `subjects` belong to the warnings.
     """
     coded = list(zip(warnings, codes, strict=True))
     never = [each for each, code in coded if code == "never-met"]
     if never:
-        return f"{'; '.join(never)}\n{failed}: {NEVER_MET}"
-    if licences := [each for each, code in coded if code == "beyond-limit" and "but the cluster has" in each]:
-        return f"{licences[0]}\n{failed}: {MESSAGES_BY_FIELD['queueing.licences']}"
-    no_node_warnings = node_shortages(warnings, codes)
+        return SubmissionRejected(NEVER_MET, failed, "; ".join(never))
+    for text, code, subject in zip_longest(warnings, codes, subjects):
+        is_licence = subject.startswith("licence/") if subject else released_reasons.is_licence_shortage(text)
+        if code == "beyond-limit" and is_licence:
+            return SubmissionRejected(MESSAGES_BY_FIELD["queueing.licences"], failed, text)
+    shortages = node_shortages(warnings, codes)
+    if not shortages:
+        return None
     nodes = list(nodes)
-    if no_node_warnings and (sentence := _unknown_resource_message(body, nodes)):
-        return (
-            f"{no_node_warnings[0].partition(': ')[2]}\n{sentence if sentence == NO_GRES else f'{failed}: {sentence}'}"
-        )
-    if no_node_warnings and all(node["state"] == "alive" and node["accepting"] for node in nodes):
-        return f"{no_node_warnings[0].partition(': ')[2]}\n{failed}: {IMPOSSIBLE}"
-    return ""
+    detail = shortages[0].partition(": ")[2]
+    if sentence := _unknown_resource_message(body, nodes):
+        return SubmissionRejected(sentence, "" if sentence == NO_GRES else failed, detail)
+    if all(node["state"] == "alive" and node["accepting"] for node in nodes):
+        return SubmissionRejected(IMPOSSIBLE, failed, detail)
+    return None
 
 
 def node_shortages(warnings: Sequence[str], codes: Sequence[str]) -> list[str]:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fofoca.documents import EventDocument
-from scheduler.model.reasons import REASON_SEPARATOR, SET_DOWN
+from scheduler.model.released_reasons import is_set_down, operators_reason, without_down_tag
 
 DETECTION_S = 60.0
 """The two sides of a network partition report each other's failure within this time."""
@@ -54,13 +54,11 @@ def outages(events: Sequence[EventDocument]) -> list[Outage]:
                 ongoing.pop((node, state)).end_unix_s = event["unix_s"]
         if event["kind"] not in _BEGINS or (event["kind"] == "node.lost" and _is_from_isolated_node(event, failures)):
             continue
-        reason = event["text"].partition(REASON_SEPARATOR)[2] or event["text"]
-        state = "DOWN" if reason.startswith(SET_DOWN) else _BEGINS[event["kind"]]
+        reason = operators_reason(event["text"]) or event["text"]
+        state = "DOWN" if is_set_down(reason) else _BEGINS[event["kind"]]
         if (node, state) not in ongoing:
             periods.append(
-                Outage(
-                    node, state, reason.removeprefix(SET_DOWN), event.get("by", ""), event["source"], event["unix_s"]
-                )
+                Outage(node, state, without_down_tag(reason), event.get("by", ""), event["source"], event["unix_s"])
             )
             ongoing[node, state] = periods[-1]
     return periods

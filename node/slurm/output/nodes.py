@@ -12,7 +12,7 @@ from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.output.columns import Column, normalize_name
 from node.slurm.output.job_columns import format_timestamp, memory
 from node.slurm.syntax import format_extras, format_time
-from scheduler.model.reasons import SET_DOWN
+from scheduler.model.released_reasons import is_set_down, without_down_tag
 
 AmountsField = Literal["allocatable", "committed", "used"]
 
@@ -128,7 +128,7 @@ def _meets(labels: Mapping[str, str], text: str) -> bool:
 
 def state_of(node: PartialNodeDocument) -> str:
     """Return Slurm's name for a node's state."""
-    if node["state"] in ("down", "failed", "left") or node.get("closed_for", "").startswith(SET_DOWN):
+    if node["state"] in ("down", "failed", "left") or is_set_down(node.get("closed_for", "")):
         return "down"
     busy = node["committed"]["cpu_milli"]
     if not node["accepting"]:
@@ -284,7 +284,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
 def reason(node: PartialNodeDocument) -> str:
     """Return why a node is closed, degraded or failed. A reason from an operator or the node takes precedence."""
     text: str = node.get("closed_for") or node.get("trouble") or ""
-    return text.removeprefix(SET_DOWN) or ("Not responding" if node.get("state") == "failed" else "")
+    return without_down_tag(text) or ("Not responding" if node.get("state") == "failed" else "")
 
 
 def _free(node: PartialNodeDocument) -> str:

@@ -15,7 +15,7 @@ from node.slurm.options.submission_messages import (
     SubmissionRejected,
     expected_start,
     rejection_for,
-    unschedulable_message,
+    unschedulable_rejection,
 )
 
 INSUFFICIENT_GPU = "it waits until the cluster changes: gpu is short on 3 of 3 nodes"
@@ -32,6 +32,20 @@ def test_rejection_starts_with_cause_and_ends_with_slurms_message() -> None:
         "Batch job submission failed: Invalid partition name specified",
     ]
     assert str(rejection_for(ApiProblem(503, {"detail": "no leader"}))) == "Batch job submission failed: no leader"
+
+
+def unschedulable_message(*arguments, **options) -> str:
+    return str(unschedulable_rejection(*arguments, **options) or "")
+
+
+def test_missing_licence_is_recognized_by_its_subject_or_by_a_released_text() -> None:
+    for text, subjects, is_rejected in (
+        ("too many", ["licence/matlab"], True),
+        ("but the cluster has", ["user/ana"], False),
+        ("but the cluster has", [], True),
+    ):
+        message = unschedulable_message([text], [node()], codes=["beyond-limit"], subjects=subjects)
+        assert message.endswith("Invalid license specification") == is_rejected
 
 
 def test_unschedulable_job_is_rejected_unless_unavailable_node_might_run_it() -> None:

@@ -95,7 +95,7 @@ def _programs(host: HostView) -> Iterator[Finding]:
 def _lxc(host: HostView) -> Finding:
     version = host.lxc_version()
     error = lxc_release.incompatibility(version, v1=_layout(host)[0].startswith("v1"))
-    problem, _, fix = (error or "").partition("; ")
+    problem, fix = error or ("", "")
     return finding("LXC", version or "unknown", error is None, Severity.ERROR, problem, fix)
 
 

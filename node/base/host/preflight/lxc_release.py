@@ -23,18 +23,18 @@ def installed_version(program: str = "lxc-execute") -> str:
     return result.stdout.strip()
 
 
-def incompatibility(version: str, *, v1: bool) -> str | None:
-    """Return "PROBLEM; FIX" if this LXC version cannot run containers, or None if it can or is unknown.
+def incompatibility(version: str, *, v1: bool) -> tuple[str, str] | None:
+    """Return the problem and its fix if this LXC version cannot run containers, or None if it can or is unknown.
 
     `v1` is whether the host has cgroup v1 controllers.
     """
     match = re.match(r"(\d+)\.(\d+)", version)
     numbers = tuple(map(int, match.groups())) if match else OLDEST
     if numbers < OLDEST:
-        return f"LXC {version} does not support choosing a container's cgroups; install LXC 5.0 or newer"
+        return f"LXC {version} does not support choosing a container's cgroups", "install LXC 5.0 or newer"
     if numbers >= WITHOUT_V1 and v1:
         return (
-            f"LXC {version} does not support cgroup v1, which this host uses; boot with "
-            "systemd.unified_cgroup_hierarchy=1 on the kernel command line, or install LXC 5 or 6"
+            f"LXC {version} does not support cgroup v1, which this host uses",
+            "boot with systemd.unified_cgroup_hierarchy=1 on the kernel command line, or install LXC 5 or 6",
         )
     return None
