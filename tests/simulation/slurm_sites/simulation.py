@@ -18,6 +18,8 @@ from node.slurm.site_import.slurm_conf import read_slurm_conf
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, simulate
 from tests.simulation.slurm_sites.workloads import DIRECTORY, USERS, Attempt, Job
 
+RARE_PROBES = {"probe_interval_s": 5, "suspicion_min_s": 15}
+"""No host fails, and probes would take much of the CPU time. Reports spread on a timer of their own."""
 IDLE_S = 30
 """A workload is over when nothing has run for this long."""
 
@@ -26,7 +28,7 @@ def hosts_of(site: str) -> list[HostSpec]:
     hosts = {}
     for group in read_slurm_conf((DIRECTORY / f"{site}.conf").read_text()).nodes:
         resources = {"extra": {"gpu": str(group.gpus)} if group.gpus else {}}
-        host = HostSpec(group.processors, group.memory_mib << 20, {"resources": resources})
+        host = HostSpec(group.processors, group.memory_mib << 20, {"resources": resources, "gossip": RARE_PROBES})
         hosts |= dict.fromkeys(group.names, host)
     return [hosts[name] for name in sorted(hosts)]
 
@@ -50,10 +52,11 @@ async def _run(site: str, jobs: list[Job], cluster: Cluster) -> list[Job]:
     while any(run.exit is None or run.ended_unix_s > cluster.clock.unix_s() - IDLE_S for run in cluster.runs()):
         await trio.sleep(IDLE_S)
     assert not cluster.crashes + cluster.errors()
+    listed = await _request(cluster, "n1", "GET", "/v1/jobs?tasks=all")
+    states = {document["id"]: row.state for document in listed for row in lines(document)}
     outcomes = []
     for job, job_id in zip(jobs, ids, strict=True):
-        (row,) = lines(await _request(cluster, "n1", "GET", f"/v1/jobs/{job_id}"))
-        outcomes.append(replace(job, state=row.state, attempts=_attempts(cluster, job_id, origin_s)))
+        outcomes.append(replace(job, state=states[job_id], attempts=_attempts(cluster, job_id, origin_s)))
     return outcomes
 
 
