@@ -29,6 +29,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.job_watch import JobWatches
 from scheduler.home.jobs import Job
 from scheduler.home.known_homes import KnownHomes
+from scheduler.home.partition_choice import leave_blocked_partition
 from scheduler.home.singletons import Singletons, singleton_name
 from scheduler.home.user_holds import OPERATOR, RESTORED, fields_after_hold, fields_after_release
 from scheduler.model.errors import InvalidSpec
@@ -94,6 +95,8 @@ class Eligibility(Component):
     def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
         """Replace and store a job's spec, track its new dependencies, and re-evaluate whether it may start."""
         former, queueing = job.spec.queueing, spec.queueing
+        if queueing.has_default_time and spec.time_limit_s != job.spec.time_limit_s:
+            spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(queueing, has_default_time=False))
         dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
         if dependencies_changed:
             self.leave(fx, job)
@@ -148,6 +151,7 @@ class Eligibility(Component):
         A timer is set if a reason depends on the time.
         """
         self._recheck_times.clear()
+        leave_blocked_partition(fx, self._job_policy, job)
         if job.spec.queueing.exclusive and not job.finished:
             job.exclusive_demand = self._job_policy.exclusive_demand(job.record.owner, job.spec)
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))

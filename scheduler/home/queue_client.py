@@ -14,11 +14,20 @@ from math import inf
 from scheduler.core.effects import Effects
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
+from scheduler.home.partition_choice import can_move, move, other_specs
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.gossip import LeaderStatus
-from scheduler.model.job import Constraint
-from scheduler.model.messages import DirectiveDeclined, PendingJob, PendingJobStatus, PlaceGang, PlaceTasks, SyncDone
+from scheduler.model.job import Constraint, JobSpec
+from scheduler.model.messages import (
+    DirectiveDeclined,
+    PartitionOption,
+    PendingJob,
+    PendingJobStatus,
+    PlaceGang,
+    PlaceTasks,
+    SyncDone,
+)
 from scheduler.model.resources import Resources
 from scheduler.model.task_range import occupancy_s
 from scheduler.placement import image_locality
@@ -26,6 +35,7 @@ from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import claim_key
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account
+from scheduler.settings.quotas import quota_demands
 from scheduler.settings.shared import Component, Shared
 
 LAST_VERSION = 1 << 62
@@ -42,6 +52,8 @@ class QueueClient(Component):
         self._jobs = jobs
         self._quotas = quotas
         self._queued: dict[int, Request | None] = {}
+        self._movable: set[int] = set()
+        """The queued jobs that were last reported with a choice of partitions."""
         self._requests: Counter[Request] = Counter()
         self._feasible = 0
         self._capacity_version = -1
@@ -66,7 +78,7 @@ class QueueClient(Component):
             self._dequeue(job.id)
         elif job.id not in self._queued:
             self._enqueue(job)
-        if wanted != job.queue_status.wanted:
+        if wanted != job.queue_status.wanted or (wanted and can_move(job) != (job.id in self._movable)):
             self._send(job)
 
     def _enqueue(self, job: Job) -> None:
@@ -125,6 +137,8 @@ class QueueClient(Component):
         job.queue_status.epoch, job.queue_status.directive_id = directive.epoch, directive.directive_id
         outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
         count = 0 if outdated else min(directive.count, job.placeable)
+        if count and not self._select_partition(fx, job, directive.partition):
+            count = 0
         if count < directive.count:
             # The leader's state of the job is stale and no update is in flight, so report the job again.
             self.decline(fx, leader, directive, directive.count - count)
@@ -133,6 +147,15 @@ class QueueClient(Component):
         for node in directive.nodes:
             self._view.release(claim_key(directive.epoch, directive.directive_id, node))
         return count
+
+    def _select_partition(self, fx: Effects, job: Job, name: str) -> bool:
+        """Move a job to the partition that the leader has chosen. Return False if it can no longer start there."""
+        if name in ("", job.spec.queueing.partition):
+            return True
+        spec = other_specs(self._job_policy, job).get(name)
+        if spec is not None:
+            move(fx, self._job_policy, job, spec)
+        return spec is not None
 
     def directive_done(self, job: Job) -> None:
         """Acknowledge the queue leader's latest placement directive for a job.
@@ -197,6 +220,10 @@ class QueueClient(Component):
     def _send(self, job: Job) -> None:
         job.queue_status.version += 1
         job.queue_status.wanted = job.placeable
+        if job.placeable and can_move(job):
+            self._movable.add(job.id)
+        else:
+            self._movable.discard(job.id)
         self._pending_jobs.send(self._leader, job.id)
 
     def _send_all(self) -> None:
@@ -204,6 +231,7 @@ class QueueClient(Component):
             self._send(self._jobs[job_id])
 
     def _dequeue(self, job_id: int) -> None:
+        self._movable.discard(job_id)
         request = self._queued.pop(job_id, None)
         if request is not None:
             self._requests[request] -= 1
@@ -226,7 +254,9 @@ class QueueClient(Component):
                 continue
             queue_status, spec = job.queue_status, job.planning_spec
             demands = self._quotas.demands(job)
-            self._quotas.send_now(fx, leader, demands)
+            others = tuple(self._option(fx, job, other) for other in other_specs(self._job_policy, job).values())
+            for draws in (demands, *(other.draws for other in others)):
+                self._quotas.send_now(fx, leader, draws)
             item = PendingJob(
                 job=job_id,
                 boot_epoch=self._boot_epoch,
@@ -251,5 +281,20 @@ class QueueClient(Component):
                 tags=tags_in_flight(job_id, spec),
                 worker_pool=spec.queueing.worker_pool,
                 victims=self._job_policy.victims(spec),
+                partition=spec.queueing.partition if spec.queueing.partitions else "",
+                other_partitions=others,
             )
             fx.send(leader, item)
+
+    def _option(self, fx: Effects, job: Job, spec: JobSpec) -> PartitionOption:
+        policy = self._job_policy
+        owner = job.record.owner
+        return PartitionOption(
+            partition=spec.queueing.partition,
+            priority=policy.priority(spec),
+            request=spec.request,
+            constraints=next_task_constraints(job, policy.constraints(spec, fx.now), self._view),
+            estimate_s=occupancy_s(spec, self._config),
+            draws=quota_demands(self._settings, owner, spec, policy.exclusive_demand(owner, spec).total),
+            tier=policy.tier(spec),
+        )

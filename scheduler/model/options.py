@@ -485,9 +485,14 @@ QUEUEING = (
         default="the user's default account", live=True, fast=TEMPLATE),
     Option("partition", "queueing.partition", text("NAME"),
            "Run in this partition, a group of nodes with its own limits and defaults. "
+           "With a list such as gpu,long, a batch job starts in whichever can run it first. "
            "List partitions with `fofoca settings show`.",
            "See [Scheduling policy](../operations/scheduling-policy.md).",
            default="the default partition", live=True, fast=TEMPLATE),
+    Option("", "queueing.partitions", API_ONLY, "Partitions in which the job may start.",
+           "The agent sets it from a [list](scheduling.md#several-partitions) in `partition`.", fast=TEMPLATE, since=7),
+    Option("", "queueing.has_default_time", API_ONLY, "Whether the job gets the default time limit of each partition.",
+           "The agent sets it for a job with several partitions and no time limit.", fast=TEMPLATE, since=7),
     Option("qos", "queueing.qos", text("NAME"), "Quality of service, whose priority and limits apply to the job.",
            "See [Accounts, QOS and limits](../operations/accounting.md).", default="the account's default QOS",
            live=True, since=4, fast=TEMPLATE),

@@ -86,6 +86,9 @@ class JobPolicy:
         check_volumes(spec)
         spec = self.pin_to_volumes(owner, spec)
         queueing = spec.queueing
+        if queueing.partitions or queueing.has_default_time:
+            queueing = msgspec.structs.replace(queueing, has_default_time=spec.time_limit_s is None)
+            spec = msgspec.structs.replace(spec, queueing=queueing)
         account = self._account(owner, queueing.account, allow_label=spec.script is not None)
         name, partition = self._partition(spec)
         qos = resolve_qos(self.settings, owner, charged_account(self.settings, owner, account), queueing.qos)
@@ -325,6 +328,42 @@ class JobPolicy:
         spec = msgspec.structs.replace(spec, queueing=queueing, priority=priority, constraints=tuple(constraints))
         spec = self._apply_partition(owner, queueing.account, spec, name, partition or Partition())
         return msgspec.structs.replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority)))
+
+    def admitted_tier(self, owner: str, spec: JobSpec, queued: JobSpec | None) -> int:
+        """Return the tier that a new job, or the updated job `queued`, would have in the partition of `spec`.
+
+        Raises InvalidSpec or OperationNotAllowed if the partition refuses the job.
+        """
+        if queued is not None:
+            return self.tier(self.change_partition(owner, spec, queued.queueing.partition))
+        return self.tier(self.apply(owner, spec, self.wall.unix_s(self.wall.now)))
+
+    def in_other_partitions(self, owner: str, spec: JobSpec) -> dict[str, JobSpec]:
+        """Return a queued job's spec in each of its other partitions in which it may start."""
+        specs = {}
+        for name in spec.queueing.partitions:
+            if name == spec.queueing.partition:
+                continue
+            try:
+                moved = self._in_partition(owner, spec, name)
+            except (InvalidSpec, OperationNotAllowed):
+                continue  # The settings or the job have changed since the partition accepted it.
+            if self.may_start_in_partition(owner, moved):
+                specs[name] = moved
+        return specs
+
+    def _in_partition(self, owner: str, spec: JobSpec, name: str) -> JobSpec:
+        moved = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, partition=name))
+        if spec.queueing.has_default_time:
+            moved = msgspec.structs.replace(moved, time_limit_s=None)
+        moved = self._apply_default_time_limit(owner, moved, self.settings.get(Partition, name) or _NO_PARTITION)
+        return self.change_partition(owner, moved, spec.queueing.partition)
+
+    def may_start_in_partition(self, owner: str, spec: JobSpec) -> bool:
+        """Return whether the job's partition is open, and the job is within the limits on a single job there."""
+        partition = self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION
+        total = self.exclusive_demand(owner, spec).total
+        return partition.open and not job_limit_violations(self.settings, owner, spec, total)
 
     def check_time_limit(self, spec: JobSpec) -> None:
         """Raise InvalidSpec if the job's time limit exceeds its partition's maximum."""

@@ -20,6 +20,8 @@ def as_submitted(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
     for each in partition.constraints:
         if each in constraints:
             constraints.remove(each)
+    if spec.queueing.has_default_time:
+        spec = replace(spec, time_limit_s=None, queueing=replace(spec.queueing, has_default_time=False))
     return replace(
         spec,
         priority=spec.priority - partition.priority + spec.queueing.nice,

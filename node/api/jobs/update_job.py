@@ -123,6 +123,8 @@ def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
     at_once = named.pop("at_once", None)
     if _NO_DEPENDENCIES.keys() & named.get("queueing", {}):
         named["queueing"] = _NO_DEPENDENCIES | named["queueing"]
+    if "partition" in named.get("queueing", {}):
+        named["queueing"]["partitions"] = ()
     if spec.script is not None:
         spec = resized(spec, named.pop("gang", {}).get("nodes"), named.get("script", {}).get("tasks"))
     elif "script" in named:

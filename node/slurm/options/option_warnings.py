@@ -37,10 +37,9 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
         yield f"--distribution={options['distribution']} is ignored: tasks are distributed over nodes in blocks"
     elif not {"*", "block"}.issuperset(within_node):
         yield f"--distribution={options['distribution']} is ignored in part: a node's tasks get consecutive cores"
-    for name in ("partition", "reservation"):
-        first, comma, _ = options.get(name, "").partition(",")
-        if comma:
-            yield f"--{name}={options[name]} is ignored in part: the job uses only {first}"
+    first, comma, _ = options.get("reservation", "").partition(",")
+    if comma:
+        yield f"--reservation={options['reservation']} is ignored in part: the job uses only {first}"
     if options.get("exclusive"):
         yield f"--exclusive={options['exclusive']} is ignored in part: the job shares its nodes with no other job"
     for word in options.get("mail-type", "").upper().split(","):

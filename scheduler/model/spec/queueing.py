@@ -18,6 +18,7 @@ DELAY_MAX_S = 366 * 86_400.0
 UNIX_MAX_S = 1e11
 NICE_MAX = 1_000_000
 LICENCES_MAX = 16
+PARTITIONS_MAX = 64
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 ALL_NODES = "all"
 """The partition name that the Slurm commands show for a cluster without partitions."""
@@ -72,6 +73,17 @@ class Queueing(Part, frozen=True):
     licences: dict[str, int] = msgspec.field(default_factory=dict)
     qos: str = ""
     worker_pool: str = ""
+    partitions: tuple[str, ...] = ()
+    """All partitions in which the job may start, if there are several. `partition` is the current one."""
+    has_default_time: bool = False
+    """Whether the time limit is a default, which is replaced when the job moves among its `partitions`."""
+
+    @property
+    def listed_partitions(self) -> tuple[str, ...]:
+        """The partitions that a request names, where "" is the default. A new `partition` replaces a stored list."""
+        if self.partitions and self.partition in ("", *self.partitions):
+            return tuple(dict.fromkeys(self.partitions))
+        return tuple(dict.fromkeys(filter(None, self.partition.split(",")))) or ("",)
 
     @property
     def corresponding(self) -> Dependency | None:
@@ -86,7 +98,8 @@ def check(queueing: Queueing) -> None:
     require(
         abs(queueing.nice) <= NICE_MAX, "queueing.nice", queueing.nice, f"Use a number from -{NICE_MAX} to {NICE_MAX}."
     )
-    for field in ("account", "partition", "reservation", "qos", "worker_pool"):
+    check_partitions(queueing)
+    for field in ("account", "reservation", "qos", "worker_pool"):
         name = getattr(queueing, field)
         require(
             not name or _NAME.fullmatch(name),
@@ -108,6 +121,15 @@ def check(queueing: Queueing) -> None:
             "Use a licence name of 1 to 63 letters, digits, '.', '_' or '-'.",
         )
         require(1 <= count <= 1 << 40, f"queueing.licences {name}", count, "The count must be at least 1.")
+
+
+def check_partitions(queueing: Queueing) -> None:
+    names = queueing.listed_partitions
+    expected = f"List at most {PARTITIONS_MAX} partitions."
+    require(len(names) <= PARTITIONS_MAX, "queueing.partition", len(names), expected)
+    for name in names if names != ("",) else ():
+        expected = "Use a name of 1 to 63 letters, digits, '.', '_' or '-'."
+        require(_NAME.fullmatch(name), "queueing.partition", name, expected)
 
 
 def _check_after(queueing: Queueing) -> None:

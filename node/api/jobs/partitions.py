@@ -1,0 +1,81 @@
+"""Check a job's partition against the caller's Unix groups, and reduce a list of partitions to the usable ones."""
+
+from __future__ import annotations
+
+import trio
+from msgspec.structs import replace
+
+from node.api.jobs.admission_checks import Request
+from node.base.host.accounts import is_in_groups
+from scheduler.model.cluster_version import ActiveVersion
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
+from scheduler.model.spec.part import require
+from scheduler.model.spec.queueing import check_partitions
+from scheduler.settings.job_policy import NOT_A_MEMBER
+
+_WOULD_NOT_START = (WarningCode.NO_SUCH_NODE, WarningCode.BEYOND_LIMIT)
+
+
+async def admit_partitions(
+    request: Request, spec: JobSpec, queued: JobSpec | None, version: ActiveVersion
+) -> tuple[JobSpec, list[JobWarning]]:
+    """Return the spec with the listed partitions that accept it, and a warning for each of the others.
+
+    `queued` is the current spec of a job that is being updated. If no partition accepts the job, the error of the first
+    one is raised.
+    """
+    names = spec.queueing.listed_partitions
+    warnings = []
+    check_partitions(spec.queueing)
+    if len(names) > 1 and not version.allows(7):
+        warnings.append(
+            JobWarning(f"the job uses only partition {names[0]} until the cluster's upgrade is finished", "")
+        )
+        names = names[:1]
+    if len(names) == 1:
+        spec = _in_partitions(spec, names[0], ())
+        await _check_groups(request, spec)
+        return spec, warnings
+    is_batch = spec.kind is JobKind.BATCH and not request.is_service and not request.is_site
+    require(is_batch, "queueing.partition", ",".join(names), "Only a batch job can list several partitions.")
+    preferences: dict[str, tuple[bool, int]] = {}
+    errors: list[Exception] = []
+    for name in names:
+        try:
+            preferences[name] = await _preference(request, _in_partitions(spec, name, ()), queued)
+        except (InvalidSpec, OperationNotAllowed) as error:
+            errors.append(error)
+            reason = error.expected if isinstance(error, InvalidSpec) else str(error)
+            warnings.append(JobWarning(f"the job cannot use partition {name}. {reason}", ""))
+    if not preferences:
+        raise errors[0]
+    if spec.array is not None and len(preferences) > 1:
+        warnings.append(JobWarning("the elements of an array that run at the same time share one partition", ""))
+    first = min(preferences, key=preferences.__getitem__)
+    return _in_partitions(spec, first, tuple(preferences) if len(preferences) > 1 else ()), warnings
+
+
+async def _preference(request: Request, spec: JobSpec, queued: JobSpec | None) -> tuple[bool, int]:
+    """Return a sort key for the job's partition, where the smallest is tried first. Raises if it refuses the job."""
+    await _check_groups(request, spec)
+    jobs = request.services.jobs
+    tier = jobs.machine.admitted_tier(request.owner, spec, queued)
+    warnings = jobs.warnings(request.owner, spec) if queued is None else ()
+    return any(warning_code(warning) in _WOULD_NOT_START for warning in warnings), -tier
+
+
+def _in_partitions(spec: JobSpec, first: str, names: tuple[str, ...]) -> JobSpec:
+    if (spec.queueing.partition, spec.queueing.partitions) == (first, names):
+        return spec
+    return replace(spec, queueing=replace(spec.queueing, partition=first, partitions=names))
+
+
+async def _check_groups(request: Request, spec: JobSpec) -> None:
+    if not request.is_regular_user:
+        return
+    name, groups = request.services.jobs.machine.partition_groups(spec)
+    if groups and not await trio.to_thread.run_sync(is_in_groups, request.owner, groups):
+        expected = f"Only members of these groups may use this partition: {', '.join(groups)}."
+        raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
