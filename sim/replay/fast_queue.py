@@ -1,15 +1,15 @@
 """Approximate the agents' queue at a fraction of its cost, for searches that replay a long trace many times.
 
-`FastQueue` applies the same settings, ranks, limits, best-fit placement and EASY backfilling as `AgentsQueue`. It
+`FastQueue` applies the same settings, ranks, limits, best-fit placement, heads and backfilling as `AgentsQueue`. It
 breaks ties between nodes differently and updates fair share less often. Single jobs therefore start at other times, but
 the distribution of waits is nearly the same. `supports` lists the features that it lacks.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from math import inf
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from scheduler.model.messages import Draws
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Limited, Partition, Preemption, PreemptMode, Reservation
+from scheduler.model.settings import Licence, Limited, Partition, Preemption, PreemptMode, Reservation
 from scheduler.queue.fair_share import FairShare, Owner
 from scheduler.settings.quotas import quota_limits
 from sim.replay.backfill import NO_JOBS
@@ -27,6 +27,7 @@ from sim.replay.charges import Charges
 from sim.replay.job_resolver import JobResolver, ResolvedJob, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.packed_nodes import PackedNodes
+from sim.replay.packed_reservations import NO_NODES, PackedReservation
 from sim.replay.workload import Details
 
 FAIR_SHARE_INTERVAL_S = 600.0
@@ -37,16 +38,15 @@ TIER_S = 1e10
 FIRST_BATCH = 2.0
 """The demand of the first batch of blocked jobs that returns to the queue, as a multiple of the remaining quota."""
 HOME = "home"
-NO_NODES: frozenset[int] = frozenset()
 
 
 def supports(rules: Rules) -> bool:
-    """Return whether the rules use EASY backfilling without outages, reservations, preemption or budgets."""
+    """Return whether the rules use EASY without outages, reservations, licences, preemption or budgets."""
     return (
         rules.queue_policy == "easy"
         and not rules.outages
         and not any(
-            isinstance(value, Reservation)
+            isinstance(value, Reservation | Licence)
             or (isinstance(value, Preemption) and value.mode is PreemptMode.REQUEUE)
             or (isinstance(value, Limited) and value.minutes_max)
             for _, value in rules.settings
@@ -80,6 +80,8 @@ class _Shape:
     mask: int
     nodes: int
     partition: str
+    scope: int
+    """The nodes that are large enough, with one bit for each node."""
     entries: list[_Entry] = field(default_factory=list)
 
 
@@ -143,13 +145,12 @@ class FastQueue(JobResolver):
         self._quotas: dict[tuple[str, str], _Quota] = {}
         self._amounts: dict[Draws, list[tuple[_Quota, int]]] = {}
         self._running: dict[int, tuple[_JobClass, float, list[int]]] = {}
-        self._queue: list[_Entry] = []
+        self._lanes: dict[int, list[_Entry]] = {}
+        """The queued entries of each scope, best rank first."""
+        self._length = 0
         self._queued_shapes: dict[_Shape, None] = {}
-        self._reserved: _Shape | None = None
-        """The shape of the first job in the queue. `_times` has the time at which it fits on each eligible node."""
-        self._times: dict[int, float] = {}
-        self._is_stale = False
-        self._shadow_s, self._held = inf, NO_NODES
+        self._heads: dict[_Shape, tuple[_Entry, PackedReservation]] = {}
+        """The best-ranked waiting job for each node, in rank order."""
 
     # --- Planner events
 
@@ -208,7 +209,8 @@ class FastQueue(JobResolver):
         spec = job.spec
         key = request, nodes, partition = spec.request, job.nodes, spec.queueing.partition
         if key not in self._shapes:
-            self._shapes[key] = _Shape(*self._nodes.request(request, partition), nodes, partition)
+            amount, mask = self._nodes.request(request, partition)
+            self._shapes[key] = _Shape(amount, mask, nodes, partition, self._nodes.scope(amount, mask))
         advantage_s = job.tier * TIER_S + self.policy.priority(spec) * self.policy.settings.ranking.priority_s
         quotas = self._quota_amounts(job.draws), self._quota_amounts(job.held)
         owner = job.account, job.owner
@@ -263,24 +265,30 @@ class FastQueue(JobResolver):
     def _enqueue(self, kind: _JobClass) -> None:
         if not self._block(kind):
             entry = self._entry(kind)
-            insort(self._queue, entry)
+            insort(self._lanes.setdefault(kind.shape.scope, []), entry)
+            self._length += 1
             insort(kind.shape.entries, entry)
             self._queued_shapes[kind.shape] = None
 
     def _dequeue(self, entry: _Entry) -> None:
         shape = entry[2].shape
-        del self._queue[bisect_left(self._queue, entry)], shape.entries[bisect_left(shape.entries, entry)]
+        lane = self._lanes[shape.scope]
+        del lane[bisect_left(lane, entry)], shape.entries[bisect_left(shape.entries, entry)]
+        self._length -= 1
+        if not lane:
+            del self._lanes[shape.scope]
         if not shape.entries:
             del self._queued_shapes[shape]
 
     def _rerank(self, now_s: float) -> None:
-        self._next_share_s = now_s + max(FAIR_SHARE_INTERVAL_S, self._rerank_pause_s * len(self._queue))
+        self._next_share_s = now_s + max(FAIR_SHARE_INTERVAL_S, self._rerank_pause_s * self._length)
         self._shares.on_changed_charges(HOME, self._charges.changed(now_s))
-        self._queue = sorted(self._entry(kind) for _, _, kind in self._queue)
         for shape in self._queued_shapes:
             shape.entries = []
-        for entry in self._queue:
-            entry[2].shape.entries.append(entry)
+        for lane in self._lanes.values():
+            lane[:] = sorted(self._entry(kind) for _, _, kind in lane)
+            for entry in lane:
+                entry[2].shape.entries.append(entry)
 
     def _start(self, now_s: float, entry: _Entry, nodes: list[int]) -> int:
         _, job, kind = entry
@@ -305,47 +313,60 @@ class FastQueue(JobResolver):
 
     def _schedule(self, now_s: float, grown: list[int], joined: list[_Shape]) -> list[int]:
         """Start all jobs that can start, given the nodes that gained capacity and the shapes that gained jobs."""
-        if now_s >= self._next_share_s and len(self._queue) > 1:
+        if now_s >= self._next_share_s and self._length > 1:
             self._rerank(now_s)
         started: list[int] = []
-        while self._queue:
-            entry = self._queue[0]
-            shape = entry[2].shape
-            if self._block(entry[2]):
-                self._dequeue(entry)
-                continue
-            if shape is self._reserved and not self._is_stale:
-                break
-            nodes = self._nodes.best_fit(shape.amount, shape.mask, shape.nodes, NO_NODES)
-            if len(nodes) < shape.nodes:
-                grown += self._reserve(shape)
-                break
-            if shape is self._reserved:
-                self._is_stale = True
-            started.append(self._start(now_s, entry, nodes))
-        if len(self._queue) > 1:
-            self._backfill(now_s, grown, joined, started)
+        self._place_heads(now_s, grown, started)
+        while self._length > 1 and self._backfill(now_s, grown, joined, started):
+            self._place_heads(now_s, grown, started)
         return started
 
-    def _update_times(self, nodes: Iterable[int]) -> None:
-        if (shape := self._reserved) is not None:
-            for index in nodes:
-                if (old_s := self._times.get(index)) is not None:
-                    new_s = self._times[index] = self._nodes.earliest_s(index, shape.amount, shape.mask)
-                    if new_s != old_s and (new_s <= self._shadow_s or old_s <= self._shadow_s):
-                        self._is_stale = True
+    def _place_heads(self, now_s: float, grown: list[int], started: list[int]) -> None:
+        """Start the heads that fit, and plan the others. Append the nodes whose holds were relaxed to `grown`."""
+        heads: dict[_Shape, tuple[_Entry, PackedReservation]] = {}
+        fronts = sorted([lane[0] for lane in self._lanes.values()])
+        protected = replanned = 0
+        while fronts:
+            entry = heappop(fronts)
+            kind = entry[2]
+            shape = kind.shape
+            if not shape.scope & ~protected:
+                continue
+            ahead = _reservations_ahead(heads, entry) if shape.scope & protected else ()
+            known = self._heads.get(shape)
+            if self._block(kind):
+                self._dequeue(entry)
+            elif known and not shape.scope & replanned and known[1].is_current(ahead, kind.estimate_s):
+                heads[shape] = entry, known[1]
+            elif nodes := self._place(now_s, kind, ahead):
+                started.append(self._start(now_s, entry, nodes))
+                replanned |= shape.scope
+            else:
+                reservation = known[1] if known else self._new_reservation(shape)
+                grown += reservation.plan(now_s, kind.estimate_s, ahead)
+                heads[shape] = self._heads[shape] = entry, reservation
+                replanned |= shape.scope
+            if shape in heads:
+                protected |= shape.scope
+            elif shape.scope in self._lanes:
+                heappush(fronts, self._lanes[shape.scope][0])
+        for shape, (_, reservation) in self._heads.items():
+            if shape not in heads:
+                grown += reservation.held
+        self._heads = heads
 
-    def _reserve(self, shape: _Shape) -> Iterable[int]:
-        """Hold the nodes on which the first job is expected to start. Return the nodes whose holds were relaxed."""
-        was_held, was_s, is_new = self._held, self._shadow_s, shape is not self._reserved
-        if is_new:
-            self._times = self._nodes.earliest_times(shape.amount, shape.mask, shape.partition)
-        self._reserved, self._is_stale = shape, False
-        self._shadow_s, self._held = _shadow_window(self._times, shape.nodes)
-        return was_held if is_new or self._shadow_s > was_s else was_held - self._held
+    def _new_reservation(self, shape: _Shape) -> PackedReservation:
+        return PackedReservation(self._nodes, shape.amount, shape.mask, shape.nodes, shape.partition)
 
-    def _backfill(self, now_s: float, grown: list[int], joined: list[_Shape], started: list[int]) -> None:
-        """Start the jobs that do not delay the first job, in rank order, and append them to `started`."""
+    def _update_times(self, nodes: list[int]) -> None:
+        for _, reservation in self._heads.values():
+            reservation.update_times(nodes)
+
+    def _backfill(self, now_s: float, grown: list[int], joined: list[_Shape], started: list[int]) -> bool:
+        """Start the jobs that delay no head, in rank order, and append them to `started`.
+
+        Return True if a head has started, so that its successor must be planned first.
+        """
         free, candidates = self._nodes.free, {shape for shape in joined if shape.entries}
         for each in {free[index] & ~self._nodes.index_mask for index in grown}:
             candidates.update([s for s in self._queued_shapes if (each - s.amount) & s.mask == s.mask])
@@ -361,47 +382,64 @@ class FastQueue(JobResolver):
                         break
                 else:
                     continue
+            ahead = _reservations_ahead(self._heads, entry)
             if self._block(kind):
                 self._dequeue(entry)
-            elif nodes := self._place(now_s, shape, is_short=now_s + kind.estimate_s <= self._shadow_s):
+            elif nodes := self._place(now_s, kind, ahead):
                 started.append(self._start(now_s, entry, nodes))
+                if shape in self._heads and self._heads[shape][0] is entry:
+                    return True
             else:
-                if nodes is not None and (short := self._first_short(shape, now_s)) is not None:
-                    heappush(heap, short)
+                if nodes is not None and (shorter := _first_shorter(now_s, kind, ahead)) is not None:
+                    heappush(heap, shorter)
                 continue
             if shape.entries:
                 heappush(heap, shape.entries[0])
+        return False
 
-    def _first_short(self, shape: _Shape, now_s: float) -> _Entry | None:
-        return next((each for each in shape.entries if now_s + each[2].estimate_s <= self._shadow_s), None)
+    def _place(self, now_s: float, kind: _JobClass, ahead: Sequence[PackedReservation]) -> list[int] | None:
+        """Return the nodes on which a job delays none of the reservations `ahead`.
 
-    def _place(self, now_s: float, shape: _Shape, *, is_short: bool) -> list[int] | None:
-        """Return the nodes for a backfilled job. A short job finishes before the shadow time and can ignore the holds.
-
-        The result is empty if only a short job would fit, and None if no job of this shape fits.
+        The result is empty if only a shorter job would fit, and None if no job of this shape fits.
         """
-        assert self._reserved is not None
+        shape = kind.shape
         free, amount, mask = self._nodes.free, shape.amount, shape.mask
-        usable = held = [index for index in self._held if (free[index] - amount) & mask == mask]
-        if held and not is_short:
-            free_at = self._nodes.free_at
-            both = self._reserved.amount + amount
-            usable = [index for index in held if (free_at(index, now_s, self._shadow_s) - both) & mask == mask]
+        all_held = NO_NODES
+        for reservation in ahead:
+            all_held = all_held | reservation.held if all_held else reservation.held
+        usable = held = [index for index in all_held if (free[index] - amount) & mask == mask]
+        if held and (overlapping := [other for other in ahead if now_s + kind.estimate_s > other.shadow_s]):
+            usable = [index for index in held if self._fits_beside(now_s, shape, index, overlapping)]
         usable.sort(key=free.__getitem__)
         if len(usable) >= shape.nodes:
             return usable[: shape.nodes]
-        others = self._nodes.best_fit(amount, mask, shape.nodes - len(usable), self._held)
+        others = self._nodes.best_fit(amount, mask, shape.nodes - len(usable), all_held)
         if len(usable) + len(others) == shape.nodes:
             return usable + others
         return [] if len(held) + len(others) >= shape.nodes else None
 
+    def _fits_beside(self, now_s: float, shape: _Shape, index: int, holds: list[PackedReservation]) -> bool:
+        """Return whether a job fits on a node at each shadow time, beside the reservations that have begun by then."""
+        holds = [hold for hold in holds if index in hold.held]
+        for hold in holds:
+            left = self._nodes.free_at(index, now_s, hold.shadow_s) - shape.amount
+            for other in holds:
+                if other is hold or other.shadow_s <= hold.shadow_s < other.shadow_s + other.run_s:
+                    left -= other.amount
+                    if left & shape.mask != shape.mask:
+                        return False
+        return True
 
-def _shadow_window(times: dict[int, float], count: int) -> tuple[float, frozenset[int]]:
-    """Return the time at which `count` nodes are free, and the nodes that become free last before that time."""
-    if count == 1:
-        index = min(times, key=times.__getitem__)
-        return times[index], frozenset((index,))
-    order = sorted(times, key=times.__getitem__)
-    shadow_s = times[order[count - 1]]
-    end = bisect_right(order, shadow_s, key=times.__getitem__)
-    return shadow_s, frozenset(order[end - count : end])
+
+def _reservations_ahead(
+    heads: dict[_Shape, tuple[_Entry, PackedReservation]], entry: _Entry
+) -> list[PackedReservation]:
+    """Return the reservations of the better-ranked heads that compete with a job for nodes."""
+    scope = entry[2].shape.scope
+    return [reservation for shape, (head, reservation) in heads.items() if shape.scope & scope and head < entry]
+
+
+def _first_shorter(now_s: float, kind: _JobClass, ahead: Sequence[PackedReservation]) -> _Entry | None:
+    """Return the first job of the same shape that finishes before a shadow time that `kind` would overrun."""
+    shadow_s = max(other.shadow_s for other in ahead if now_s + kind.estimate_s > other.shadow_s)
+    return next((entry for entry in kind.shape.entries if now_s + entry[2].estimate_s <= shadow_s), None)

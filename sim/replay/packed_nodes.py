@@ -12,6 +12,7 @@ From the lowest bits to the highest, a node's integer has these fields:
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
@@ -48,6 +49,9 @@ class PackedNodes:
         for name, members in self.members.items():
             for index in members:
                 self.free[index] += self._flags[name]
+        self._by_capacity: Counter[int] = Counter()
+        for index, free in enumerate(self.free):
+            self._by_capacity[free - index] |= 1 << index
         self._millicore, self._cpu_guard = self._units.get("cpu", 0), self._guards.get("cpu", 0)
         all_flags = sum(self._flags.values())
         self._groups: dict[int, list[int]] = {}
@@ -66,6 +70,10 @@ class PackedNodes:
         """Return the amount and the mask of a request that fits on an empty node of the partition."""
         guards = sum(self._guards[name] for name, amount in resources.items() if amount)
         return self._pack(resources), guards + self._flags[partition]
+
+    def scope(self, amount: int, mask: int) -> int:
+        """Return the set of nodes on which a request fits when they are empty, with one bit for each node."""
+        return sum(nodes for capacity, nodes in self._by_capacity.items() if (capacity - amount) & mask == mask)
 
     def take(self, index: int, amount: int, end_s: float) -> None:
         insort(self._releases[index], (end_s, amount))
