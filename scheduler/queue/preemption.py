@@ -78,6 +78,11 @@ class PreemptionPlanner(Component):
     def is_on(self) -> bool:
         return self._settings.preemption.mode is not PreemptMode.OFF
 
+    def preempting_by_qos(self) -> set[int]:
+        """Return the keys of the jobs for which the tasks of a list of QOS are being preempted."""
+        jobs = (preemption.queued for preemption in self._preemptions.values())
+        return {queued.key for queued in jobs if queued.eq_class.victims != ANY_QOS}
+
     def preempting_node_count(self, job: int) -> int:
         """Return the number of nodes on which tasks are being preempted for a job."""
         preemption = self._preemptions.get(job)

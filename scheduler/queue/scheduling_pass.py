@@ -82,6 +82,7 @@ class SchedulingPass(Component):
         self._must_repeat = False
         self._refresh()
         self._plan.drop_unused_estimates()
+        self._waitlist.promote(self._preemption.preempting_by_qos())
         self._waitlist.retry_unschedulable()
         self._plan_licences(fx)
         self._waitlist.retry_over_quota()

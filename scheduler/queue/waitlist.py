@@ -68,6 +68,7 @@ class Waitlist(Component):
         """The entries for further partitions, by queue key."""
         self._selected: dict[int, str] = {}
         """The partition of the latest directive for each job."""
+        self._promoted: set[int] = set()
         self._set_aside: set[int] = set()
         """The jobs that are unschedulable or over quota in all their partitions."""
         self.queue = PriorityQueue(self._scope_of)
@@ -101,6 +102,8 @@ class Waitlist(Component):
     def share_s(self, entry: WaitlistEntry) -> float:
         """Return the waiting time that fair share contributes to a job's current rank."""
         rank_, weights = entry.queued.rank, self.ranking
+        if entry.queued.key in self._promoted:
+            return self.shares.factor(entry.pending.account, entry.pending.owner) * weights.share_s
         relative_s = rank_.since_s - entry.pending.priority * weights.priority_s - rank_.score
         return relative_s + self.shares.shift * weights.share_s
 
@@ -138,6 +141,7 @@ class Waitlist(Component):
         self.entries.clear()
         self._others.clear()
         self._selected.clear()
+        self._promoted.clear()
         self._set_aside.clear()
         self.queue = PriorityQueue(self._scope_of)
         self.quotas.clear()
@@ -231,7 +235,25 @@ class Waitlist(Component):
 
     def _rank(self, pending: PendingJob, since_s: float, key: int) -> Rank:
         factor = self.shares.relative_factor(pending.account, pending.owner)
-        return rank(pending.priority, since_s, key, factor, self._settings.ranking, pending.tier)
+        rank_ = rank(pending.priority, since_s, key, factor, self._settings.ranking, pending.tier)
+        return rank_._replace(score=-inf) if key in self._promoted else rank_
+
+    def promote(self, keys: set[int]) -> None:
+        """Rank exactly these preempting jobs first in their tiers.
+
+        Otherwise a better-ranked job would take the capacity of victims that its own QOS may not preempt.
+        """
+        changed = keys ^ self._promoted
+        self._promoted = keys
+        for key in sorted(changed):
+            if key in self.entries or key in self._others:
+                entry = self.entry(key)
+                self._set_rank(entry, self._rank(entry.pending, entry.queued.rank.since_s, key))
+
+    def _set_rank(self, entry: WaitlistEntry, new: Rank) -> None:
+        entry.queued = entry.queued._replace(rank=new)
+        self._recheck_group(entry)
+        self._update_entry(entry)
 
     def rerank_batch(self) -> bool:
         """Re-rank one batch of jobs whose fair share changed.
@@ -245,9 +267,7 @@ class Waitlist(Component):
                 old = entry.queued.rank
                 new = self._rank(entry.pending, old.since_s, old.job)
                 if abs(new.score - old.score) > threshold_s:
-                    entry.queued = entry.queued._replace(rank=new)
-                    self._recheck_group(entry)
-                    self._update_entry(entry)
+                    self._set_rank(entry, new)
                     self._moved = True
         if self.shares.stale:
             return False

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from node.api.jobs.admission_checks import Request
 from node.base.host.accounts import is_in_groups
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
@@ -18,9 +17,7 @@ from scheduler.settings.job_policy import NOT_A_MEMBER
 _WOULD_NOT_START = (WarningCode.NO_SUCH_NODE, WarningCode.BEYOND_LIMIT)
 
 
-async def admit_partitions(
-    request: Request, spec: JobSpec, queued: JobSpec | None, version: ActiveVersion
-) -> tuple[JobSpec, list[JobWarning]]:
+async def admit_partitions(request: Request, spec: JobSpec, queued: JobSpec | None) -> tuple[JobSpec, list[JobWarning]]:
     """Return the spec with the listed partitions that accept it, and a warning for each of the others.
 
     `queued` is the current spec of a job that is being updated. If no partition accepts the job, the error of the first
@@ -29,7 +26,7 @@ async def admit_partitions(
     names = spec.queueing.listed_partitions
     warnings = []
     check_partitions(spec.queueing)
-    if len(names) > 1 and not version.allows(7):
+    if len(names) > 1 and not request.services.jobs.machine.version.allows(7):
         warnings.append(
             JobWarning(f"the job uses only partition {names[0]} until the cluster's upgrade is finished", "")
         )

@@ -36,7 +36,13 @@ def on_nodes(*names: str) -> tuple[Constraint, ...]:
 
 
 def job(
-    name: str, cores: int, limit_s: float, where: tuple[Constraint, ...] = (), nodes: int = 1, gpu: str = "", **queueing: Any
+    name: str,
+    cores: int,
+    limit_s: float,
+    where: tuple[Constraint, ...] = (),
+    nodes: int = 1,
+    gpu: str = "",
+    **queueing: Any,
 ) -> JobSpec:
     """Return a batch job, or a service if `limit_s` is infinite."""
     request = CORE * cores + Resources(extra=((f"gpu/{gpu}", 1),) if gpu else ())

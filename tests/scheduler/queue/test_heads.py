@@ -8,9 +8,17 @@ from typing import Any
 
 import pytest
 
-from scheduler.model.settings import Partition, Preemption, PreemptMode, Qos
+from scheduler.model.settings import Account, Partition, Preemption, PreemptMode, Qos, User
 from tests.scheduler.queue.mixed_site import (
-    NODES, SELECTORS, MixedSite, Submission, backlog, job, on_nodes, selection, settings_for,
+    NODES,
+    SELECTORS,
+    MixedSite,
+    Submission,
+    backlog,
+    job,
+    on_nodes,
+    selection,
+    settings_for,
 )
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
@@ -54,7 +62,10 @@ def test_workloads_on_disjoint_nodes_start_as_they_would_alone(selector: str, se
 def test_job_that_cannot_start_changes_no_other_start(options: dict[str, Any], seed: int) -> None:
     service = job("service", 1, inf, on_nodes("e1"), partition="owner", licences={"solver": 1})
     work = backlog(Random(seed), "east", "ana", {"partition": "east", "licences": {"solver": 1}})
-    work = [Submission(0, service, inf), *(row for row in work if not row.spec.gang or row.spec.request.cpu_milli < 4000)]
+    work = [
+        Submission(0, service, inf),
+        *(row for row in work if not row.spec.gang or row.spec.request.cpu_milli < 4000),
+    ]
     stuck = Submission(2, job("stuck", limit_s=100, **options), 50, "ben")
     without = MixedSite(work, OWNERS, 5000).starts_s
     assert len(without) == len(work)
@@ -136,6 +147,8 @@ def test_qos_preempts_only_its_list(by_qos: bool, waiting: list[str], stopped: s
         "qos/low": Qos(),
         "qos/owner": Qos(preempts=("guest",)),
         "qos/urgent": Qos(preempts=("low",)),
+        "account/lab": Account(qos=("normal", "guest", "owner", "urgent")),
+        "user/ana": User(account="lab"),
         "preemption/default": Preemption(mode=PreemptMode.REQUEUE, run_min_s=0.0, by_qos=by_qos),
     }
     work = [
