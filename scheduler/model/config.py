@@ -131,9 +131,9 @@ class SchedulerConfig:
     """The queue policy.
 
     - "fcfs": The first job that does not fit blocks all jobs behind it.
-    - "easy": The first job that does not fit gets a reservation. Later jobs may start if they do not delay it
+    - "easy": The first job that waits for each node gets a reservation. Later jobs may start if they do not delay it
       (backfill).
-    - "conservative": The first `reservations_max` jobs all get a reservation.
+    - "conservative": The first `reservations_max` jobs also get a reservation.
     """
     estimate_s: float = 3600.0
     """The run time assumed for a job without a time limit.

@@ -92,6 +92,7 @@ def recordings(tmp_path: Path) -> Path:
     ("command", "constants"),
     [
         ("accounting/limits.py --jobs 200 --users 5 --rounds 1", {}),
+        ("queue/partitions.py --jobs 100 --partitions 2 --nodes 4 --starts 5", {}),
         ("queue/topology.py --jobs 5", {}),
         (
             "gossip/scale.py --nodes 12 14 16 --lost-up-to 0",

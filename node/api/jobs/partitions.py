@@ -27,9 +27,7 @@ async def admit_partitions(request: Request, spec: JobSpec, queued: JobSpec | No
     warnings = []
     check_partitions(spec.queueing)
     if len(names) > 1 and not request.services.jobs.machine.version.allows(7):
-        warnings.append(
-            JobWarning(f"the job uses only partition {names[0]} until the cluster's upgrade is finished", "")
-        )
+        warnings.append(_warning(f"the job uses only partition {names[0]} until the cluster's upgrade is finished"))
         names = names[:1]
     if len(names) == 1:
         spec = _in_partitions(spec, names[0], ())
@@ -45,11 +43,11 @@ async def admit_partitions(request: Request, spec: JobSpec, queued: JobSpec | No
         except (InvalidSpec, OperationNotAllowed) as error:
             errors.append(error)
             reason = error.expected if isinstance(error, InvalidSpec) else str(error)
-            warnings.append(JobWarning(f"the job cannot use partition {name}. {reason}", ""))
+            warnings.append(_warning(f"the job cannot use partition {name}. {reason}"))
     if not preferences:
         raise errors[0]
     if spec.array is not None and len(preferences) > 1:
-        warnings.append(JobWarning("the elements of an array that run at the same time share one partition", ""))
+        warnings.append(_warning("the elements of an array that run at the same time share one partition"))
     first = min(preferences, key=preferences.__getitem__)
     return _in_partitions(spec, first, tuple(preferences) if len(preferences) > 1 else ()), warnings
 
@@ -61,6 +59,10 @@ async def _preference(request: Request, spec: JobSpec, queued: JobSpec | None) -
     tier = jobs.machine.admitted_tier(request.owner, spec, queued)
     warnings = jobs.warnings(request.owner, spec) if queued is None else ()
     return any(warning_code(warning) in _WOULD_NOT_START for warning in warnings), -tier
+
+
+def _warning(text: str) -> JobWarning:
+    return JobWarning(text, WarningCode.PARTITION_IGNORED)
 
 
 def _in_partitions(spec: JobSpec, first: str, names: tuple[str, ...]) -> JobSpec:

@@ -461,8 +461,8 @@ class SchedulingSection(
     queue_policy: str = setting(
         "easy",
         "Which jobs can be backfilled when the first pending job does not fit. `fcfs` allows none. `easy` allows jobs "
-        "that do not delay the first job. `conservative` allows jobs that delay none of the first reservations_max "
-        "jobs.",
+        "that do not delay the best-ranked job that waits for each node. `conservative` also protects the first "
+        "reservations_max jobs.",
         trade_off="The queue leader uses its own value, so set this and the next two settings to the same values on "
         "all "
         "nodes.",
