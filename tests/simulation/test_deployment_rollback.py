@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from tests.simulation.cluster import HostSpec, simulated
+from tests.simulation.commands.shell import with_shell
 from tests.simulation.test_deployments import SMALL, deploy, outcome, release, send
 
 
@@ -75,3 +76,19 @@ async def test_separate_rollback_spares_the_deployment_that_waited_for_the_faile
     assert await release(cluster) == "good"
     await outcome(cluster, await send(cluster, "POST", "projects/shop/rollback", {}))
     assert await release(cluster) == "old"
+
+
+@with_shell
+def test_compose_up_reports_its_rollback_and_still_fails(shell):
+    shell.start_cluster([HostSpec()])
+    file = shell.home / "compose.yaml"
+    web = "name: shop\nservices:\n  web: {image: busybox, command: [%s]}\n"
+    command = ("compose", "-f", file, "up", "--rollback-on-failure")
+    file.write_text(web % "good")
+    shell.ok(*command)
+    file.write_text(web % "bad" + "  broken: {image: busybox, command: [exit, '1'], restart: always}\n")
+    assert shell(*command, "--detach").code == 2
+    failed = shell(*command)
+    assert failed.code == 1, failed
+    assert "shop: rolled back" in failed.out
+    assert [service["command"] for service in shell.ok("service", "ls", "--json").json] == [["good"]]
