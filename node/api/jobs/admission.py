@@ -15,8 +15,8 @@ from typing import TypeVar
 import trio
 from msgspec.structs import replace
 
+from node.api.framework import host_accounts
 from node.api.framework.request import RequestContext
-from node.api.jobs import host_accounts
 from node.api.jobs.admission_checks import Request, run_checks
 from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of

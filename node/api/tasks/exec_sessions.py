@@ -26,11 +26,11 @@ from node.api.framework.forward import (
     job_id,
     known_home,
 )
+from node.api.framework.host_accounts import require_account
 from node.api.framework.parameters import TASK, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, CallRequest, CallResponse, Receiver, ResponseType, call, route
 from node.api.framework.services import Services
-from node.api.jobs.host_accounts import require_account
 from node.api.schema.documents import DoneDocument, FrozenDocument, InputTakenDocument, SessionDocument
 from node.api.tasks.task_logs import ordinal_of
 from node.base.errors import (
