@@ -4,24 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from tests.simulation.slurm_sites.inputs import capacities
 from tests.simulation.slurm_sites.measures import Measures, measure, shortfalls, wrong_states
 from tests.simulation.slurm_sites.recording import recorded
-from tests.simulation.slurm_sites.simulation import hosts_of, run_on_agents
+from tests.simulation.slurm_sites.schedulers import run_on_schedulers
+from tests.simulation.slurm_sites.whole_agents import run_on_agents
 from tests.simulation.slurm_sites.workloads import SEEDS, Job
 
 
-def compare(site: str, seeds: Sequence[int] = SEEDS, *, lists_jobs: bool = False) -> list[str]:
+def compare(
+    site: str, seeds: Sequence[int] = SEEDS, *, lists_jobs: bool = False, whole_agents: bool = False
+) -> list[str]:
     """Print the comparison of one site, and return the measures in which Fofoca is worse."""
+    run = run_on_agents if whole_agents else run_on_schedulers
     of_slurm = [recorded(site, seed) for seed in seeds]
     of_fofoca = []
     worse = []
     for seed, expected in zip(seeds, of_slurm, strict=True):
-        actual = run_on_agents(site, seed, expected)
+        actual = run(site, seed, expected)
         of_fofoca.append(actual)
         worse += wrong_states(expected, actual)
         if lists_jobs:
             _print_jobs(expected, actual)
-    site_cpus = sum(host.cpus for host in hosts_of(site))
+    site_cpus = sum(size.cpu_milli for size in capacities(site)) // 1000
     slurm = measure(of_slurm, site_cpus)
     fofoca = measure(of_fofoca, site_cpus)
     worse += shortfalls(slurm, fofoca)
