@@ -22,8 +22,12 @@ class Difference(NamedTuple):
     reason: str
 
 
+_NO_TEMPLATES = "It tests the internal templates for single tasks. The agent now sets up these containers itself."
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
-    "ca3f6de": (),
+    "ca3f6de": (
+        Difference("end_to_end/test_lxc_templates.py", "'placeholder' in", _NO_TEMPLATES),
+        Difference("end_to_end/test_lxc_templates.py::test_failure_to_write", "Regex pattern", _NO_TEMPLATES),
+    ),
 }
 
 _NEEDS_CHECKOUT = "It builds a package from its own checkout, which contains only links to the current code."
