@@ -8,8 +8,10 @@ from tests.end_to_end.slurm.accounts import SMALL, User
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
+IN_RANGES = ("--array", "0-59", "--cpu", "1")
+"""Tasks that can all start at once would be sent individually."""
 START_PATHS = pytest.mark.parametrize(
-    ("options", "count"), [((), 1), (("--array", "0-1"), 2), (("--array", "0-59"), 60)], ids=["new", "warm", "range"]
+    ("options", "count"), [((), 1), (("--array", "0-1"), 2), (IN_RANGES, 60)], ids=["new", "warm", "range"]
 )
 
 
