@@ -95,6 +95,7 @@ class AskedDocument(TypedDict):
     time_limit_s: NotRequired[float | None]
     priority: NotRequired[int]
     partition: NotRequired[str]
+    partitions: NotRequired[list[str]]
     account: NotRequired[str]
     reservation: NotRequired[str]
     qos: NotRequired[str]

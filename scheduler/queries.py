@@ -98,6 +98,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.claims = parts.view.claims
         self.is_feasible_on = parts.view.is_feasible_on
         self.partition_groups = parts.job_policy.partition_groups
+        self.admitted_tier = parts.job_policy.admitted_tier
         self.check_new_work = partial(check_new_work, parts.job_policy)
         self.guarded = parts.executor.memory_guard.guarded
 

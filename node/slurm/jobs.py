@@ -145,6 +145,8 @@ class JobRow:
 
     @property
     def partition(self) -> str:
+        if self.state == "PENDING" and (listed := self.asked.get("partitions")):
+            return ",".join(listed)
         return self.asked.get("partition") or DEFAULT_PARTITION
 
     @property

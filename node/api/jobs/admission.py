@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from node.api.framework import host_accounts
 from node.api.framework.request import RequestContext
 from node.api.jobs.admission_checks import Request, run_checks
+from node.api.jobs.partitions import admit_partitions
 from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
 from node.base.errors import InvalidValue, WouldWait
-from node.base.host.accounts import is_in_groups
 from node.base.security.tokens import Role
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
@@ -34,11 +34,10 @@ from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.settings.change import Change, Source
-from scheduler.settings.job_policy import NOT_A_MEMBER
 
 Result = TypeVar("Result")
 _INGRESS = attrgetter("deploy.ingress")
-_PARTITION = attrgetter("queueing.partition")
+_PARTITION = attrgetter("queueing.partition", "queueing.partitions")
 
 
 class Work(enum.Enum):
@@ -133,8 +132,10 @@ async def _admit_change(
         if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
             spec = replace(spec, networking=replace(spec.networking, isolated=True))
     host_accounts.check_change(context.principal, replace(change, new=spec))
-    if request.is_regular_user and change.affects(_PARTITION):
-        await _check_partition_groups(request, spec)
+    if change.affects(_PARTITION):
+        queued = change.old if change.source is Source.EDIT else None
+        spec, partition_warnings = await admit_partitions(request, spec, queued)
+        warnings += partition_warnings
     spec, check_warnings = run_checks(request, replace(change, new=spec))
     warnings += check_warnings
     require_version(spec, context.services.jobs.machine.version)
@@ -197,13 +198,6 @@ def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
 
 
 # --- Steps that need I/O
-
-
-async def _check_partition_groups(request: Request, spec: JobSpec) -> None:
-    name, groups = request.services.jobs.machine.partition_groups(spec)
-    if groups and not await trio.to_thread.run_sync(is_in_groups, request.owner, groups):
-        expected = f"Only members of these groups may use this partition: {', '.join(groups)}."
-        raise InvalidSpec("queueing.partition", name, expected, code=NOT_A_MEMBER)
 
 
 @asynccontextmanager

@@ -269,6 +269,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     time_limit_s: float | None = None
     priority: int = 0
     partition: str = ""
+    partitions: tuple[str, ...] = ()
     account: str = ""
     reservation: str = ""
     qos: str = ""

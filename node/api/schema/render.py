@@ -109,6 +109,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         time_limit_s=spec.time_limit_s,
         priority=spec.priority,
         partition=queueing.partition,
+        partitions=queueing.partitions,
         account=queueing.account,
         reservation=queueing.reservation,
         qos=queueing.qos,

@@ -40,7 +40,7 @@ def queue(wide: bool, as_json: bool) -> None:
     """List pending jobs in the queue leader's scheduling order.
 
     STARTS is the time at which the job's reservation begins. It is estimated from the time limits of running tasks,
-    with `scheduler.estimate_s` for tasks that have no limit. By default, only the first job has a reservation.
+    with `scheduler.estimate_s` for tasks that have no limit. By default, only each node's first job has a reservation.
 
     Jobs that are held, or that wait for a dependency or a start time, are not in the queue. On a terminal, a note
     below the table names them.

@@ -80,7 +80,8 @@ def _weights(tree: AccountTree) -> dict[str, float]:
 def _factors(line: JobRow, queued: WaitingDocument | None, tree: AccountTree, weights: Mapping[str, float]) -> Factors:
     """Split the priority of a job. `queued` is its row in the leader's queue, and is empty if it is not eligible."""
     partition, qos = (
-        tree.fields(*each).get("priority", 0) for each in (("partition", line.partition), ("qos", line.qos))
+        tree.fields(*each).get("priority", 0)
+        for each in (("partition", line.asked.get("partition", "")), ("qos", line.qos))
     )
     points = {"P": partition, "Q": qos, "N": partition - line.asked.get("priority", 0)}
     age_s = queued["waiting_s"] if queued else max(0.0, time.time() - line.job["submitted_unix_s"])
@@ -113,7 +114,7 @@ def main(arguments: Sequence[str]) -> int:
         if line.state == "PENDING"
         and not line.reason.startswith("JobHeld")
         and ("user" not in parsed or line.job["owner"] in parsed.each("user"))
-        and ("partition" not in parsed or line.partition in parsed.each("partition"))
+        and ("partition" not in parsed or set(line.partition.split(",")) & set(parsed.each("partition")))
     ]
     if wanted and not waiting:  # as in Slurm, this is not an error
         print("Unable to find jobs matching user/id(s) specified")

@@ -47,9 +47,8 @@ def change_body(
                 body["at_once"] = _number(name, value)
             case "StartTime":
                 body["queueing"]["begin_unix_s"] = _parse_timestamp(name, value)
-            case "Partition":  # use the first of several, as on submission
-                first = value.partition(",")[0]
-                body["queueing"]["partition"] = "" if first == DEFAULT_PARTITION else first
+            case "Partition":
+                body["queueing"]["partition"] = "" if value == DEFAULT_PARTITION else value
             case "QOS" | "Account":
                 body["queueing"][name.lower()] = value
             case "Dependency":

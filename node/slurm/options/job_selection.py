@@ -20,7 +20,7 @@ _USER_NAME = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,31}")
 FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "user uid": lambda line, users: line.job["owner"] in users or str(line.asked.get("uid")) in users,
     "name jobname": lambda line, names: line.name in names,
-    "partition": lambda line, names: line.partition in names,
+    "partition": lambda line, names: any(name in names for name in line.partition.split(",")),
     "account accounts": lambda line, names: (line.asked.get("account") or "root") in names,
     "reservation": lambda line, names: line.asked.get("reservation", "") in names,
     "qos": lambda line, names: line.qos in names,

@@ -268,11 +268,11 @@ def _constraints(options: Mapping[str, str]) -> list[str]:
 
 
 def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
-    # Use the first of several partitions or reservations. Slurm uses the one in which the job can start earliest.
-    named = ("account", "partition", "reservation", "qos")
+    # Use the first of several reservations. Slurm uses the one in which the job can start earliest.
+    named = ("account", "reservation", "qos")
     queueing: dict[str, Any] = {name: options[name].partition(",")[0] for name in named if name in options}
-    if queueing.get("partition") == DEFAULT_PARTITION:
-        del queueing["partition"]  # the implicit partition of all nodes
+    if options.get("partition", DEFAULT_PARTITION) != DEFAULT_PARTITION:  # the implicit partition of all nodes
+        queueing["partition"] = options["partition"]
     if options.get("dependency"):
         queueing |= parse_dependencies(current_dependencies(options["dependency"]), unit="m")
     if "begin" in options:

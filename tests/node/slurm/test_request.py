@@ -66,7 +66,7 @@ def test_amounts_and_times_use_slurm_units() -> None:
     assert body("--mem-per-cpu=100", "-c", "3")["memory_bytes"] == 300 << 20
     assert body("-c", "3")["memory_bytes"] == 3 * 512 << 20
     assert "queueing" not in body("-p", "all")
-    assert body("-p", "gpu,long")["queueing"] == {"partition": "gpu"}
+    assert body("-p", "gpu,long")["queueing"] == {"partition": "gpu,long"}
 
 
 def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() -> None:
