@@ -270,6 +270,7 @@ class DrainedDocument(TypedDict):
     accepting: bool
     draining: bool
     warnings: list[str]
+    warning_codes: list[str]
 
 class EventDocument(TypedDict):
     id: str

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import zip_longest
 
 import msgspec
 
@@ -208,8 +209,8 @@ class Drain(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         response = yield from call(API.drain_node(self.node, deadline_s=self.deadline_s))
-        for text in response.get("warnings", ()):
-            if "--move-volumes" not in text:  # The previous release has no codes for these warnings.
+        for text, code in zip_longest(response.get("warnings", ()), response.get("warning_codes", ())):
+            if code != "local-volumes":  # The next steps move those volumes.
                 yield progress(f"{self.node}: {text}")
 
 

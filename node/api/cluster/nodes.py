@@ -40,9 +40,13 @@ class AcceptingBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DrainedDocument(NodeOrderDocument, frozen=True, kw_only=True):
-    """A node that is draining. `warnings` lists the services that cannot move to another node."""
+    """A node that is draining. `warnings` lists the services that cannot move to another node.
+
+    `warning_codes` has `local-volumes` or `no-capacity` for each warning.
+    """
 
     warnings: list[str]
+    warning_codes: list[str]
 
 
 class RemovedDocument(MemberDocument, frozen=True, kw_only=True):
@@ -208,7 +212,8 @@ async def drain(context: RequestContext) -> DrainedDocument:
         else f"no other node has capacity for {owner}'s {name} ({count} to move), so it will stop and wait for capacity"
         for (owner, name, volumes), count in services.items()
     ]
-    return DrainedDocument(node=node, accepting=False, draining=True, warnings=warnings)
+    codes = ["local-volumes" if volumes else "no-capacity" for _, _, volumes in services]
+    return DrainedDocument(node=node, accepting=False, draining=True, warnings=warnings, warning_codes=codes)
 
 
 @route(
