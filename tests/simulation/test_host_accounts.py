@@ -37,7 +37,7 @@ def local_callers(monkeypatch):
     monkeypatch.setattr(Authenticator, "principal", principal)
 
 
-async def assert_access(cluster, job, *, allowed, refused):
+async def assert_access(cluster, job, *, allowed, refused, rerun_status):
     async def statuses(callers, method, suffix, body):
         found = set()
         for caller in callers:
@@ -52,7 +52,7 @@ async def assert_access(cluster, job, *, allowed, refused):
         assert await statuses(allowed, *action) == {404 if action[1] == "/exec" else 200}, action
     assert await statuses(refused, "PATCH", "", {"time_limit_s": 60}) == {200}
     assert (await cluster.request("n1", "DELETE", f"/v1/jobs/{job}", **refused[0])).is_success
-    assert await statuses(refused, "POST", "/rerun", {}) == {403}
+    assert await statuses(refused, "POST", "/rerun", {}) == {rerun_status}
     assert await statuses(allowed, "POST", "/rerun", {}) == {201}
 
 
@@ -61,7 +61,9 @@ async def test_operator_and_task_token_manage_a_host_job_but_cannot_act_as_its_a
     await cluster.start([HostSpec()] * 2)
     response = await cluster.request("n1", "POST", "/v1/jobs", json=SCRIPT, **ANA)
     assert response.is_success, response.text
-    await assert_access(cluster, response.json()["id"], allowed=[ANA, ADMINISTRATOR], refused=[OLGA, ANAS_TASK])
+    await assert_access(
+        cluster, response.json()["id"], allowed=[ANA, ADMINISTRATOR], refused=[OLGA, ANAS_TASK], rerun_status=201
+    )
 
 
 @simulated
@@ -73,4 +75,4 @@ async def test_schedule_runs_as_its_creator_without_lending_the_account_to_its_o
     await trio.sleep(65)
     job = (await cluster.request("n2", "GET", "/v1/jobs", **ANA)).json()[0]
     assert job["asked"]["uid"] == ACCOUNTS["olga"].uid
-    await assert_access(cluster, job["id"], allowed=[OLGA, ADMINISTRATOR], refused=[ANA])
+    await assert_access(cluster, job["id"], allowed=[OLGA, ADMINISTRATOR], refused=[ANA], rerun_status=403)

@@ -33,7 +33,10 @@ def check_change(caller: Principal, change: Change) -> None:
     old = change.old
     new = change.new
     if old is None:
-        require_account(caller, new, f"submit or rerun job {new.name}")
+        # A rerun chooses no command, so operators may request one, as in Slurm. The owner of another account's job may
+        # not, because removing its schedule must end the use of that account.
+        if new.user is not None and new.user.name != caller.name and not caller.operator:
+            require_account(caller, new, f"rerun job {new.name}")
         return
     if _health_command(new) and _health_command(new) != _health_command(old):
         require_account(caller, new, f"change the health command of job {new.name}")
