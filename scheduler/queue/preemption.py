@@ -10,7 +10,7 @@ that are being stopped count as expected releases in the next plan.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -61,6 +61,15 @@ class _Preemption:
     until_s: float
 
 
+@dataclass(slots=True)
+class _FailedSearch:
+    """A search that found too few nodes. It is repeated at `until_s`, or as soon as another node becomes suitable."""
+
+    queued: QueuedJob
+    until_s: float
+    suitable: set[str]
+
+
 class PreemptionPlanner(Component):
     """Plans preemptions. It does no work while preemption is off or all heads have the lowest tier."""
 
@@ -70,8 +79,8 @@ class PreemptionPlanner(Component):
         self._directives = directives
         self._preemptions: dict[int, _Preemption] = {}
         self._paused: dict[str, float] = {}
-        self._failed_searches: dict[int, float] = {}
-        """The time of the next search, by queue key."""
+        self._failed_searches: dict[int, _FailedSearch] = {}
+        """The failed searches by queue key."""
         self._requests = self._retransmitter("preempt_messages", self._send_pending, QUICK_RETRY_S)
 
     @property
@@ -101,9 +110,10 @@ class PreemptionPlanner(Component):
         soon = fx.now - patience_s < due_s <= fx.now + patience_s
         if queued.job in self._preemptions or due_s == -inf or soon or queued.key in self._failed_searches:
             return False
-        nodes = self._choose(queued, count, fx.now)
+        suitable = self._suitable_nodes(queued, fx.now)
+        nodes = self.choose_nodes(queued, count, partial(self._cost, queued, fx.now)) if suitable else {}
         if not any(nodes.values()):
-            self._failed_searches[queued.key] = fx.now + PAUSE_S
+            self._failed_searches[queued.key] = _FailedSearch(queued, fx.now + PAUSE_S, suitable)
             return False
         number = next(self._directives.numbers)
         amounts = {
@@ -115,6 +125,14 @@ class PreemptionPlanner(Component):
         for node in [node for node, must_preempt in nodes.items() if must_preempt]:
             self._requests.send(node, queued.job)
         return True
+
+    def on_nodes_changed(self, now: float, names: Collection[str]) -> None:
+        """End the backoff of the jobs that could now use one of these nodes, before backfill gives it to others."""
+        for key, search in list(self._failed_searches.items()):
+            suitable = self._suitable_nodes(search.queued, now, names)
+            if not suitable <= search.suitable:
+                del self._failed_searches[key]
+            search.suitable -= set(names) - suitable
 
     def on_placed(self, job: int, node: str) -> None:
         """Stop preempting tasks on `node` for a job, because the job has been placed there.
@@ -171,7 +189,7 @@ class PreemptionPlanner(Component):
                 self._paused[node] = now + PAUSE_S
             self.forget(job)
         self._paused = {node: until_s for node, until_s in self._paused.items() if until_s > now}
-        self._failed_searches = {key: until_s for key, until_s in self._failed_searches.items() if until_s > now}
+        self._failed_searches = {key: search for key, search in self._failed_searches.items() if search.until_s > now}
 
     # --- Helpers
 
@@ -183,9 +201,11 @@ class PreemptionPlanner(Component):
         else:
             self.forget(preemption.queued.job)
 
-    def _choose(self, queued: QueuedJob, count: int, now: float) -> dict[str, bool]:
-        """Choose the nodes for a job. The replay simulator overrides this method."""
-        return self.choose_nodes(queued, count, partial(self._cost, queued, now))
+    def _suitable_nodes(self, queued: QueuedJob, now: float, names: Collection[str] | None = None) -> set[str]:
+        """Return the nodes, or those among `names`, on which a job could start now with or without preemption."""
+        eligible = self._plan.eligible_nodes(queued.eq_class.constraints)
+        nodes = eligible.values() if names is None else filter(None, map(eligible.get, names))
+        return {node.name for node in nodes if self._cost(queued, now, queued.eq_class.amount, node) is not None}
 
     def choose_nodes(self, queued: QueuedJob, count: int, cost_of: CostFunction) -> dict[str, bool]:
         """Choose the nodes with the lowest preemption cost for up to `count` tasks, one on each, or for a whole gang.

@@ -80,7 +80,8 @@ class SchedulingPass(Component):
         fx.count(Count.SCHEDULING_PASS)
         self._budget = self._config.order_batch
         self._must_repeat = False
-        self._refresh()
+        self._preemption.expire(fx.now)
+        self._refresh(fx)
         self._plan.drop_unused_estimates()
         self._waitlist.promote(self._preemption.preempting_by_qos())
         self._waitlist.retry_unschedulable()
@@ -102,16 +103,17 @@ class SchedulingPass(Component):
         self._holds.update(fx, self._plan.take_changed_holds(), self._home_of)
         return self._backfill(fx) or self._must_repeat
 
-    def _refresh(self) -> None:
+    def _refresh(self, fx: Effects) -> None:
         if not self._view.changed:
             return
         changed, self._view.changed = self._view.changed, {}
         if (is_affected := self._plan.refresh(changed)) is not None:
             self._waitlist.queue.update_scopes(is_affected)
+        self._preemption.on_nodes_changed(fx.now, changed)
 
     def _plan_licences(self, fx: Effects) -> None:
         if not self._waitlist.licences.is_idle and self._config.queue_policy != "fcfs":
-            self._refresh()
+            self._refresh(fx)
             self._waitlist.licences.plan(fx.now, partial(self._plan.earliest_start_s, fx.now))
 
     # --- The heads of the queue
@@ -145,7 +147,7 @@ class SchedulingPass(Component):
             self._add_head(fx, search, entry, scope)
 
     def _hold_for_heads(self, fx: Effects, start: int) -> None:
-        self._refresh()
+        self._refresh(fx)
         for queued in islice(self._heads.values(), start, None):
             self._plan.hold(fx.now, queued)
 
@@ -204,10 +206,9 @@ class SchedulingPass(Component):
 
     def _reserve(self, fx: Effects) -> None:
         """Plan the reservations, and preempt lower-tier tasks for each head that needs it."""
-        self._refresh()  # The placements may have moved the reservations.
+        self._refresh(fx)  # The placements may have moved the reservations.
         jobs = self._to_reserve()
         self._plan.reserve(fx.now, jobs)
-        self._preemption.expire(fx.now)
         for key, queued in self._heads.items():
             if queued.eq_class.victims and key in self._plan.reservations:
                 entry = self._waitlist.entry(key)

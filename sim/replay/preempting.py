@@ -8,7 +8,7 @@ in traces have time limits. The caller is responsible for requeuing the victims.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -86,7 +86,8 @@ class InstantPreemption(PreemptionPlanner):
             while self._preemptible_at and self._preemptible_at[0] <= fx.now:
                 self._preemptible_at.popleft()
             if self._preemptible_at:
-                retry_s = max(self._preemptible_at[0], self._failed_searches.get(queued.key, 0.0))
+                search = self._failed_searches.get(queued.key)
+                retry_s = max(self._preemptible_at[0], search.until_s if search is not None else 0.0)
                 self.next_s = min(self.next_s, retry_s)
         return begun
 
@@ -123,12 +124,12 @@ class InstantPreemption(PreemptionPlanner):
 
         return minimal_subset([job for job in jobs if job not in selected], is_enough)
 
-    def _choose(self, queued: QueuedJob, count: int, now: float) -> dict[str, bool]:
+    def _suitable_nodes(self, queued: QueuedJob, now: float, names: Collection[str] | None = None) -> set[str]:
         self._ready = {}
         for victim, nodes in self._preemptible(queued, now):
             for name in nodes:
                 self._ready.setdefault(name, []).append(victim)
-        return super()._choose(queued, count, now)
+        return super()._suitable_nodes(queued, now, names)
 
     def _preemptible(self, queued: QueuedJob, now_s: float) -> Iterator[tuple[_Victim, tuple[str, ...]]]:
         """Yield the lower-tier jobs that have run for the minimum time and have not reached the preemption limit."""

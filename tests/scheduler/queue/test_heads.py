@@ -159,3 +159,14 @@ def test_qos_preempts_only_its_list(by_qos: bool, waiting: list[str], stopped: s
     site = MixedSite(work, settings, 30)
     assert site.stopped == stopped
     assert site.starts_s.keys() & waiting == started
+
+
+@pytest.mark.parametrize("free_s", [50.3, 51.3])
+def test_gang_preempts_as_soon_as_its_last_node_is_free(free_s: float) -> None:
+    work = [
+        Submission(0, job("guest", 4, 900, on_nodes("e1")), 900),
+        Submission(0, job("own", 4, 100, on_nodes("e2"), partition="owner"), free_s),
+        Submission(1, job("gang", 4, 100, on_nodes("e1", "e2"), nodes=2, partition="owner"), 100),
+        Submission(2, job("later", 4, 100, on_nodes("e2"), partition="owner"), 100),
+    ]
+    assert MixedSite(work, OWNERS, 60).starts_s.get("gang") == pytest.approx(free_s, abs=1)
