@@ -50,5 +50,5 @@ def test_agent_warns_about_a_private_directory_only_if_the_job_writes_there(ana:
     script = str(ana.write("job.sh", "#!/bin/sh\ntrue\n"))
     warning = "each job has a private /tmp"
     assert ana.shell("sbatch --wait --mem=64M --chdir=/tmp job.sh").err.count(warning) == 1
-    assert ana.run("true", "--chdir", "/tmp").err.count(warning) == 1
+    assert ana("run", *SMALL, "--chdir", "/tmp", script).err.count(warning) == 1
     assert warning not in ana.fofoca.ok("run", *SMALL, "--image", "busybox", "--chdir", "/tmp", script).err
