@@ -1,5 +1,6 @@
 """An operation can be larger than one object of the store."""
 
+import json
 import random
 
 import trio
@@ -27,3 +28,12 @@ async def test_large_deployment_survives_its_node_and_leaves_no_parts(cluster):
     assert len(await send(cluster, "GET", "services")) == 24
     await trio.sleep(10)
     assert not parts.entries()
+
+
+@simulated
+async def test_deployment_can_exceed_the_size_of_other_requests(cluster):
+    await cluster.start([HostSpec()])
+    definition = SMALL | {"argv": ["serve"], "replicas": 0}
+    body = json.dumps({"services": [{"name": "web", "definition": definition}]}) + " " * (9 << 20)
+    response = await cluster.request("n1", "PUT", "/v1/projects/shop", content=body)
+    assert response.is_success, response.text

@@ -80,7 +80,7 @@ class RequestContext:
             refuse=isinstance(safety, Safety) and safety.refuse_risky,
         )
 
-    async def body(self) -> bytes:
+    async def body(self, scale: int = 1) -> bytes:
         """Return the whole body as UTF-8, converting it if a Windows editor or shell used another encoding.
 
         Raises InvalidValue, TooLarge, or TooSlowError on timeout.
@@ -88,7 +88,7 @@ class RequestContext:
         if self.content is not None:
             return self.content
         bounds = self.services.bounds
-        content = await read_body(self.request, bounds.body_bytes_max, bounds.stall_timeout_s)
+        content = await read_body(self.request, scale * bounds.body_bytes_max, bounds.stall_timeout_s)
         if not content[:1] < b"\x80" or b"\0" in content[:2]:
             try:
                 content = decode_text(content).encode()

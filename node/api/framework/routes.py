@@ -64,6 +64,8 @@ class Route:
     """The response types, for a handler that encodes its own response."""
     body_type: Any
     """The body type, for a handler that reads its own body. A string is the media type of raw bytes."""
+    body_scale: int
+    """The multiple of `api.body_bytes_max` that the body may have, because it combines several requests."""
     headers: tuple[str, ...]
     """The names of the response headers."""
     operators: str
@@ -90,7 +92,7 @@ class Route:
         handle_locally = partial(bound_handler, context)
         # Read the body now if the request may have to be forwarded.
         may_forward = self.at is not None and context.request.method not in READS
-        content = await context.body() if "body" in self.types or may_forward else b""
+        content = await context.body(self.body_scale) if "body" in self.types or may_forward else b""
         if "body" in self.types and (content or not self.optional):
             handle_locally = partial(handle_locally, decode(self._decode, content, self.types["body"]))
         response = await (handle_locally() if self.at is None else self.at(context, handle_locally))
@@ -127,6 +129,7 @@ def route(
     status: int = 200,
     responses: tuple[ResponseType, ...] = (),
     body_type: Any = None,
+    body_scale: int = 1,
     headers: tuple[str, ...] = (),
     operators: str = "",
     admins: str = "",
@@ -141,8 +144,7 @@ def route(
     def declare(handler: Handler) -> Handler:
         ROUTES.setdefault(path, {})[method] = Route(
             handler=handler, parameters=known, at=at, status=status, answers=responses, body_type=body_type,
-                headers=headers,
-            operators=operators, admins=admins, door=door,
+            body_scale=body_scale, headers=headers, operators=operators, admins=admins, door=door,
         )  # fmt: skip
         return handler
 

@@ -85,6 +85,7 @@ async def show(context: RequestContext) -> ProjectDocument:
     OF_USER,
     Parameter("plan", YES, "report what would happen, without changing anything"),
     responses=(*STARTED, ResponseType(ProjectPlan)),
+    body_scale=8,
     status=202,
 )
 async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument | Response:

@@ -34,7 +34,7 @@ class ApiSection(Section, name="api", about="The HTTP API, which serves users an
     )
     body_bytes_max: int = setting(
         8 << 20,
-        "Maximum size of a request body. Images and uploads have their own limits.",
+        "Maximum size of a request body. Images, uploads and projects have larger limits.",
         trade_off="A caller can make the node hold this much data in memory.",
         low=64 << 10,
         high=256 << 20,
