@@ -18,7 +18,7 @@ from scheduler.core.effects import Effects
 from scheduler.home.dependencies import JobProgress, has_exited
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
-from scheduler.home.reruns import progress_with_reruns, successes
+from scheduler.home.reruns import completed_tasks, progress_with_reruns
 from scheduler.model.actions import RecallJobs
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, WatchedJobStatus, WatchJob
@@ -212,7 +212,7 @@ class JobWatches(Component):
         ago_s = -1.0 if progress.begun_s is None else max(0.0, now - progress.begun_s)
         ranges: Ranges = ()
         if watch.task_by_task:
-            indices = sorted(index for index in successes(self._jobs, resolved[0]) if index > watch.past)
+            indices = sorted(index for index in completed_tasks(self._jobs, resolved[0]) if index > watch.past)
             ranges = tuple(index_ranges(indices))
         page, more = ranges[:BATCH_MAX], len(ranges) > BATCH_MAX
         return WatchedJobStatus(

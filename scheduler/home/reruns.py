@@ -24,6 +24,21 @@ def successes(jobs: JobTable, job: Job) -> dict[int, Job]:
     return {index: run for run in reversed(runs) for index in run.succeeded() if run is job or index in job.indices}
 
 
+def completed_tasks(jobs: JobTable, job: Job) -> set[int]:
+    """Return the indices that satisfy `aftercorr`. A requeued task counts only once its latest run has succeeded."""
+    return successes(jobs, job).keys() - _unsuccessful_continuations(jobs, job)
+
+
+def _unsuccessful_continuations(jobs: JobTable, job: Job) -> set[int]:
+    """Return the requeued tasks whose latest run has not succeeded."""
+    runs = list(jobs.continuations_of(job.id))
+    runs += (run for run in jobs.reruns_of(job) if run.state is State.SUCCEEDED)
+    runs.sort(key=lambda run: run.id)
+    latest = {index: run for run in runs for index in run.indices}
+    # A gang can succeed although the members that only reserve capacity were stopped.
+    return {index for index, run in latest.items() if State.SUCCEEDED not in (run.state, run.task(index).state)}
+
+
 def progress_with_reruns(jobs: JobTable, job: Job, index: int | None, now: float) -> JobProgress:
     """Return the progress of a job, or of its task `index`.
 
@@ -35,11 +50,8 @@ def progress_with_reruns(jobs: JobTable, job: Job, index: int | None, now: float
         return progress
     if not all(has_exited(run) if index is None else progress_of_task(run, index, now).ended for run in runs):
         return JobProgress(begun_s=progress.begun_s, is_rerunning=True)
-    runs += (run for run in jobs.reruns_of(job) if run.state is State.SUCCEEDED)
-    runs = sorted((run for run in runs if index is None or index in run.indices), key=lambda run: run.id)
-    latest = {task: run for run in runs for task in (run.indices if index is None else (index,))}
-    # A gang can succeed although the members that only reserve capacity were stopped.
-    if any(State.SUCCEEDED not in (run.state, run.task(task).state) for task, run in latest.items()):
+    unsuccessful = _unsuccessful_continuations(jobs, job)
+    if index in unsuccessful or (index is None and unsuccessful):
         progress.succeeded = False
     return progress
 

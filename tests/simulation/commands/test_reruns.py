@@ -119,3 +119,21 @@ def test_dependencies_follow_the_latest_run_of_a_successful_array(shell, node):
     ana.output(f"scontrol requeue {job}_3")
     shell.finish(latest(shell).id.job)
     assert pending() == []
+
+
+@with_shell
+def test_corresponding_element_waits_for_a_requeued_success(shell):
+    shell.start_cluster([HostSpec()] * 2)
+    ana = shell.login("ana")
+    job = int(ana.output("sbatch --parsable --mem=100M -a 2-3 --wrap true"))
+    shell.advance(5)
+    shell.finish(job)
+    ana.ok("wait", job)
+    ana.output(f"scontrol requeue {job}_3")
+    again = latest(shell).id.job
+    ana.output(f"sbatch -J next --mem=100M -a 2-3 -d aftercorr:{job} --wrap true")
+    shell.advance(30)
+    assert ana.output("squeue -h -n next -t R -o %K").split() == ["2"]
+    shell.finish(again)
+    shell.advance(30)
+    assert sorted(ana.output("squeue -h -n next -t R -o %K").split()) == ["2", "3"]
