@@ -36,6 +36,8 @@ RESPONSE_TIMEOUT_S = 10.0
 """The time allowed for a node to respond, and for tasks to exit after their grace period."""
 PAUSE_S = 2.0
 """The backoff for a node that could not free enough capacity, and for a search that found no node."""
+IN_FLIGHT_WAIT_S = 1.0
+"""How long a request waits for the placements in flight to its node, which would count their capacity as free."""
 NODES_MAX = 16
 """The maximum number of nodes on which an array preempts at a time."""
 
@@ -260,6 +262,8 @@ class PreemptionPlanner(Component):
             if preemption is None:
                 self._requests.acknowledge(node, job)
                 continue
+            if (self._view.get(node) or UNKNOWN).in_flight and fx.now < preemption.since_s + IN_FLIGHT_WAIT_S:
+                continue  # A retransmission sends it.
             queued = preemption.queued
             tier = -int(queued.rank.order)
             amount = preemption.amounts[node]
