@@ -4,6 +4,6 @@
 manages one host's member, and `reconciler.py` manages the member list with the steps of `planner.py`. `failover.py`
 decides when a node takes over a ledger.
 
-node/ledger/managed_etcd performs the I/O for these state machines, and sim/faults/replication.py runs them under
+node/ledger/managed_etcd performs the I/O for these state machines, and tests/sim/models/replication.py runs them under
 faults.
 """

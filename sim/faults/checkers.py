@@ -8,7 +8,6 @@ produces a `Violation`. The simulation continues afterwards, so one seed reveals
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
@@ -29,9 +28,10 @@ from scheduler.model.schedule import parse_run_key, run_key
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
-from scheduler.placement.fit import shortage
 from scheduler.queue.leader import NODE_NUMBER_RADIX
 from scheduler.views import JobView
+from sim.checks.guarantees import Attempt, Violation, attempt_errors, capacity_errors, schedule_errors
+from sim.checks.policy import is_dependency_met
 from sim.faults.host import Host
 from sim.faults.interfaces import Disk, WorldView
 from sim.faults.plan import PARTITIONS, PREEMPTED_MAX, VOLUME
@@ -73,18 +73,6 @@ class JobIdentity(NamedTuple):
 
 def _tier(spec: JobSpec) -> int:
     return PARTITIONS.get(spec.queueing.partition, 0)
-
-
-@dataclass(frozen=True, slots=True)
-class Violation:
-    """A violated guarantee, with the virtual time, the guarantee's name and a description."""
-
-    at_s: float
-    guarantee: str
-    text: str
-
-    def __str__(self) -> str:
-        return f"{self.at_s:9.3f}  {self.guarantee}: {self.text}"
 
 
 class Checkers:
@@ -196,11 +184,11 @@ class Checkers:
             self._identities[record.id] = name
         schedule, scheduled_time = parse_run_key(record.key)
         scheduled = schedule and record.key == run_key(schedule, scheduled_time)  # Manual runs may share a second.
-        if scheduled and self._runs.setdefault((record.owner, schedule, scheduled_time), record.id) != record.id:
-            self.report_violation(
-                "each scheduled time has at most one run",
-                f"{node} starts a second run of {schedule} for {scheduled_time}",
-            )
+        if scheduled:
+            run = record.owner, schedule, scheduled_time
+            first_job = self._runs.setdefault(run, record.id)
+            for error in schedule_errors([(run, first_job), (run, record.id)]):
+                self.report_violation("each scheduled time has at most one run", f"on {node}, {error}")
         old = disk[JOBS].get(change.key)
         if old is not None and _job.decode(old).cancelled and not _job.decode(change.value).cancelled:
             self.report_violation("acknowledged changes are durable", f"the cancellation of job {change.key} is undone")
@@ -439,22 +427,19 @@ class Checkers:
         self._check_capacity(node)
 
     def _check_capacity(self, node: str) -> None:
-        short = shortage(self._load[node], self._world.permitted(node) + WHOLE)
-        if short is not None:
-            self.report_violation(
-                "nodes never exceed their capacity",
-                f"{node} has committed {short.need} of {short.dimension}, but permits only {short.free}",
-            )
+        for error in capacity_errors(self._load[node], self._world.permitted(node) + WHOLE):
+            self.report_violation("nodes never exceed their capacity", f"{node} {error}")
 
     def _starting_single(self, id_: AllocationId) -> None:
         home, world = self._homes.get(id_.job), self._world
         isolated = [each for each in world.isolated_hosts if each.name != home]
+        attempts = [Attempt(id_.attempt, world.kernel.now)]
         for host in (*world.hosts.values(), *isolated, *world.failovers.isolated.values()):
             for other, container in host.containers.items():
                 if (other.job, other.index) == (id_.job, id_.index) and container.result is None:
-                    self.report_violation(
-                        "a single job never runs twice", f"{id_} starts while {other} runs on {host.name}"
-                    )
+                    attempts.append(Attempt(other.attempt, container.since_s))
+        for error in attempt_errors(attempts, OnLost.SINGLE):
+            self.report_violation("a single job never runs twice", f"at the start of {id_}, {error}")
 
     def _is_satisfied(self, dependency: Dependency, index: int) -> bool:
         """Return whether a dependency is satisfied according to the ledger of the other job's home.
@@ -475,17 +460,10 @@ class Checkers:
         is_complete = job.cancelled or len(tasks) + size(job.cancelled_tasks) >= len(rows)
         ended = is_complete and all(task.state.final for task in tasks.values())
         succeeded = len(tasks) == len(rows) and all(task.state is State.SUCCEEDED for task in tasks.values())
-        match dependency.kind:
-            case After.CORRESPONDING:
-                return index in tasks and tasks[index].state is State.SUCCEEDED
-            case After.AFTER:
-                return is_complete and all(task.attempt for task in tasks.values() if not task.state.final)
-            case After.OK:
-                return ended and succeeded
-            case After.NOT_OK:
-                return ended and not succeeded
-            case After.ANY:
-                return ended
+        started = is_complete and all(task.attempt for task in tasks.values() if not task.state.final)
+        if dependency.kind is After.CORRESPONDING:
+            ended = succeeded = index in tasks and tasks[index].state is State.SUCCEEDED
+        return is_dependency_met(dependency.kind, started=started, finished=ended, succeeded=succeeded)
 
     def container_ended(self, node: str, id_: AllocationId, result: Result | None) -> None:
         """Record that a container has exited. `result` is None if it died with its host."""

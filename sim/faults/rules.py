@@ -1,30 +1,17 @@
 """Check the scheduling rules that operators set, against the containers that actually run.
 
-The amounts are computed here from the settings' fields, independently of `scheduler/settings/quotas.py`.
 `checkers.py` covers dependencies, tiers, preemption and jobs that must not be requeued.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
-
 import msgspec
 
 from scheduler.core.records import JOBS, SETTINGS
 from scheduler.model.actions import Change, Put
-from scheduler.model.job import JobKind
-from scheduler.model.settings import (
-    DEFAULT_QOS,
-    Account,
-    AnySetting,
-    Licence,
-    Limited,
-    Reservation,
-    SettingEntry,
-    User,
-)
+from scheduler.model.settings import AnySetting, SettingEntry
 from scheduler.model.task import Allocation, AllocationId, Result
+from sim.checks.policy import Draw, conflicting_reservations, draws, limit_errors, total
 from sim.faults.checkers import Checkers
 from sim.faults.host import Host
 from sim.faults.interfaces import Disk, WorldView
@@ -87,55 +74,14 @@ class RuleCheckers(Checkers):
         return is_live or any(id_.index in each.left for each in job.ranges.values())
 
     def _check_reservations(self, node: str, allocation: Allocation) -> None:
-        spec, unix_s = allocation.spec, self._world.hosts[node].unix()
-        end_s = unix_s + ((spec.time_limit_s or 0.0) if spec.kind is JobKind.BATCH else 0.0)
-        for name, value in self._settings.items():
-            is_foreign = name != f"reservation/{spec.queueing.reservation}"
-            overlaps = (
-                isinstance(value, Reservation)
-                and node in value.nodes
-                and value.start_unix_s <= end_s
-                and unix_s < value.end_unix_s
-            )
-            if is_foreign and overlaps:
-                self.report_violation("reservations are respected", f"{allocation.id} runs into {name} on {node}")
+        for name in conflicting_reservations(self._settings, allocation.spec, node, self._world.hosts[node].unix()):
+            self.report_violation("reservations are respected", f"{allocation.id} runs into {name} on {node}")
 
     def _check_limits(self, started: Allocation) -> None:
-        used: Counter[tuple[str, str]] = Counter()
-        for id_, allocation in self._running.items():
-            if self._is_subject(id_) and self._is_current(allocation):
-                used.update({(name, dimension): amount for name, dimension, amount, _ in self._amounts(allocation)})
-        for name, dimension, amount, maximum in self._amounts(started):
-            if amount and used[name, dimension] > maximum:
-                text = f"with {started.id}, {name} uses {used[name, dimension]} {dimension}, but its limit is {maximum}"
-                self.report_violation("limits hold for every job", text)
+        counted = [other for other in self._running.values() if self._is_subject(other.id) and self._is_current(other)]
+        used = total(draw for other in counted for draw in self._draws(other))
+        for error in limit_errors(self._draws(started), used):
+            self.report_violation("limits hold for every job", f"with {started.id}, {error}")
 
-    def _amounts(self, allocation: Allocation) -> Iterator[tuple[str, str, int, float]]:
-        """Yield (setting, dimension, amount, maximum) for each limit that a running task counts against."""
-        spec = allocation.spec
-        is_first = spec.gang is None or allocation.id.index == 0
-        for licence, count in spec.queueing.licences.items():
-            if isinstance(value := self._settings.get(f"licence/{licence}"), Licence):
-                yield f"licence/{licence}", "licences", count * (is_first or not spec.has_leader), value.count
-        for name, limited in self._scopes(allocation):
-            maxima = {each: amount * (1000 if each == "cpu" else 1) for each, amount in limited.resources_max.items()}
-            if isinstance(limited, User | Account):
-                totals = {"cpu": limited.cpu_milli_max, "memory": limited.memory_bytes_max, "tasks": limited.tasks_max}
-                maxima |= {each: amount for each, amount in totals.items() if amount}
-            for each, maximum in maxima.items():
-                yield name, each, 1 if each == "tasks" else spec.request.get(each), maximum
-            if limited.running_jobs_max is not None:
-                yield name, "jobs", is_first, limited.running_jobs_max
-
-    def _scopes(self, allocation: Allocation) -> Iterator[tuple[str, Limited]]:
-        """Yield the settings that limit a task. A QOS with limits can replace those of the accounts."""
-        queueing, owner = allocation.spec.queueing, allocation.owner
-        names = [f"user/{owner}", f"qos/{queueing.qos or DEFAULT_QOS}"]
-        if self._settings.get(names[1]) is None:
-            names += [f"association/{queueing.account}:{owner}", f"account/{queueing.account}"]
-            while (
-                isinstance(account := self._settings.get(names[-1]), Account)
-                and f"account/{account.parent}" not in names
-            ):
-                names.append(f"account/{account.parent}")
-        yield from ((name, value) for name in names if isinstance(value := self._settings.get(name), Limited))
+    def _draws(self, allocation: Allocation) -> list[Draw]:
+        return list(draws(self._settings, allocation.owner, allocation.spec, allocation.id.index))

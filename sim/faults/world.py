@@ -38,7 +38,7 @@ from scheduler.model.settings import AnySetting, Licence, Partition, Preemption,
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.placement.fit import first_unmet, fits
-from sim.faults.checkers import Violation
+from sim.checks.guarantees import Violation
 from sim.faults.failover import Failovers
 from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host

@@ -9,8 +9,8 @@ import pytest
 from cluster.replication import planner, reconciler
 from scheduler import volume_claims
 from scheduler.volume_claims import Phase, Response
-from sim.faults.replication import ReplicationWorld
-from sim.faults.volume_claims import run_claims
+from tests.sim.models.replication import ReplicationWorld
+from tests.sim.models.volume_claims import run_claims
 
 SEEDS = range(25)
 

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 
 from msgspec.structs import replace
 
-from sim.faults.checkers import Violation
+from sim.checks.guarantees import Violation
 from tests.simulation import cluster, statements, stored
 from tests.simulation.run import CHECK_NAMES, Outcome, run_plans
 from tests.simulation.shrink import RUNS_MAX, shrink

@@ -23,6 +23,7 @@ from tests.simulation.edges.etcd_server import EtcdServer, SimulatedEtcdProcess
 from tests.simulation.edges.process import Process, acting_as
 from tests.simulation.edges.programs import SimulatedCaddy, SimulatedRestic
 from tests.simulation.edges.runtime import Workloads, open_runtime
+from tests.simulation.edges.tripwire import Tripwire
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster
@@ -67,6 +68,7 @@ class Host:
         """The reason why every container fails to start, or "" on a healthy host."""
         self.clock_error_s = 0.0
         """How far the agent's wall clock is ahead."""
+        self.tripwire: Tripwire | None = None
         self.is_powered = False
         self.is_destroyed = False
         self.boot_count = 0
@@ -139,6 +141,7 @@ class Host:
 
     def heal(self) -> None:
         """End this host's faults."""
+        self.tripwire = None
         self.disk.delay_s = 0.0
         self.disk.is_full = False
         self.start_error = ""

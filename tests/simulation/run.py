@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection, wait
 
 import trio
 
-from sim.faults.checkers import Violation
+from sim.checks.guarantees import Violation
 from tests.simulation import statements
 from tests.simulation.checks import ending, objects, placement, responses  # noqa: F401 (they register their checks)
 from tests.simulation.checks.registry import CHECKS, Evidence

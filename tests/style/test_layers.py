@@ -25,7 +25,7 @@ ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
         < schedules < .""",
     "cluster": ". < replication | store",
-    "sim": ". < gossip < replay < traces < results < faults < agents < planning < purchase",
+    "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < peers < store < files | history | network < images < volumes < ledger | containers | version
         < driver < backup | gateway | operations < api < agent < lab
         < command_support < slurm < cli""",

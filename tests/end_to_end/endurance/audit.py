@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from node.lab import status
+from scheduler.model.job import OnLost
+from sim.checks.guarantees import Attempt, attempt_errors
 from tests.end_to_end.census import Node, diff_resources
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.endurance.load import Load, Submission
@@ -122,18 +124,17 @@ class Audit:
             yield f"lost: is {state} on {task['node']}: {reason}"
 
     def _check_attempts(self, submission: Submission, lines: list[str]) -> Iterator[str]:
-        """Check that no attempt started twice, that `once` jobs did not restart, and that `single` attempts did not
-        overlap.
-        """
-        starts = sum(line.startswith("start ") for line in lines)
-        if submission.kind == "once" and starts > 1 and not submission.may_have_rerun:
-            yield f"doubled: was started {starts} times"
-        starts_by_attempt = Counter(line.split()[1] for line in lines if line.startswith("start "))
-        if max(starts_by_attempt.values(), default=0) > 1 and not submission.may_have_rerun:
-            yield f"doubled: an attempt was started twice: {dict(starts_by_attempt)}"
-        attempts = [int(line.split()[1]) for line in lines]
-        if submission.kind == "single" and attempts != sorted(attempts) and not submission.may_have_rerun:
-            yield f"doubled: ran twice at once, as attempts {attempts}"
+        """Judge the attempts in a task's log. An attempt lasts from its first line to its last."""
+        if submission.may_have_rerun:
+            return
+        numbers = [int(line.split()[1]) for line in lines]
+        ends = {number: position + 1 for position, number in enumerate(numbers)}
+        starts = [position for position, line in enumerate(lines) if line.startswith("start ")]
+        attempts = [Attempt(numbers[start], start, ends[numbers[start]]) for start in starts]
+        for error in attempt_errors(attempts, OnLost(submission.body.get("on_lost", "requeue"))):
+            yield f"doubled: {error}"
+        if submission.kind == "single" and numbers != sorted(numbers):
+            yield f"doubled: an outdated attempt ran after a newer one: {numbers}"
 
     # --- Ownership of output
 

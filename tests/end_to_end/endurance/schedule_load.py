@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 
+from sim.checks.guarantees import schedule_errors
 from tests.end_to_end.endurance.load import OK, REFUSED, Load
 from tests.upgrade.mixed_lab import MixedLab
 
@@ -57,8 +58,8 @@ class ScheduleLoad:
             time.sleep(1.0)
             self.step(time.monotonic())
         self._load.request("n1", "DELETE", PATH)
+        for error in schedule_errors([(unix_s, job) for unix_s, jobs in self._jobs.items() for job in jobs]):
+            yield f"doubled: {error}"
         for unix_s, jobs in self._jobs.items():
-            if len(jobs) > 1:
-                yield f"doubled: the scheduled time {unix_s} has the jobs {sorted(jobs)}"
             if unix_s > time.time() + EVERY_S:
                 yield f"early: {sorted(jobs)} ran for the future time {unix_s}"

@@ -481,7 +481,7 @@ async def test_signal_reaches_selected_processes(backend: Backend) -> None:
 
 async def test_frozen_container_gets_warning_after_thaw(backend: Backend) -> None:
     runtime = backend.open()
-    if backend.kind == "fake" or "freeze" not in runtime.features:
+    if "freeze" not in runtime.features:
         pytest.skip("nothing to freeze")
     spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=600.0, warn_signal="USR1", warn_s=596.0)
     await start_and_await_output(runtime, spec)
@@ -735,8 +735,6 @@ async def test_updated_limits_survive_agent_restart(backend: Backend) -> None:
 async def test_updated_time_limit_applies_without_agent_and_moves_warning(
     backend: Backend, before_s: float | None, after_s: float | None, code: int
 ) -> None:
-    if backend.kind == "fake":
-        pytest.skip("it has no supervisor")
     command = backend.traps("USR2", 5) if code == 5 else backend.sleeps(60 if code else 2.5)
     spec = backend.spec("1.1.1", command, time_limit_s=before_s, warn_signal="USR2" * (code == 5), warn_s=59.5)
     runtime = backend.open()
@@ -921,7 +919,7 @@ async def test_group_shares_network_until_last_container_is_removed(
             await runtime.prepare(first)
         return
     if backend.kind == "fake":
-        return
+        pytest.skip("it has no processes")
     ensure_bridge(bridge, "10.93.9.1/24")
     try:
         await start_container(runtime, first)

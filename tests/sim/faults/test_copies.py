@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.copies import CopyPlanner
-from sim.faults.copies import CopiesWorld
+from tests.sim.models.copies import CopiesWorld
 
 
 @pytest.mark.parametrize("copies", [2, 3])

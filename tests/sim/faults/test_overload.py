@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from sim.faults.overload import run_array
+from tests.sim.models.overload import run_array
 
 
 def test_starved_nodes_keep_running_short_tasks_in_ranges():

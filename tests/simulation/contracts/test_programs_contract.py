@@ -16,7 +16,7 @@ from node.backup.volumes.restic import TOP, RepositoryDamaged
 from node.base.errors import Conflict
 from node.gateway.ingress import caddy_config
 from node.gateway.ingress.caddy_process import PORTS, CaddyProcess
-from node.volumes import transfer
+from node.volumes import directories, transfer
 from tests.conftest import shared_directory
 from tests.node.shell import Wire
 from tests.simulation.edges.programs import SimulatedCaddy
@@ -114,3 +114,13 @@ def test_real_caddy_stores_only_shared_files():
 
 if __name__ == "__main__":
     caddy_contract(CaddyProcess(Path(sys.argv[1])))
+
+
+def test_size_of_a_volume_counts_hard_links_once(check):
+    async def contract(_edges, directory, _address):
+        volume = volume_in(directory)
+        size_bytes = directories._size(volume)
+        (volume / "link").hardlink_to(volume / "inner" / "file")
+        assert directories._size(volume) == size_bytes > 0
+
+    check(contract)

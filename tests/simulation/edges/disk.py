@@ -17,6 +17,7 @@ from pathlib import Path
 from time import time as real_time
 from typing import Any
 
+from tests.simulation.edges import tripwire
 from tests.simulation.edges.clock import Clock
 from tests.simulation.edges.process import acting_as, current_process
 
@@ -118,6 +119,7 @@ class Disk:
         self._renames.clear()
 
     def fsync(self, descriptor: int) -> None:
+        tripwire.before(tripwire.SYNC)
         self.commit_journal()
         status = os.fstat(descriptor)
         if stat.S_ISREG(status.st_mode):
@@ -196,6 +198,7 @@ class Database(sqlite3.Connection):
             self._syncs = setting[1] in ("FULL", "EXTRA")
         if not self._is_file or not statement.lstrip().startswith(self._WRITES):
             return
+        tripwire.before(tripwire.COMMIT)
         if not self._disk.take_commit_space():
             error = sqlite3.OperationalError("database or disk is full")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL

@@ -18,6 +18,7 @@ from node.ledger.etcd.connection import GrpcError
 from node.ledger.etcd.messages import CALLS, Call
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE
+from tests.simulation.edges import tripwire
 from tests.simulation.edges.etcd import TICK_S, Etcd, EtcdCluster, Member
 from tests.simulation.edges.process import Process, acting_as, current_host
 from tests.simulation.edges.sockets import Socket
@@ -172,6 +173,8 @@ class _Connections:
         while not cluster.can_serve(server.member):
             await etcd.network.clock.sleep(TICK_S)
             self._connect(server)
+        if path == "/v3/kv/txn":
+            tripwire.before(tripwire.COMMIT)
         rng = etcd.network.rng
         if path != "/v3/kv/txn" or rng.random() >= etcd.unknown_outcome_rate:
             response = cluster.execute(path, body)

@@ -10,6 +10,7 @@ limit. These additional commands run until they are stopped:
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -52,6 +53,13 @@ class Run:
         self.attempt = allocation_id.attempt
         self.allocation = allocation_of(container.spec)
         self.started_unix_s = workloads.clock.unix_s()
+        self.stopped_unix_s = math.inf
+        """The time at which an agent first stopped or removed the running container."""
+        self.freezes: list[tuple[float, float]] = []
+        """The start and end of each period in which the container was frozen."""
+
+    def is_frozen(self, unix_s: float) -> bool:
+        return any(start_unix_s <= unix_s < end_unix_s for start_unix_s, end_unix_s in self.freezes)
 
     def __repr__(self) -> str:
         return f"Run({self.name} on {self.host}, {self.started_unix_s} to {self.ended_unix_s})"
@@ -84,6 +92,7 @@ class Workloads(FakeHost):
         self.machine = machine
         self.clock = machine.cluster.clock
         self.runs: list[Run] = []
+        self.run_by_name: dict[str, Run] = {}
         self.range_workers: dict[Path, int] = {}
         """The number of workers in each range's directory."""
         self.sessions: dict[Path, dict[str, bytes]] = {}
@@ -180,8 +189,39 @@ class SimulatedRuntime(FakeRuntime):
         except BaseException:
             container.started_s = None
             raise
-        self.host.runs.append(Run(self.host, container))
+        run = Run(self.host, container)
+        self.host.runs.append(run)
+        self.host.run_by_name[run.name] = run
         super()._run(container, now_s)
+
+    async def stop(self, name: str, grace_s: float) -> None:
+        await super().stop(name, grace_s)
+        self._record_stop(name)
+
+    async def remove(self, name: str) -> None:
+        await super().remove(name)
+        self._record_stop(name)
+
+    def _record_stop(self, name: str) -> None:
+        run = self.host.run_by_name.get(name)
+        unix_s = self.host.clock.unix_s()
+        if run is None:
+            return
+        has_just_exited = run.ended_unix_s == unix_s and (run.spec.argv[0] == "traps" or (run.exit and run.exit.signal))
+        if run.ended_unix_s is None or (has_just_exited and not (run.exit and run.exit.oom_killed)):
+            run.stopped_unix_s = min(run.stopped_unix_s, unix_s)
+
+    async def freeze(self, name: str) -> None:
+        await super().freeze(name)
+        run = self.host.run_by_name[name]
+        if not run.is_frozen(self.host.clock.unix_s()):
+            run.freezes.append((self.host.clock.unix_s(), math.inf))
+
+    async def thaw(self, name: str) -> None:
+        await super().thaw(name)
+        run = self.host.run_by_name[name]
+        if run.is_frozen(self.host.clock.unix_s()):
+            run.freezes[-1] = (run.freezes[-1][0], self.host.clock.unix_s())
 
     async def wait(self, name: str) -> Exit:
         container = self._get_container(name)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from node.peers.gossip_sockets import IP_RECVERR
+from tests.simulation.edges import tripwire
 from tests.simulation.edges.clock import Waiter
 from tests.simulation.edges.network import LATENCY_S, Network
 from tests.simulation.edges.process import acting_as, current_process
@@ -167,7 +168,7 @@ class Socket:
     # --- Streams
 
     def send(self, data: bytes) -> int:
-        current_process()
+        tripwire.before(tripwire.CALL)
         if self._descriptor < 0:
             raise os_error(errno.EBADF)
         if self.is_reset:

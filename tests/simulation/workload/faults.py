@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import trio
 
+from tests.simulation.edges.tripwire import STEPS, Tripwire
 from tests.simulation.workload.history import Outage
 from tests.simulation.workload.plan import Fault
 from tests.simulation.workload.session import Session, host_spec, poll
@@ -17,6 +19,7 @@ BROKEN_NODE = "broken node"
 POWER_CUT = "power cut"
 KEY_ROTATION = "key rotation"
 DRAIN = "drain"
+ARMED_S_MAX = 10.0
 
 
 async def inject(session: Session, fault: Fault) -> None:
@@ -45,6 +48,23 @@ async def _interrupt(session: Session, fault: Fault, nodes: Sequence[str], metho
     await _endure(session, fault)
     for name in nodes:
         session.cluster.hosts[name].start()
+
+
+async def _interrupt_at(step: str, method: str, session: Session, fault: Fault) -> None:
+    """Interrupt a host at one of its next steps, or after ARMED_S_MAX if it performs too few."""
+    host = _victim(session, fault)
+    interrupted = trio.Event()
+
+    def interrupt() -> None:
+        getattr(host, method)()
+        session.history.judged[f"interrupted_{step}"] += 1
+        interrupted.set()
+
+    host.tripwire = Tripwire(step, fault.after_steps, interrupt)
+    with trio.move_on_after(ARMED_S_MAX):
+        await interrupted.wait()
+    host.tripwire = None
+    await _interrupt(session, fault, fault.victims, method)
 
 
 async def _impair(session: Session, fault: Fault, part: object, **attributes: Any) -> None:
@@ -78,10 +98,9 @@ async def _rotate_key(session: Session, fault: Fault) -> None:
     used = await session.call("POST /v1/keys", body={"use": added.document["id"]})
     await trio.sleep(fault.lasts_s / 10)
     # A host that misses a whole rotation must join again, so a careful operator waits for all hosts.
-    updated = (
-        [node for node in used.document["nodes"] if node["seals"] == added.document["id"]] if used.succeeded else []
-    )
-    if len(updated) == len(session.nodes):
+    reports = used.document["nodes"] if used.succeeded else []
+    updated = {node["name"] for node in reports if node["seals"] == added.document["id"]}
+    if updated.issuperset(session.nodes):
         await session.call("POST /v1/keys", body={"remove": added.document["nodes"][0]["seals"]})
 
 
@@ -134,4 +153,6 @@ FAULTS = {
     DRAIN: _drain,
     KEY_ROTATION: _rotate_key,
     "host replacement": _replace_host,
+    **{f"agent crash at a {step}": partial(_interrupt_at, step, "crash") for step in STEPS},
+    **{f"power cut at a {step}": partial(_interrupt_at, step, "power_cut") for step in STEPS},
 }

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import re
 import time
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from sim.faults.checkers import Violation
+from sim.checks.guarantees import Violation
 from tests.simulation.workload.plan import Fault, Request
 
 NO_RESPONSE = 0
@@ -67,6 +68,10 @@ class History:
     exchanges: list[Exchange] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
+    judged: Counter[str] = field(default_factory=Counter)
+    """The number of situations that each check has judged."""
+    plan_end_unix_s: float = math.inf
+    """The time at which the plan's last step finished, and the removal of all work began."""
     destroyed: set[str] = field(default_factory=set)
     """The hosts that never return."""
     wiped: set[str] = field(default_factory=set)

@@ -10,6 +10,8 @@ import msgspec
 USERS = ("ana", "bob", "eve")
 OPERATOR = "ops"
 ADMIN = "admin"
+RANDOM = "random"
+"""The name of the workload that draws its requests from the tables of routes and options."""
 REFERENCE = re.compile(r"\$id\d+")
 """Stands for the ID in the response to an earlier request."""
 NOW = "$now+"
@@ -35,6 +37,12 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
     """Whether the next step waits for the job's start, the rollout or the operation."""
     pause_s: float = 0.0
     """The delay before this step."""
+    when_idle: bool = False
+    """Whether this step first waits until no container has run for some seconds."""
+    forbidden: str = ""
+    """The rule by which the cluster must refuse this request, if any."""
+    token: str = ""
+    """The defect of the request's token, if any: empty, forged, expired or revoked."""
 
     @property
     def method(self) -> str:
@@ -60,6 +68,8 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     nodes: tuple[str, ...]
     lasts_s: float
     pause_s: float = 0.0
+    after_steps: int = 0
+    """For a fault at a commit, sync or call, the number of such steps that succeed first."""
 
     @property
     def victims(self) -> tuple[str, ...]:
@@ -89,3 +99,4 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     """The agents' configuration, by `SECTION.KEY`."""
     thresholds: dict[str, int] = {}
     """Replacements of constants, by `MODULE.NAME`."""
+    workload: str = RANDOM

@@ -59,6 +59,8 @@ class _Container:
     ends_at_s: float = math.inf
     ending: Exit = field(default_factory=lambda: Exit(exit_code=0))
     lease_s: float = math.inf
+    limit_at_s: float = math.inf
+    warning_at_s: float = math.inf
     frozen: bool = False
     changed: trio.Event = field(default_factory=trio.Event)
 
@@ -67,6 +69,17 @@ class _Container:
         if at_s < self.ends_at_s:
             self.ends_at_s, self.ending = at_s, ending
             self.wake()
+
+    def set_time_limit(self, now_s: float) -> None:
+        """Schedule the time limit of `spec` and its warning. Both count from the container's start."""
+        self.limit_at_s = max(now_s, self.started_s + (self.spec.time_limit_s or math.inf))
+        self.warning_at_s = max(now_s, self.limit_at_s - self.spec.warn_s) if self.spec.warn_signal else math.inf
+        self.wake()
+
+    @property
+    def next_event_s(self) -> float:
+        """The time of the supervisor's next action. A frozen command handles its warning only after the thaw."""
+        return min(self.lease_s, self.limit_at_s, math.inf if self.frozen else self.warning_at_s)
 
     def wake(self) -> None:
         self.changed.set()
@@ -126,11 +139,7 @@ class FakeRuntime:
             raise StartError(spec.name, reason)
         container.started_s = now_s
         self._run(container, now_s)
-        if spec.time_limit_s is not None:
-            self._plan_stop(container, now_s + spec.time_limit_s, Exit(timed_out=True))
-            if spec.warn_signal:
-                at_s = now_s + max(0.0, spec.time_limit_s - spec.warn_s)
-                self._plan_signal(container, spec.warn_signal, at_s, Exit())
+        container.set_time_limit(now_s)
         return 0
 
     def _run(self, container: _Container, now_s: float) -> None:
@@ -175,7 +184,8 @@ class FakeRuntime:
             raise UpdateError(spec.name, "it is not running")
         if spec.memory_bytes and spec.memory_bytes < container.spec.memory_bytes // 2:
             raise UpdateError(spec.name, f"{container.spec.memory_bytes // 2} bytes are in use")
-        container.spec = replace(with_limits(container.spec, spec), labels=spec.labels)
+        container.spec = replace(with_limits(container.spec, spec), labels=spec.labels, time_limit_s=spec.time_limit_s)
+        container.set_time_limit(self._clock())
         self.host.log.append(("update", spec.name))
 
     async def stop(self, name: str, grace_s: float) -> None:
@@ -197,7 +207,10 @@ class FakeRuntime:
 
     async def thaw(self, name: str) -> None:
         await trio.lowlevel.checkpoint()
-        self._running(name, FreezeError).frozen = False
+        container = self._running(name, FreezeError)
+        container.frozen = False
+        container.warning_at_s = max(container.warning_at_s, self._clock())
+        container.wake()
         self.host.log.append(("thaw", name))
 
     def is_frozen(self, name: str) -> bool:
@@ -233,7 +246,7 @@ class FakeRuntime:
         while (ending := self._poll_exit(container)) is None:
             if container.started_s is None:
                 raise UnknownContainerError(f"container {name} was prepared, but not started")
-            until_s = min(container.ends_at_s, container.lease_s)
+            until_s = min(container.ends_at_s, container.next_event_s)
             with trio.move_on_after(until_s - self._clock()):
                 await container.changed.wait()
         await trio.lowlevel.checkpoint()
@@ -242,9 +255,8 @@ class FakeRuntime:
     def _poll_exit(self, container: _Container) -> Exit | None:
         """Return the container's exit, or None if it has not exited yet."""
         now_s = self._clock()
-        if container.exit is None and container.lease_s <= min(now_s, container.ends_at_s):
-            self._plan_stop(container, container.lease_s, Exit(lease_expired=True))
-            container.lease_s = math.inf
+        while container.exit is None and container.next_event_s <= min(now_s, container.ends_at_s):
+            self._supervise(container, container.next_event_s)
         if container.exit is None and container.ends_at_s <= now_s:
             container.exit = replace(
                 container.ending,
@@ -253,6 +265,18 @@ class FakeRuntime:
                 written=(len(container.output), 0),
             )
         return container.exit
+
+    def _supervise(self, container: _Container, at_s: float) -> None:
+        """Perform the supervisor's action that is due at `at_s`."""
+        if at_s == container.lease_s:
+            container.lease_s = math.inf
+            self._plan_stop(container, at_s, Exit(lease_expired=True))
+        elif at_s == container.limit_at_s:
+            container.limit_at_s = math.inf
+            self._plan_stop(container, at_s, Exit(timed_out=True))
+        else:
+            container.warning_at_s = math.inf
+            self._plan_signal(container, container.spec.warn_signal, at_s, Exit())
 
     async def set_lease(self, name: str, lease_s: float) -> None:
         container = self._get_container(name)

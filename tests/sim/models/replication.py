@@ -34,7 +34,7 @@ from cluster.replication.reconciler import (
     updated_location,
 )
 from cluster.replication.supervisor import Action, LocalView, Supervisor
-from sim.faults.etcd_model import AgentState, Disk, EtcdHost, EtcdModel
+from tests.sim.models.etcd_model import AgentState, Disk, EtcdHost, EtcdModel
 
 ROUND_S = 5.0
 REPLACE_AFTER_S = 120.0

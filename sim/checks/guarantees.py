@@ -1,0 +1,61 @@
+"""Judge observed attempts against the guarantees that hold under every fault. Each `*_errors` yields descriptions."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+from math import inf
+from typing import NamedTuple
+
+from scheduler.model.job import OnLost
+from scheduler.model.resources import Resources
+
+
+@dataclass(frozen=True, slots=True)
+class Violation:
+    """A violated guarantee, with the virtual time, the guarantee's name and a description."""
+
+    at_s: float
+    guarantee: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.at_s:9.3f}  {self.guarantee}: {self.text}"
+
+
+class Attempt(NamedTuple):
+    """One container of a task. `start` and `end` can be times, or positions in a log."""
+
+    number: int
+    start: float
+    end: float = inf
+
+
+def attempt_errors(attempts: Iterable[Attempt], on_lost: OnLost) -> Iterator[str]:
+    """Judge the containers of one task. Pass FAIL only if the task has no retries and was not requeued."""
+    for first, second in combinations(attempts, 2):
+        if first.number == second.number:
+            yield f"attempt {first.number} started twice"
+        elif on_lost is OnLost.FAIL:
+            yield f"attempts {first.number} and {second.number} both started despite --on-lost fail"
+        if on_lost is OnLost.SINGLE and max(first.start, second.start) < min(first.end, second.end):
+            yield f"attempts {first.number} and {second.number} ran at the same time despite --on-lost single"
+
+
+def capacity_errors(load: Resources, permitted: Resources) -> Iterator[str]:
+    """Judge the total request of a node's containers."""
+    for dimension in ("cpu", "memory", *dict(load.extra)):
+        if load.get(dimension) > permitted.get(dimension):
+            yield f"has committed {load.get(dimension)} of {dimension}, but permits only {permitted.get(dimension)}"
+
+
+def schedule_errors(runs: Sequence[tuple[Hashable, int]]) -> Iterator[str]:
+    """Judge the runs of schedules, given as (scheduled time, job ID)."""
+    jobs: defaultdict[Hashable, set[int]] = defaultdict(set)
+    for scheduled_time, job in runs:
+        jobs[scheduled_time].add(job)
+    for scheduled_time, ids in jobs.items():
+        if len(ids) > 1:
+            yield f"the scheduled time {scheduled_time} has the jobs {sorted(ids)}"

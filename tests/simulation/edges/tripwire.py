@@ -1,0 +1,38 @@
+"""Interrupt an agent in the middle of its work, at a chosen commit, sync or call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tests.simulation.edges.process import acting_as, current_process
+
+COMMIT = "commit"
+"""A statement that writes to SQLite, or a transaction of etcd."""
+SYNC = "sync"
+"""An fsync of a file or directory."""
+CALL = "call"
+"""A write to a TCP connection, which is a request or a response."""
+STEPS = (COMMIT, SYNC, CALL)
+
+
+@dataclass
+class Tripwire:
+    step: str
+    remaining: int
+    """The number of such steps that still succeed."""
+    interrupt: Callable[[], None]
+
+
+def before(step: str) -> None:
+    """Count a step of the calling process. Raises Killed if the process is dead, or if the step kills it."""
+    process = current_process()
+    tripwire = process and process.host.tripwire
+    if tripwire is None or tripwire.step != step:
+        return
+    tripwire.remaining -= 1
+    if tripwire.remaining < 0:
+        process.host.tripwire = None
+        with acting_as(None):
+            tripwire.interrupt()
+        current_process()
