@@ -1,28 +1,30 @@
-"""Run random workloads and faults on simulated clusters of real agents. Exits with code 1 on a violation."""
+"""Run workloads and faults on simulated clusters of real agents. Exits with code 1 on a violation."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import nullcontext
 
-from msgspec.structs import replace
-
 from sim.checks.guarantees import Violation
-from tests.simulation import cluster, statements, stored
-from tests.simulation.run import CHECK_NAMES, Outcome, run_plans
+from tests.simulation import cluster, planted, statements, stored
+from tests.simulation.purposeful.catalogue import WORKLOADS, fixed_seeds, plan_of
+from tests.simulation.run import CHECK_NAMES, COUNTED, Outcome, run_plans
 from tests.simulation.shrink import RUNS_MAX, shrink
 from tests.simulation.workload.commands import format_plan
-from tests.simulation.workload.generate import generate
-from tests.simulation.workload.plan import Plan
+from tests.simulation.workload.plan import RANDOM, Plan
 from tests.simulation.workload.requests import USED_ROUTES
 
 
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     add = parser.add_argument
+    add("--workload", nargs="+", choices=(*WORKLOADS, "all"), help="the workloads (default: random)")
+    add("--fixed", action="store_true", help="run the fixed seeds, and fail if a check has judged nothing")
+    add("--planted", nargs="*", metavar="FAULT", help="show that the fixed seeds find these planted faults, or all")
+    add("--counts", action="store_true", help="print the number of situations that each check has judged")
     add("--seed", type=int, default=0, help="the first seed")
     add("--seeds", type=int, default=1, help="the number of seeds")
     add("--processes", type=int, default=1, help="the number of simulations to run at once")
@@ -38,14 +40,22 @@ def _parse_options() -> argparse.Namespace:
         parser.error("--seeds and --processes must be at least 1")
     if options.store and (options.keep_going or options.trace):
         parser.error("--store needs a shrunk plan, so it cannot be combined with --keep-going or --trace")
+    if options.fixed and (options.replay or (options.seed, options.seeds) != (0, 1)):
+        parser.error("--fixed selects the seeds, so it cannot be combined with --seed, --seeds or --replay")
+    if options.workload and (options.replay or (options.store and options.workload != [RANDOM])):
+        parser.error("--replay and --store apply only to random plans, so omit --workload")
+    if unknown := set(options.planted or ()) - planted.load().keys():
+        parser.error(f"{planted.TABLE} has no fault named {', '.join(sorted(unknown))}")
+    if "all" in (options.workload or ()):
+        options.workload = WORKLOADS
     return options
 
 
-def _plan(seed: int, options: argparse.Namespace) -> Plan:
-    if not options.replay:
-        return generate(seed)
-    plan = stored.load(options.replay)
-    return replace(plan, seed=plan.seed + seed)
+def _seeds(options: argparse.Namespace) -> list[tuple[str, int]]:
+    if options.fixed:
+        return [(name, seed) for name, seed in fixed_seeds() if not options.workload or name in options.workload]
+    names = options.workload or [options.replay or RANDOM]
+    return [(name, seed) for seed in range(options.seed, options.seed + options.seeds) for name in names]
 
 
 def _reported(outcome: Outcome, options: argparse.Namespace) -> list[Violation]:
@@ -76,31 +86,73 @@ def _run_seeds(options: argparse.Namespace) -> bool:
     """Return whether all seeds passed."""
     failed_seeds = defaultdict(list)
     unsuccessful_routes = set(USED_ROUTES)
-    plans = (_plan(seed, options) for seed in range(options.seed, options.seed + options.seeds))
+    judged = Counter()
+    seeds = _seeds(options)
+    plans = [plan_of(name, seed) for name, seed in seeds]
     for outcome in run_plans(plans, options.processes, traced=options.trace):
         plan = outcome.plan
+        name, seed = seeds[plans.index(plan)]
+        judged += outcome.judged
         unsuccessful_routes -= outcome.successful_routes
         if options.trace:
             print(format_plan(plan), *outcome.trace, sep="\n")
         violations = _reported(outcome, options)
         result = "FAILED" if violations else "passed"
-        summary = f"seed {plan.seed} {result}: trace {outcome.digest[:12]}, {outcome.cpu_s:.1f} s of CPU time"
+        summary = f"{name} seed {seed} {result}: trace {outcome.digest[:12]}, {outcome.cpu_s:.1f} s of CPU time"
         print(summary, *violations, sep="\n", flush=True)
         for violation in violations:
-            failed_seeds[violation.guarantee].append(plan.seed)
+            failed_seeds[violation.guarantee].append(f"{name} {seed}")
         if violations and not (options.keep_going or options.trace):
-            _print_shrunk(plan, violations[0], options)
+            option = "--workload" if name in WORKLOADS else "--replay"
+            print(f"To see the details, run: python -m tests.simulation {option} {name} --seed {seed} --trace")
+            if plan.workload == RANDOM and not options.fixed:
+                _print_shrunk(plan, violations[0], options)
             break
-    for guarantee, seeds in failed_seeds.items():
-        print(f"{guarantee} failed with the seeds {seeds}")
+    for guarantee, failed in failed_seeds.items():
+        print(f"{guarantee} failed with the seeds {', '.join(failed)}")
     if options.coverage:
         print("Routes that never succeeded:", ", ".join(sorted(unsuccessful_routes)))
+    if options.counts:
+        print(*(f"{judged[name]:8}  {name}" for name in sorted(set(COUNTED))), sep="\n")
+    idle = [name for name in COUNTED if not judged[name]]
+    if idle and options.fixed and not (failed_seeds or options.workload):
+        print(f"No fixed seed created a situation for {', '.join(idle)}. Add one to a purposeful workload.")
+        return False
     return not failed_seeds
+
+
+def _is_found(name: str, fault: planted.PlantedFault) -> bool:
+    """Run a fault's recorded seed. Schedules change with the product, so the workload's other fixed seeds follow."""
+    try:
+        fault.changed_source()
+    except planted.OutdatedFault as error:
+        print(f"{name} is OUTDATED: {error}")
+        return False
+    seeds = [seed for workload, seed in fixed_seeds() if workload == fault.workload]
+    other_checks = set()
+    for seed in sorted(seeds, key=lambda seed: seed != fault.seed):
+        (outcome,) = run_plans([plan_of(fault.workload, seed)], planted=fault)
+        for violation in outcome.violations:
+            if violation.guarantee == fault.check:
+                print(f"{name} is found by {fault.workload} seed {seed}:\n{violation!s:.200}", flush=True)
+                return True
+            other_checks.add(violation.guarantee)
+    print(f"{name} is MISSED by {fault.check}. Other checks that failed: {sorted(other_checks)}", flush=True)
+    return False
+
+
+def _run_planted(names: list[str]) -> bool:
+    faults = planted.load()
+    results = [_is_found(name, faults[name]) for name in names or faults]
+    print(f"The fixed seeds found {sum(results)} of {len(results)} planted faults.")
+    return all(results)
 
 
 def main() -> int:
     options = _parse_options()
     cluster.preload()
+    if options.planted is not None:
+        return 0 if _run_planted(options.planted) else 1
     with statements.measured() if options.coverage else nullcontext():
         return 0 if _run_seeds(options) else 1
 

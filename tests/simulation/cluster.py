@@ -125,7 +125,7 @@ class Cluster:
         host = self.hosts[node]
         if token is None:
             token = self._token(host, "admin", "admin") if user is None else self._token(host, user, role)
-        headers = {"authorization": f"Bearer {token}", **(headers or {})}
+        headers = {"authorization": f"Bearer {token}".strip(), **(headers or {})}
         request = httpx.Request(method, f"http://{host.address}:{API_PORT}{path}", headers=headers, **options)
         return await send(request, timeout_s)
 

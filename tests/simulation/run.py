@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import multiprocessing
+import pkgutil
 import signal
 import time
 import traceback
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,19 +18,26 @@ from multiprocessing.connection import Connection, wait
 import trio
 
 from sim.checks.guarantees import Violation
-from tests.simulation import statements
-from tests.simulation.checks import ending, objects, placement, responses  # noqa: F401 (they register their checks)
+from tests.simulation import checks, statements
+from tests.simulation.checks import ending
 from tests.simulation.checks.registry import CHECKS, Evidence
 from tests.simulation.cluster import Cluster, simulate
+from tests.simulation.edges.tripwire import STEPS
+from tests.simulation.planted import PlantedFault
 from tests.simulation.workload import faults, thresholds
-from tests.simulation.workload.plan import Fault, Plan, Request
+from tests.simulation.workload.plan import RANDOM, Fault, Plan, Request
 from tests.simulation.workload.session import WAIT_S_MAX, Session, host_spec
+
+for _module in pkgutil.iter_modules(checks.__path__, f"{checks.__name__}."):
+    importlib.import_module(_module.name)  # This registers its checks.
 
 CPU_S_MAX = 120
 SLOW_RESPONSE_S = 1.0
-"""After this time, the next step begins although a request has no response yet."""
+"""After this time, a random plan's next step begins although a request has no response yet."""
 COMPLETES = "simulation_completes"
 CHECK_NAMES = (COMPLETES, *CHECKS, *(check.__name__ for check in (ending.cluster_recovers, *ending.CONDITIONS)))
+COUNTED = (*CHECK_NAMES, *(f"interrupted_{step}" for step in STEPS))
+"""The situations that the fixed seeds must bring about."""
 
 
 @dataclass
@@ -38,9 +48,12 @@ class Outcome:
     cpu_s: float = 0.0
     successful_routes: frozenset[str] = frozenset()
     trace: list[str] = field(default_factory=list)
+    judged: Counter[str] = field(default_factory=Counter)
 
 
-def run_plans(plans: Iterable[Plan], processes: int = 1, *, traced: bool = False) -> Iterator[Outcome]:
+def run_plans(
+    plans: Iterable[Plan], processes: int = 1, *, traced: bool = False, planted: PlantedFault | None = None
+) -> Iterator[Outcome]:
     """Yield the outcomes as they arrive. A new process keeps caches and thresholds from affecting the next plan."""
     context = multiprocessing.get_context("fork")
     running = {}
@@ -58,7 +71,7 @@ def run_plans(plans: Iterable[Plan], processes: int = 1, *, traced: bool = False
 
     for plan in plans:
         reader, writer = context.Pipe(duplex=False)
-        process = context.Process(target=_run_child, args=(plan, writer, traced), daemon=True)
+        process = context.Process(target=_run_child, args=(plan, writer, traced, planted), daemon=True)
         process.start()
         writer.close()
         running[reader] = (process, plan)
@@ -68,10 +81,12 @@ def run_plans(plans: Iterable[Plan], processes: int = 1, *, traced: bool = False
         yield next_outcome()
 
 
-def _run_child(plan: Plan, writer: Connection, traced: bool) -> None:
+def _run_child(plan: Plan, writer: Connection, traced: bool, planted: PlantedFault | None) -> None:
     gc.set_threshold(200_000)
     signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
     try:
+        if planted is not None:
+            planted.plant()
         thresholds.apply(plan.thresholds)
         outcome = simulate(plan.seed, partial(_scenario, plan, traced))
     except Exception:  # noqa: BLE001 (the parent prints it)
@@ -85,15 +100,27 @@ async def _scenario(plan: Plan, traced: bool, cluster: Cluster) -> Outcome:
     await cluster.start([host_spec(plan, machine) for machine in plan.machines.values()], ha=plan.ha)
     session = Session(cluster, plan)
     await _perform_steps(session)
+    session.history.plan_end_unix_s = time.time()
     await ending.finish(session)
-    evidence = Evidence(session)
-    for name, check in CHECKS.items():
-        if first := min(check(evidence), default=None):
-            session.history.report(name, first[1], first[0])
+    _judge(Evidence(session))
     violations = sorted(session.history.violations, key=lambda violation: violation.at_s)
     routes = frozenset(exchange.request.route for exchange in session.history.successes(".*"))
     trace = _trace(session) if traced else []
-    return Outcome(plan, violations, cluster.trace_digest(), successful_routes=routes, trace=trace)
+    return Outcome(
+        plan, violations, cluster.trace_digest(), successful_routes=routes, trace=trace, judged=session.history.judged
+    )
+
+
+def _judge(evidence: Evidence) -> None:
+    history = evidence.history
+    history.judged[COMPLETES] += 1
+    for name, (check, workloads) in CHECKS.items():
+        if workloads and evidence.plan.workload not in workloads:
+            continue
+        verdicts = list(check(evidence))
+        history.judged[name] += len(verdicts)
+        if first := min(filter(None, verdicts), default=None):
+            history.report(name, first[1], first[0])
 
 
 async def _perform_steps(session: Session) -> None:
@@ -108,6 +135,11 @@ async def _perform_steps(session: Session) -> None:
                 nursery.start_soon(faults.inject, session, step)
                 await trio.sleep(0.001)
                 continue
+            if step.when_idle:
+                await session.wait_until_idle()
+            if session.plan.workload != RANDOM:
+                await session.perform(step)
+                continue
             done = trio.Event()
             nursery.start_soon(perform, step, done)
             with trio.move_on_after(2 * WAIT_S_MAX if step.waits else SLOW_RESPONSE_S):
@@ -117,11 +149,13 @@ async def _perform_steps(session: Session) -> None:
 def _trace(session: Session) -> list[str]:
     history = session.history
     lines = [(line.unix_s, f"{line.host} {line.message}") for line in session.cluster.logs]
-    lines += [(exchange.sent_unix_s, str(exchange)) for exchange in history.exchanges]
+    lines += [(exchange.sent_unix_s, f"{exchange} {exchange.request.body or ''}") for exchange in history.exchanges]
     for outage in history.outages:
         lines += [(outage.start_unix_s, f"{outage.fault} begins"), (outage.end_unix_s, f"{outage.fault} ends")]
     for run in session.cluster.runs():
         lines.append((run.started_unix_s, f"container {run.name} starts on {run.host}"))
+        if run.stopped_unix_s < history.plan_end_unix_s:
+            lines.append((run.stopped_unix_s, f"container {run.name} is stopped"))
         if run.ended_unix_s is not None:
             lines.append((run.ended_unix_s, f"container {run.name} exits with {run.exit and run.exit.exit_code}"))
     return [f"{unix_s - history.start_unix_s:9.3f}  {text}" for unix_s, text in sorted(lines, key=lambda line: line[0])]

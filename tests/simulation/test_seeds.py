@@ -6,11 +6,8 @@ import sys
 
 import pytest
 
-from tests.simulation import stored
+from tests.simulation.purposeful.catalogue import fixed_seeds
 from tests.simulation.statements import ROOT
-
-SEEDS = 40
-SEEDS_PER_TEST = 10
 
 
 def simulate(*arguments):
@@ -20,14 +17,12 @@ def simulate(*arguments):
     return re.findall(r"passed: trace (\w+)", result.stdout)
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
-def test_seeds_violate_no_guarantee(first):
-    assert len(simulate("--seed", first, "--seeds", SEEDS_PER_TEST)) == SEEDS_PER_TEST
+def test_fixed_seeds_violate_no_guarantee_and_reach_every_check():
+    assert len(simulate("--fixed")) == len(fixed_seeds())
 
 
-@pytest.mark.parametrize("name", stored.names())
-def test_stored_plan_violates_no_guarantee(name):
-    assert len(simulate("--replay", name, "--seeds", 2)) == 2
+def test_planted_fault_is_found():
+    assert simulate("--planted", "priority-is-inverted") == []
 
 
 def test_misspelled_check_is_refused_instead_of_passing():

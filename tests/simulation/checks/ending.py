@@ -39,6 +39,7 @@ async def _eventually(session: Session, condition: Callable[[Session], Awaitable
         problem = await condition(session)
         return not problem or bool(session.cluster.crashes or session.cluster.errors())
 
+    session.history.judged[condition.__name__] += 1
     if not await poll(holds, PATIENCE_S):
         session.history.report(condition.__name__, problem)
     return not problem
@@ -102,12 +103,20 @@ async def accepted_jobs_are_visible(session: Session) -> str:
     listed = {job["id"]: job["state"] for job in jobs}
     if len(listed) < len(jobs):
         return f"a job is listed twice: {[job['id'] for job in jobs]}"
+    earlier = session.history.successes("GET /v1/jobs/{id}")
+    known = {
+        read.document["id"]: read.document["state"]
+        for read in earlier
+        if read.sent_unix_s > session.history.plan_end_unix_s
+    }
     for job, submission in session.history.submissions().items():
         has_lost_home = submission.document["home"] in session.history.wiped
         if has_lost_home and _may_have_lost_jobs(session):
             continue
         if job not in listed:
             return f"job {job} is not listed"
+        if known.get(job) == listed[job]:
+            continue
         reads = [await session.call("GET /v1/jobs/{id}", job)]
         if listed[job] in UNFINISHED:
             reads.append(await session.call("GET /v1/jobs/{id}/explain", job))

@@ -6,7 +6,9 @@ import math
 from collections import Counter, defaultdict
 from itertools import combinations
 
-from tests.simulation.checks.registry import Evidence, check, end_of
+from sim.checks.guarantees import schedule_errors
+from tests.simulation.checks.model import end_of
+from tests.simulation.checks.registry import Evidence, check, check_of, verdict, verdict_of
 from tests.simulation.workload.history import SPREAD_S, Exchange
 from tests.simulation.workload.plan import ADMIN, USERS
 
@@ -57,8 +59,9 @@ def acknowledged_changes_are_durable(evidence: Evidence):
                 for rival in rivals
             )
             has_spread = last.received_unix_s + SPREAD_S < listing.sent_unix_s
-            if last.succeeded and is_ordered and has_spread and (key in items) != exists:
-                yield listing.sent_unix_s, f"{listing.request.node} lists {sorted(items)} after {last}"
+            if last.succeeded and is_ordered and has_spread:
+                text = f"{listing.request.node} lists {sorted(items)} after {last}"
+                yield verdict((key in items) == exists, listing.sent_unix_s, text)
 
 
 @check
@@ -66,8 +69,9 @@ def refused_changes_have_no_effect(evidence: Evidence):
     for listing, items, changes in _listings(evidence):
         for exchange in evidence.history.exchanges:
             is_creation = exchange.request.route.startswith(f"PUT {listing.request.path}/")
-            if is_creation and _key(exchange) in items and _key(exchange) not in map(_key, changes):
-                yield listing.sent_unix_s, f"{_key(exchange)} exists after only {exchange}"
+            if is_creation and _key(exchange) not in map(_key, changes):
+                text = f"{_key(exchange)} exists after only {exchange}"
+                yield verdict(_key(exchange) not in items, listing.sent_unix_s, text)
     accepted = str([change.request for change in evidence.history.unrefused("(PUT|PATCH|POST) .*")])
     for listing in evidence.history.successes("GET /v1/host-names"):
         # A deployment holds its host names until it is refused.
@@ -76,6 +80,39 @@ def refused_changes_have_no_effect(evidence: Evidence):
         for route in listing.document:
             if route["host"] not in accepted + undecided:
                 yield listing.sent_unix_s, f"only refused requests name {route['host']}, but it is claimed: {route}"
+
+
+def _had_no_effect(exchange: Exchange) -> bool:
+    return exchange.was_refused or exchange.status in (503, 507)
+
+
+@check_of("crashes", "storage")
+def objects_have_their_last_acknowledged_value(evidence: Evidence):
+    """These workloads never change one object on two nodes at once."""
+    for listing, items, _ in _listings(evidence):
+        if listing.sent_unix_s < evidence.history.converged_unix_s:
+            continue
+        possible = defaultdict(lambda: {"absent"})
+        for change in evidence.history.exchanges:
+            request = change.request
+            if request.method != "GET" and request.path.startswith(f"{listing.request.path}/"):
+                values = possible[_key(change)]
+                if change.succeeded:
+                    values.clear()
+                if not _had_no_effect(change):
+                    values.add("absent" if request.method == "DELETE" else request.body.get("count", "present"))
+        for key, values in possible.items():
+            value = items[key].get("count", "present") if key in items else "absent"
+            yield verdict(value in values, listing.sent_unix_s, f"{key} is {value} instead of one of {values}")
+
+
+@check_of("storage")
+def refused_jobs_never_run(evidence: Evidence):
+    names = {run.allocation.spec.name for run in evidence.runs}
+    for exchange in evidence.history.exchanges:
+        if exchange.request.route == "POST /v1/jobs" and _had_no_effect(exchange):
+            has_run = exchange.request.body.get("name") in names
+            yield verdict(not has_run, exchange.sent_unix_s, f"a job ran after {exchange}")
 
 
 def _is_forbidden(evidence: Evidence, request: Exchange, field: str, allowing: object, default: object) -> bool:
@@ -111,8 +148,10 @@ def _escapes(evidence: Evidence, field: str, allowing: object, default: object, 
             continue  # A new service of this name uses the same version numbers.
         if not _is_forbidden(evidence, exchange, field, allowing, default):
             granted[key] = max(granted[key], service["replicas"])
-        elif privileges[*key, service["version"]] == {True} and service["replicas"] > granted[key]:
-            yield exchange.sent_unix_s, f"{granted[key]} instances were granted {field} before {exchange}"
+        else:
+            has_gained = privileges[*key, service["version"]] == {True} and service["replicas"] > granted[key]
+            text = f"{granted[key]} instances were granted {field} before {exchange}"
+            yield verdict(not has_gained, exchange.sent_unix_s, text)
 
 
 @check
@@ -132,13 +171,13 @@ def services_obey_nesting_policy(evidence: Evidence):
 def schedules_run_once_per_time(evidence: Evidence):
     if evidence.history.unrefused("POST /v1/schedules/{name}/run"):
         return
-    jobs = {}
+    runs = []
     for exchange in evidence.history.successes("GET /v1/schedules/{name}"):
         schedule = exchange.document
-        for run in schedule["runs"]:
-            key = (schedule["owner"], schedule["name"], run["unix_s"])
-            if run["job"] and jobs.setdefault(key, run["job"]) != run["job"]:
-                yield exchange.sent_unix_s, f"{key} has started the jobs {jobs[key]} and {run['job']}"
+        started = (run for run in schedule["runs"] if run["job"])
+        runs += [((schedule["owner"], schedule["name"], run["unix_s"]), run["job"]) for run in started]
+        if runs:
+            yield verdict_of(schedule_errors(runs), exchange.sent_unix_s, "in the histories,")
 
 
 @check
@@ -147,13 +186,15 @@ def migrations_do_not_overlap(evidence: Evidence):
     for first, second in combinations(migrations, 2):
         start_unix_s = max(first.started_unix_s, second.started_unix_s)
         overlap = start_unix_s < min(end_of(first), end_of(second))
-        if overlap and first.allocation.owner == second.allocation.owner and evidence.is_calm(0, start_unix_s):
-            yield start_unix_s, f"the migrations {first.name} and {second.name} run at the same time"
+        if first.allocation.owner == second.allocation.owner and evidence.is_calm(0, start_unix_s):
+            text = f"the migrations {first.name} and {second.name} run at the same time"
+            yield verdict(not overlap, start_unix_s, text)
 
 
 @check
 def services_show_reasons_on_every_node(evidence: Evidence):
     for exchange in evidence.history.successes("GET /v1/services"):
         for service in exchange.document:
-            if "has the details" in service["doing"] and evidence.is_calm(0, exchange.received_unix_s):
-                yield exchange.sent_unix_s, f"{exchange.request.node} reports for {service['name']}: {service['doing']}"
+            if evidence.is_calm(0, exchange.received_unix_s):
+                text = f"{exchange.request.node} reports for {service['name']}: {service['doing']}"
+                yield verdict("has the details" not in service["doing"], exchange.sent_unix_s, text)

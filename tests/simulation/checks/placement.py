@@ -6,26 +6,16 @@ import re
 from collections import Counter, defaultdict
 from itertools import pairwise
 
-from scheduler.model.job import Operator
-from tests.simulation.checks.registry import Evidence, check, end_of
+from scheduler.model.job import OnLost
+from scheduler.model.resources import Resources
+from sim.checks.guarantees import Attempt, attempt_errors, capacity_errors
+from tests.simulation.checks.model import end_of, matches
+from tests.simulation.checks.registry import Evidence, check, verdict, verdict_of
 from tests.simulation.workload.faults import BROKEN_NODE
 
 START_S_MAX = 15.0
 """The longest time between the placement of a task and the start of its container."""
 UPDATE = "PATCH /v1/jobs/{id}"
-
-
-def _matches(constraint, labels: dict[str, str]) -> bool:
-    if constraint.label not in ("node", "rack", "ssd"):
-        return True
-    value = labels.get(constraint.label)
-    results = {
-        Operator.IN: value in constraint.values,
-        Operator.NOT_IN: value not in constraint.values,
-        Operator.EXISTS: value is not None,
-        Operator.ABSENT: value is None,
-    }
-    return results.get(constraint.operator, True)
 
 
 def _selectors(run) -> set[str]:
@@ -78,7 +68,7 @@ def tasks_obey_placement_rules(evidence: Evidence):
         neighbours = _neighbours(evidence, run)
         broken = []
         for constraint in spec.constraints:
-            is_met = any(_matches(choice, evidence.labels(run.host)) for choice in constraint.alternatives)
+            is_met = any(matches(choice, evidence.labels(run.host)) for choice in constraint.alternatives)
             if not is_met and not constraint.soft:
                 broken.append(str(constraint))
         if 0 < spec.placement.per_node <= sum(other.job == run.job for other in neighbours):
@@ -94,15 +84,14 @@ def tasks_obey_placement_rules(evidence: Evidence):
             domains = {evidence.labels(node).get(spec.gang.within) for node in nodes}
             if len(domains) > max(1, spec.gang.domains_max) and not spec.gang.within_wait_s:
                 broken.append("--within")
-        for rule in broken:
-            yield run.started_unix_s, f"{run.name} on {run.host} violates {rule}"
+        yield verdict_of(broken, run.started_unix_s, f"{run.name} on {run.host} violates")
 
 
 @check
 def nodes_stay_within_capacity(evidence: Evidence):
     resized = evidence.history.jobs_affected_by(UPDATE)
     may_freeze = any("'freeze'" in str(exchange.request.body) for exchange in evidence.history.exchanges)
-    has_fixed_cpu = "resources.overcommit" not in evidence.plan.config and not may_freeze
+    has_fixed_cpu = not any("overcommit" in key for key in evidence.plan.config) and not may_freeze
     for run in evidence.runs:
         # Other containers can be sleeping sites, which hold no resources.
         counted = [
@@ -111,16 +100,15 @@ def nodes_stay_within_capacity(evidence: Evidence):
             if other.job not in resized and (other.job in evidence.submissions or other.allocation.spec.service)
         ]
         machine = evidence.machines[run.host]
-        capacity = {"gpu": machine.gpus}
+        total = sum((other.allocation.spec.request for other in counted), Resources())
+        load = Resources(extra=(("gpu", total.get("gpu")),))
         if has_fixed_cpu:
-            capacity |= {"cpu": 1000 * machine.cpus, "memory": machine.memory_bytes}
+            load += Resources(total.cpu_milli, total.memory_bytes)
             is_shared = len({other.job for other in counted}) > 1
             if is_shared and any(other.allocation.spec.queueing.exclusive for other in counted):
                 yield run.started_unix_s, f"{run.name} shares {run.host} despite --exclusive"
-        for dimension, available in capacity.items():
-            needed = sum(other.allocation.spec.request.get(dimension) for other in counted)
-            if needed > available:
-                yield run.started_unix_s, f"with {run.name}, {run.host} runs {needed} of {available} {dimension}"
+        capacity = Resources(1000 * machine.cpus, machine.memory_bytes, (("gpu", machine.gpus),))
+        yield verdict_of(capacity_errors(load, capacity), run.started_unix_s, f"with {run.name}, {run.host}")
 
 
 @check
@@ -131,18 +119,18 @@ def closed_nodes_start_nothing(evidence: Evidence):
         for run in evidence.all_runs:
             is_closed = closing.received_unix_s + START_S_MAX < run.started_unix_s < min(later, default=0)
             was_delayed = not evidence.is_calm(closing.sent_unix_s, closing.received_unix_s + START_S_MAX)
-            if run.host == closing.request.arguments[0] and is_closed and not was_delayed:
-                yield run.started_unix_s, f"{run.name} starts after {closing}"
+            if is_closed and not was_delayed:
+                text = f"{run.name} starts after {closing}"
+                yield verdict(run.host != closing.request.arguments[0], run.started_unix_s, text)
 
 
 @check
 def tasks_do_not_run_twice_at_once(evidence: Evidence):
     for run in evidence.runs:
-        if not run.allocation.single:
-            continue
-        for other in evidence.running(run.started_unix_s):
-            if other is not run and (other.job, other.index) == (run.job, run.index):
-                yield run.started_unix_s, f"{run.name} starts while {other.name} runs on {other.host}"
+        runs = [other for other in evidence.runs_of[run.job] if other.index == run.index]
+        if run.allocation.single and len(runs) > 1:
+            attempts = [Attempt(other.attempt, other.started_unix_s, end_of(other)) for other in runs]
+            yield verdict_of(attempt_errors(attempts, OnLost.SINGLE), run.started_unix_s, f"{run.job}.{run.index}:")
 
 
 @check
@@ -163,8 +151,9 @@ def jobs_wait_for_their_conditions(evidence: Evidence):
                 continue
             ended = [run for run in evidence.runs_of[dependency["job"]] if end_of(run) <= start_unix_s]
             has_succeeded = any(run.exit and run.exit.exit_code == 0 for run in ended)
-            if dependency["kind"] == "afterok" and not has_succeeded and not queueing.get("after_any"):
-                yield start_unix_s, f"job {job} starts before {dependency}"
+            if dependency["kind"] == "afterok" and not queueing.get("after_any"):
+                text = f"job {job} starts before {dependency}"
+                yield verdict(has_succeeded, start_unix_s, text)
         throttle = re.search(r"%(\d+)", body.get("array", ""))
         was_stopped = job in evidence.history.jobs_affected_by("(DELETE|POST) /v1/jobs/{id}.*")
         if throttle and evidence.is_calm() and not was_stopped and body.get("kind") != "service":
@@ -214,8 +203,8 @@ def replicas_obey_mandatory_spread(evidence: Evidence):
         ):
             counts = Counter({evidence.labels(host)[label]: 0 for host in evidence.plan.machines})
             counts.update(evidence.labels(run.host)[label] for run in runs)
-            if max(counts.values()) - min(counts.values()) > 1:
-                yield runs[-1].started_unix_s, f"the service of {runs[0].name} has --spread {label}, but {dict(counts)}"
+            text = f"the service of {runs[0].name} has --spread {label}, but {dict(counts)}"
+            yield verdict(max(counts.values()) - min(counts.values()) <= 1, runs[-1].started_unix_s, text)
 
 
 @check
@@ -223,8 +212,9 @@ def replicas_obey_limit_per_node(evidence: Evidence):
     for runs in _undisturbed_replicas(evidence):
         limit = runs[0].allocation.spec.placement.per_node
         counts = Counter(run.host for run in runs)
-        if 0 < limit < max(counts.values()):
-            yield runs[-1].started_unix_s, f"the service of {runs[0].name} has --per-node {limit}, but {dict(counts)}"
+        if limit:
+            text = f"the service of {runs[0].name} has --per-node {limit}, but {dict(counts)}"
+            yield verdict(max(counts.values()) <= limit, runs[-1].started_unix_s, text)
 
 
 @check
@@ -232,8 +222,9 @@ def replicas_prefer_different_nodes(evidence: Evidence):
     for runs in _wanted_replicas(evidence):
         last = max(runs, key=lambda run: run.started_unix_s)
         free = _free_hosts(evidence, last, last.started_unix_s)
-        if free and len({run.host for run in runs}) == 1:
-            yield last.started_unix_s, f"all of {last.allocation.spec.name} runs on {last.host}, while {free} are free"
+        if free:
+            text = f"all of {last.allocation.spec.name} runs on {last.host}, while {free} are free"
+            yield verdict(len({run.host for run in runs}) > 1, last.started_unix_s, text)
 
 
 @check
@@ -245,8 +236,9 @@ def retries_prefer_another_node(evidence: Evidence):
             if not is_retry or first.attempt != 1 or not first.exit or first.exit.exit_code != 3:
                 continue
             free = _free_hosts(evidence, second, end_of(first))
-            if first.host == second.host and free and evidence.is_calm(0, second.started_unix_s):
-                yield second.started_unix_s, f"{second.name} is retried on {second.host}, while {free} are free"
+            if free and evidence.is_calm(0, second.started_unix_s):
+                text = f"{second.name} is retried on {second.host}, while {free} are free"
+                yield verdict(first.host != second.host, second.started_unix_s, text)
 
 
 @check
@@ -262,5 +254,7 @@ def broken_node_fails_no_task(evidence: Evidence):
         if not is_plain or body["argv"][0] != "sleep" or not evidence.has_uniform_nodes(exchange.sent_unix_s):
             continue
         for task in exchange.document["tasks"]:
-            if task["state"] == "failed" and "mount failed" in str(task["result"]):
-                yield exchange.sent_unix_s, f"{exchange.document['id']}.{task['index']} failed: {task['reason']}"
+            text = f"{exchange.document['id']}.{task['index']} failed: {task['reason']}"
+            yield verdict(
+                task["state"] != "failed" or "mount failed" not in str(task["result"]), exchange.sent_unix_s, text
+            )

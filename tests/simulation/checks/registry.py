@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
 from typing import Any
 
+from tests.simulation.checks.model import Model, end_of
 from tests.simulation.workload.session import Session
 
 
@@ -14,6 +16,7 @@ class Evidence:
     """The clients' history, and the containers that the simulated hosts really ran."""
 
     def __init__(self, session: Session) -> None:
+        self._session = session
         self.plan = session.plan
         self.cluster = session.cluster
         self.history = session.history
@@ -25,6 +28,11 @@ class Evidence:
         self.runs_of: defaultdict[int, list[Any]] = defaultdict(list)
         for run in self.all_runs:
             self.runs_of[run.job].append(run)
+
+    @cached_property
+    def model(self) -> Model:
+        """The model of a purposeful workload. It cannot describe random requests."""
+        return Model(self._session)
 
     def labels(self, host: str) -> dict[str, str]:
         return self.machines[host].labels | {"node": host}
@@ -45,15 +53,30 @@ class Evidence:
         return True
 
 
-def end_of(run: Any) -> float:
-    return math.inf if run.ended_unix_s is None else run.ended_unix_s
+Verdict = tuple[float, str] | None
+"""The time and description of a violation, or None for a situation that obeys the rule."""
+Check = Callable[[Evidence], Iterator[Verdict]]
+CHECKS: dict[str, tuple[Check, tuple[str, ...]]] = {}
+"""Each check by name, with the workloads to which it is restricted."""
 
 
-Check = Callable[[Evidence], Iterator[tuple[float, str]]]
-CHECKS: dict[str, Check] = {}
+def verdict(holds: object, unix_s: float, text: object) -> Verdict:
+    return None if holds else (unix_s, str(text))
 
 
-def check(function: Check) -> Check:
-    """Register a check, which yields the time and description of each violation. Its name states the guarantee."""
-    CHECKS[function.__name__] = function
-    return function
+def verdict_of(errors: Iterable[str], unix_s: float, subject: str) -> Verdict:
+    return next(((unix_s, f"{subject} {error}") for error in errors), None)
+
+
+def check_of(*workloads: str) -> Callable[[Check], Check]:
+    """Register a check for some workloads. Its name states the rule, and it yields a verdict for each situation."""
+
+    def register(function: Check) -> Check:
+        CHECKS[function.__name__] = (function, workloads)
+        return function
+
+    return register
+
+
+check = check_of()
+"""Registers a check for all workloads."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from tests.simulation.checks.registry import Evidence, check, end_of
+from tests.simulation.checks.model import end_of
+from tests.simulation.checks.registry import Evidence, check, verdict
 from tests.simulation.workload.faults import KEY_ROTATION, POWER_CUT
 from tests.simulation.workload.history import NO_RESPONSE
-from tests.simulation.workload.plan import USERS
+from tests.simulation.workload.plan import RANDOM, USERS
 
 STALE_S_MAX = 20.0
 DETECTION_S_MAX = 40.0
@@ -13,8 +14,9 @@ DETECTION_S_MAX = 40.0
 
 @check
 def agents_do_not_crash(evidence: Evidence):
-    for crash in evidence.cluster.crashes:
-        yield crash.unix_s, f"{crash.host}: {crash.error}\n{crash.traceback}"
+    for name in evidence.cluster.hosts:
+        crash = next((crash for crash in evidence.cluster.crashes if crash.host == name), None)
+        yield crash and (crash.unix_s, f"{name}: {crash.error}\n{crash.traceback}")
 
 
 @check
@@ -22,8 +24,7 @@ def no_internal_error(evidence: Evidence):
     for line in evidence.cluster.errors():
         yield line.unix_s, f"{line.host}: {line.traceback.strip().splitlines()[-1]}\n{line.message}\n{line.traceback}"
     for exchange in evidence.history.exchanges:
-        if exchange.status == 500:
-            yield exchange.received_unix_s, str(exchange)
+        yield verdict(exchange.status != 500, exchange.received_unix_s, exchange)
 
 
 @check
@@ -31,7 +32,19 @@ def healthy_cluster_responds(evidence: Evidence):
     for exchange in evidence.history.exchanges:
         is_unanswered = exchange.status == NO_RESPONSE and exchange.document is not None
         is_stream = exchange.request.query.get("follow") == "1"
-        if is_unanswered and not is_stream and evidence.is_calm(0, exchange.received_unix_s):
+        if not is_stream and evidence.is_calm(0, exchange.received_unix_s):
+            yield verdict(not is_unanswered, exchange.sent_unix_s, exchange)
+
+
+@check
+def only_forbidden_requests_are_refused(evidence: Evidence):
+    """This also ensures that a purposeful workload creates the situations that it was written for."""
+    if evidence.plan.workload in (RANDOM, "crashes", "storage"):
+        return
+    for exchange in evidence.history.exchanges:
+        if rule := exchange.request.forbidden:
+            yield verdict(exchange.was_refused, exchange.sent_unix_s, f"{rule}, but {exchange}")
+        elif exchange.was_refused and exchange.sent_unix_s < evidence.history.plan_end_unix_s:
             yield exchange.sent_unix_s, str(exchange)
 
 
@@ -47,23 +60,23 @@ def users_access_only_their_own(evidence: Evidence):
             submission = evidence.submissions.get(int(request.arguments[0]))
             if submission is not None and not submission.request.route.endswith("rerun"):
                 owners.add(submission.request.user)
-        if owners - {request.user, None, ""}:
-            yield exchange.sent_unix_s, str(exchange)
+        yield verdict(owners <= {request.user, None, ""}, exchange.sent_unix_s, exchange)
 
 
 @check
 def job_ids_are_not_reused(evidence: Evidence):
     for exchange in evidence.history.exchanges:
         has_key = "key" in exchange.request.query or "key" in (exchange.request.body or ())
-        if not has_key and any(evidence.submissions[job] is not exchange for job in exchange.job_ids):
-            yield exchange.sent_unix_s, str(exchange)
+        is_new = all(evidence.submissions[job] is exchange for job in exchange.job_ids)
+        if exchange.job_ids and not has_key:
+            yield verdict(is_new, exchange.sent_unix_s, exchange)
 
 
 @check
 def pending_jobs_have_reasons(evidence: Evidence):
     for exchange in evidence.history.successes("GET /v1/jobs/{id}/explain"):
-        if exchange.document["state"] == "pending" and not exchange.document["summary"]:
-            yield exchange.sent_unix_s, str(exchange)
+        if exchange.document["state"] == "pending":
+            yield verdict(exchange.document["summary"], exchange.sent_unix_s, exchange)
 
 
 @check
@@ -73,8 +86,9 @@ def nodes_show_their_own_address(evidence: Evidence):
             if node["name"] in evidence.history.wiped - evidence.history.destroyed:
                 continue  # A reinstalled host has had two addresses.
             address = evidence.cluster.hosts[node["name"]].address
-            if node["address"] and node["address"].rpartition(":")[0] != address:
-                yield exchange.sent_unix_s, f"{node['name']} has the address {address}, but shows {node['address']}"
+            if node["address"]:
+                text = f"{node['name']} has the address {address}, but shows {node['address']}"
+                yield verdict(node["address"].rpartition(":")[0] == address, exchange.sent_unix_s, text)
 
 
 @check
@@ -88,8 +102,9 @@ def dead_hosts_are_not_alive(evidence: Evidence):
         for exchange in evidence.history.successes("GET /v1/(nodes|members)"):
             if outage.start_unix_s + DETECTION_S_MAX < exchange.received_unix_s <= min(end_unix_s, outage.end_unix_s):
                 for node in exchange.document:
-                    if node["name"] in outage.fault.victims and node["state"] == "alive":
-                        yield exchange.sent_unix_s, f"{exchange.request.path} shows {node['name']} as alive"
+                    if node["name"] in outage.fault.victims:
+                        text = f"{exchange.request.path} shows {node['name']} as alive"
+                        yield verdict(node["state"] != "alive", exchange.sent_unix_s, text)
 
 
 def _reported_tasks(evidence: Evidence):
@@ -109,8 +124,9 @@ def task_states_are_true(evidence: Evidence):
         exit_codes = [run.exit.exit_code for run in attempts if run.exit is not None]
         name = f"{exchange.document['id']}.{task['index']}.{task['attempt']} on {task['node']}"
         unix_s = exchange.sent_unix_s
-        if task["state"] == "succeeded" and 0 not in exit_codes and not exchange.document["asked"].get("nodes"):
-            yield unix_s, f"{name} is reported as succeeded, but its exit codes are {exit_codes}"
+        if task["state"] == "succeeded" and not exchange.document["asked"].get("nodes"):
+            text = f"{name} is reported as succeeded, but its exit codes are {exit_codes}"
+            yield verdict(0 in exit_codes, unix_s, text)
         if task["state"] == "failed" and exit_codes and task["exit_code"] not in (None, *exit_codes):
             yield unix_s, f"{name} is reported with the exit code {task['exit_code']} instead of {exit_codes}"
         has_ended = attempts and all(end_of(run) < unix_s - STALE_S_MAX for run in attempts)
@@ -122,8 +138,10 @@ def task_states_are_true(evidence: Evidence):
 def usage_is_true(evidence: Evidence):
     """Compare the final usage of each job with the run time of its containers."""
     reports = evidence.history.successes("GET /v1/usage")
-    if not reports or reports[-1].request.query != {"by": "job"} or not evidence.is_calm():
+    if not reports or reports[-1].request.query != {"by": "job"}:
         return
+    if not evidence.is_calm() and evidence.plan.workload not in ("restarts", "ranking", "limits", "contention"):
+        return  # Only these workloads have faults that lose no attempt.
     suspended = evidence.history.jobs_affected_by("POST /v1/jobs/{id}/suspend")
     freezes = "\n".join(line for line in map(str, evidence.cluster.logs) if "container frozen" in line)
     rows = reports[-1].document
@@ -133,8 +151,9 @@ def usage_is_true(evidence: Evidence):
         reported_s = sum(row["run_ms"] for row in rows if row["job"] == job) / 1000
         margin_s = 1 + 0.2 * len(runs)
         was_frozen = f"container={job}." in freezes
-        if reported_s > real_s + margin_s or (reported_s < real_s - margin_s and not was_frozen):
-            yield reports[-1].sent_unix_s, f"job {job} ran for {real_s:.1f} s, but its usage is {reported_s:.1f} s"
+        is_true = reported_s <= real_s + margin_s and (reported_s >= real_s - margin_s or was_frozen)
+        text = f"job {job} ran for {real_s:.1f} s, but its usage is {reported_s:.1f} s"
+        yield verdict(is_true, reports[-1].sent_unix_s, text)
 
 
 @check
@@ -143,5 +162,5 @@ def key_rotation_breaks_no_operation(evidence: Evidence):
         return
     for exchange in evidence.history.successes("GET /v1/operations"):
         for operation in exchange.document:
-            if "cluster key" in str(operation["error"]):
-                yield exchange.sent_unix_s, f"the {operation['kind']} failed: {operation['error']}"
+            text = f"the {operation['kind']} failed: {operation['error']}"
+            yield verdict("cluster key" not in str(operation["error"]), exchange.sent_unix_s, text)

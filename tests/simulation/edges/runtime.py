@@ -21,7 +21,7 @@ import trio
 
 from node.containers.allocations.container_spec import allocation_of
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError, StartError
-from node.containers.runtime.protocol import Exit, RecoveredContainer, Stream, Usage
+from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget, Stream, Usage
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.task import AllocationId
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES, FakeHost, FakeRuntime, _Container
@@ -45,6 +45,7 @@ class Run:
     def __init__(self, workloads: Workloads, container: _Container) -> None:
         self._workloads = workloads
         self._container = container
+        self._ending: Exit | None = None
         self.host = workloads.machine.name
         self.name = container.spec.name
         allocation_id = AllocationId.parse(self.name)
@@ -58,6 +59,11 @@ class Run:
         self.freezes: list[tuple[float, float]] = []
         """The start and end of each period in which the container was frozen."""
 
+    def _poll(self) -> Exit | None:
+        if self._ending is None:
+            self._ending = self._workloads.exit_of(self._container)
+        return self._ending
+
     def is_frozen(self, unix_s: float) -> bool:
         return any(start_unix_s <= unix_s < end_unix_s for start_unix_s, end_unix_s in self.freezes)
 
@@ -70,13 +76,13 @@ class Run:
 
     @property
     def ended_unix_s(self) -> float | None:
-        ending = self._workloads.exit_of(self._container)
+        ending = self._poll()
         return None if ending is None else ending.ended_unix_s
 
     @property
     def exit(self) -> Exit | None:
         """The outcome, or None if the container still runs or its host lost power."""
-        ending = self._workloads.exit_of(self._container)
+        ending = self._poll()
         return None if ending is None or ending.error else ending
 
     @property
@@ -210,6 +216,10 @@ class SimulatedRuntime(FakeRuntime):
         has_just_exited = run.ended_unix_s == unix_s and (run.spec.argv[0] == "traps" or (run.exit and run.exit.signal))
         if run.ended_unix_s is None or (has_just_exited and not (run.exit and run.exit.oom_killed)):
             run.stopped_unix_s = min(run.stopped_unix_s, unix_s)
+
+    async def signal(self, name: str, signal_name: str, target: SignalTarget) -> None:
+        await super().signal(name, signal_name, target)
+        self._plan_signal(self._get_container(name), signal_name, self._clock(), Exit())
 
     async def freeze(self, name: str) -> None:
         await super().freeze(name)

@@ -18,6 +18,8 @@ from tests.simulation.workload.requests import CREATORS, SET_SETTING, SETTING_TY
 from tests.simulation.workload.values import Values
 
 DAY_S = 86_400.0
+OUTAGES_S = (0.5, 4.0, 4.0, 15.0, 15.0, 45.0, 100.0)
+"""The longest outage outlasts every lease."""
 READS = [route for route in USED_ROUTES if route.startswith("GET")]
 PUBLIC_READS = ("GET /metrics", "GET /health/ready", "GET /v1/openapi.json")
 """These paths are not in the route table."""
@@ -44,7 +46,7 @@ def _machine(rng: random.Random) -> Machine:
     labels = {"rack": rng.choice("ab")}
     if rng.random() < 0.5:
         labels["ssd"] = "yes"
-    return Machine(cpus=rng.choice((2, 4, 4)), gpus=rng.choice((0, 0, 2)), labels=labels)
+    return Machine(rng.choice((2, 4, 4)), rng.choice((8, 8, 16)) * vocabulary.GIB, rng.choice((0, 0, 2)), labels)
 
 
 def _some_values(values: Values, table: Mapping[str, Sequence[Any]], share: float) -> dict[str, Any]:
@@ -96,7 +98,7 @@ def _steps(values: Values, features: Sequence[Feature]) -> Iterator[Step]:
         yield replace(requests.request(route), pause_s=_pause_s(rng), waits=values.chance(waiting_share))
         if fault_kinds and values.chance(0.1):
             nodes = tuple(rng.sample(values.nodes, len(values.nodes) // 2))
-            yield Fault(rng.choice(fault_kinds), nodes, rng.choice((0.5, 4.0, 4.0, 15.0, 15.0, 45.0)), _pause_s(rng))
+            yield Fault(rng.choice(fault_kinds), nodes, rng.choice(OUTAGES_S), _pause_s(rng), rng.randrange(8))
         if values.chance(0.03):
             yield Request(rng.choices(PUBLIC_READS, (10, 4, 1))[0], node=values.choose(values.nodes))
         if lasts_weeks and values.chance(0.2):

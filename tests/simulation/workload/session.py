@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import trio
 
+from node.base.security.tokens import Tokens
 from tests.simulation.cluster import Cluster, HostSpec, Unreachable
 from tests.simulation.workload.history import Exchange, History
 from tests.simulation.workload.plan import ADMIN, NOW, OPERATOR, REFERENCE, Machine, Plan, Request
@@ -20,6 +21,8 @@ from tests.simulation.workload.requests import ALL_ROUTES, SET_SETTING
 from tests.simulation.workload.vocabulary import ARCHIVE, GIB
 
 WAIT_S_MAX = 12.0
+IDLE_S = 7
+BUSY_S_MAX = 400.0
 UNFINISHED = ("pending", "running", "undoing")
 
 
@@ -113,7 +116,25 @@ class Session:
             node=request.node if self.cluster.hosts[request.node].is_running else self._any_node(),
         )
 
+    async def wait_until_idle(self) -> None:
+        """Wait until no container has run for IDLE_S, or for BUSY_S_MAX if that never happens."""
+        await trio.sleep(IDLE_S)
+        with trio.move_on_after(BUSY_S_MAX):
+            while any((run.ended_unix_s or time.time()) > time.time() - IDLE_S for run in self.cluster.runs()):
+                await trio.sleep(1)
+
+    async def _defective_token(self, request: Request) -> str:
+        if request.token == "empty":
+            return ""
+        tokens = Tokens(bytes(32) if request.token == "forged" else self.cluster.hosts[request.node].keys.primary)
+        age_s = 70 if request.token == "expired" else 0
+        token = tokens.create(request.user, "user", time.time() - age_s, 60)
+        if request.token == "revoked":
+            await self.call("DELETE /v1/tokens/{token}", tokens.read(token, time.time()).id)
+        return token
+
     async def _send(self, request: Request) -> Exchange:
+        token = await self._defective_token(request) if request.token else None
         exchange = Exchange(request, time.time())
         self.history.exchanges.append(exchange)
         takes_bytes = request.method != "GET" and isinstance(ALL_ROUTES[request.route].body_type, str)
@@ -124,6 +145,7 @@ class Session:
                 request.path,
                 user=request.user,
                 role={ADMIN: "admin", OPERATOR: "operator"}.get(request.user, "user"),
+                token=token,
                 params=request.query,
                 timeout_s=5 if request.query.get("follow") == "1" else 60,
                 **({"content": ARCHIVE} if takes_bytes else {"json": request.body}),

@@ -5,7 +5,7 @@ command is one of these keywords:
 
     exit CODE               exits immediately
     sleep SECONDS [CODE]    exits after the delay, or with 143 on SIGTERM
-    traps SIGNAL CODE       exits with CODE on SIGNAL, and ignores all other signals except KILL
+    traps SIGNAL CODE       prints "deaf", exits with CODE on SIGNAL, and ignores all other signals except KILL
     stubborn                prints "deaf", then runs until it is killed
     write TEXT              prints a line and exits with 0
     missing                 fails to start
@@ -153,7 +153,7 @@ class FakeRuntime:
         elif word == "write":
             container.output = " ".join(rest).encode() + b"\n"
             container.plan(now_s, Exit(exit_code=0))
-        elif word == "stubborn":
+        elif word in ("stubborn", "traps"):
             container.output = b"deaf\n"
         elif word == "oom":
             container.plan(now_s, Exit(exit_code=KILLED, signal=9, oom_killed=True))

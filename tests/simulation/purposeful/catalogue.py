@@ -1,0 +1,57 @@
+"""The workloads by name, and the seeds of each that every test run includes."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from tests.simulation import stored
+from tests.simulation.purposeful import controllers, failures, preemption, queues, restrictions
+from tests.simulation.purposeful.script import Script
+from tests.simulation.workload.generate import generate
+from tests.simulation.workload.plan import RANDOM, Plan
+
+FIXED_SEEDS = {
+    restrictions.access: 1,
+    queues.ranking: 3,
+    queues.backfill: 4,
+    restrictions.limits: 2,
+    restrictions.conditions: 2,
+    queues.reservations: 2,
+    queues.shares: 2,
+    queues.contention: 2,
+    queues.placement: 2,
+    preemption.preemption: 2,
+    preemption.workers: 1,
+    failures.restarts: 2,
+    failures.outages: 5,
+    failures.crashes: 3,
+    failures.storage: 3,
+    failures.memory: 1,
+    failures.maintenance: 1,
+    controllers.rollouts: 2,
+    controllers.schedules: 3,
+}
+"""The number of fixed seeds of each purposeful workload. It must cover the workload's variants."""
+RANDOM_SEEDS = 16
+PURPOSEFUL = {workload.__name__: workload for workload in FIXED_SEEDS}
+WORKLOADS = (*PURPOSEFUL, RANDOM)
+
+
+def plan_of(workload: str, seed: int) -> Plan:
+    """Return the plan of a workload's seed. The name of a stored plan selects that plan, with another schedule."""
+    if workload not in WORKLOADS:
+        plan = stored.load(workload)
+        return replace(plan, seed=plan.seed + seed)
+    if workload == RANDOM:
+        return generate(seed)
+    script = Script(workload, seed)
+    PURPOSEFUL[workload](script)
+    return script.plan()
+
+
+def fixed_seeds() -> list[tuple[str, int]]:
+    """Return the first seed of every purposeful workload, then their other seeds, the stored plans and random ones."""
+    seeds = [(workload.__name__, seed) for workload, count in FIXED_SEEDS.items() for seed in range(count)]
+    seeds.sort(key=lambda pair: pair[1])
+    seeds += [(name, 0) for name in stored.names()]
+    return seeds + [(RANDOM, seed) for seed in range(RANDOM_SEEDS)]
