@@ -113,6 +113,10 @@ class Job:
         self.tasks = {index: [run for run in runs if run.index == index] for index in self.spec.indices()}
         self.limits: dict[tuple[int, int, bool], tuple[Any, ...]] = {}
         """A cache of the scopes and draws for each version of the settings and the spec."""
+        self.last_start_unix_s = math.inf
+        """The time from which no task waits any more."""
+        if all(attempts and attempts[-1].stopped_unix_s == math.inf for attempts in self.tasks.values()):
+            self.last_start_unix_s = runs[-1].started_unix_s
         self.node_count = self.spec.gang.nodes if self.spec.gang else 1
 
     def __repr__(self) -> str:
@@ -404,7 +408,7 @@ class Snapshot:
         """The rank of each job that waits only for capacity or for a limit."""
         ranks = {}
         for job in self.model.jobs.values():
-            if not job.submitted_unix_s <= self.unix_s < job.cancelled_unix_s:
+            if not job.submitted_unix_s <= self.unix_s < min(job.cancelled_unix_s, job.last_start_unix_s):
                 continue
             pending = (index for index in job.tasks if job.task_state(index, self.unix_s) == "pending")
             is_ready = any(not any(self.conditions(job, index)) for index in pending)

@@ -38,9 +38,9 @@ def affinity_rules_select_the_node(evidence: Evidence):
             yield verdict(job.starts_between(unix_s, unix_s + REACTION_S), unix_s, f"{job} fits, but does not start")
 
 
-def _free_fraction(state: Snapshot, job: Job, node: str, policy: str) -> float:
+def _free_fraction(state: Snapshot, node: str, policy: str) -> float:
     capacities = state.model.capacity
-    left = state.free[node] - job.spec.request
+    left = state.free[node]
     fractions = []
     for dimension in ("cpu", "memory"):
         largest = max(capacity.get(dimension) for capacity in capacities.values())
@@ -53,7 +53,7 @@ def placement_policy_selects_the_node(evidence: Evidence):
     policy = evidence.plan.config["scheduler.policy"]
     for job, run in evidence.model.calm_starts():
         state = evidence.model.before(run.started_unix_s)[-1]
-        free = {node: _free_fraction(state, job, node, policy) for node in _preferred_nodes(state, job)}
+        free = {node: _free_fraction(state, node, policy) for node in _preferred_nodes(state, job)}
         if len(job.tasks) == 1 and len(free) > 1 and run.host in free:
             best = max(free.values()) if policy == "spread" else min(free.values())
             text = f"{policy} puts {run.name} on {run.host}, but the free fractions are {free}"

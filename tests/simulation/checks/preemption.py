@@ -140,7 +140,7 @@ def preempted_tasks_get_their_grace_period(evidence: Evidence):
 def higher_tiers_preempt(evidence: Evidence):
     def entitled(state: Snapshot) -> Iterator[str]:
         for job in state.queue:
-            if not state.rivals(job, set(state.free)) and _may_preempt(state, job, PLAN_ERROR_S):
+            if not state.rivals(job, state.nodes(job)) and _may_preempt(state, job, PLAN_ERROR_S):
                 yield f"{job} could preempt a lower tier"
 
     yield from resolved_in_time(evidence.model, entitled, 1.5 * REACTION_S)

@@ -89,6 +89,8 @@ def _known_waiters(model: Model, job: Job, run: Run) -> Iterator[Job]:
         if other is job or other.starts_between(run.started_unix_s - START_S, run.started_unix_s + START_S):
             continue
         shares_limits = job.node_count == other.node_count and states[-1].draws(other, 0) == states[-1].draws(job, 0)
+        if not shares_limits and any(_licence_rivals(state, other) for state in states):
+            continue
         if all(other in (state.waiting if shares_limits else state.queue) for state in states):
             yield other
 
@@ -151,15 +153,14 @@ def _delay_s(state: Snapshot, waiting: Job, job: Job, node: str) -> float | None
     """Return by how much a job's start on a node delays a waiting job, or None if that one has no certain plan."""
     ahead = state.rivals(waiting, state.nodes(waiting))
     planned: list[Booking] = []
-    if state.model.queue_policy != "conservative" and state.rivals(waiting, set(state.free)):
-        return None
     if ahead and state.model.queue_policy != "conservative":
         return None
     for other in ahead:
         if state.nodes(other) != {node} or len(other.tasks) > 1 or not state.outranks(other, waiting):
             return None
         start_unix_s = _earliest_start(state, other, node, _bookings(state, node) + planned)
-        planned.append(_booking(state, other, node, start_unix_s))
+        # The conservative policy plans a job only beside those ahead of it, never after them.
+        planned.append(_booking(state, other, node, start_unix_s, math.inf))
     before = _shadow_time(state, waiting, {node: planned})
     after = _shadow_time(state, waiting, {node: [*planned, _booking(state, job, node, state.unix_s, -PLAN_ERROR_S)]})
     return after - before if before < math.inf else None
@@ -195,12 +196,34 @@ def _harms_no_rival(state: Snapshot, job: Job, node: str) -> bool:
     return own.end_unix_s < min(starts)
 
 
+def _licence_rivals(state: Snapshot, job: Job) -> list[Job]:
+    """Return the jobs for which a licence that a job needs may be held."""
+    names = job.spec.queueing.licences.keys()
+    others = (other for other in state.waiting if other is not job and names & other.spec.queueing.licences.keys())
+    return [other for other in others if not state.outranks(job, other)]
+
+
+@check_of("limits")
+def licences_are_held_for_the_first_job(evidence: Evidence):
+    """A job that needs all units must not wait for a later job for longer than for the current holders."""
+    model = evidence.model
+    for job, run in model.calm_starts():
+        state = model.before(run.started_unix_s)[-1]
+        for other in _licence_rivals(state, job):
+            ((name, count),) = other.spec.queueing.licences.items()
+            holders = [holder for holder in state.running if name in model.jobs[holder.job].spec.queueing.licences]
+            if holders and count == state.settings[f"licence/{name}"].count and _is_ahead(model, other, job, run):
+                free_unix_s = max(holder.started_unix_s + state.expected_s(model.jobs[holder.job]) for holder in holders)
+                is_in_time = run.started_unix_s + state.expected_s(job) < free_unix_s + PLAN_ERROR_S
+                yield verdict(is_in_time, run.started_unix_s, f"{run.name} takes the licence that {other} waits for")
+
+
 @check_of(*QUEUES)
 def jobs_start_when_they_can(evidence: Evidence):
     def startable(state: Snapshot) -> Iterator[str]:
         for job in state.queue:
             nodes = [node for node in state.free if state.fits(job, node) and _harms_no_rival(state, job, node)]
-            if len(nodes) >= job.node_count:
+            if len(nodes) >= job.node_count and not _licence_rivals(state, job):
                 started = sum(run.started_unix_s <= state.unix_s for run in job.runs)
                 yield f"{job} could start on {nodes}, after {started} earlier starts"
 

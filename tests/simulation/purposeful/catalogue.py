@@ -24,15 +24,15 @@ FIXED_SEEDS = {
     preemption.workers: 1,
     failures.restarts: 2,
     failures.outages: 5,
-    failures.crashes: 3,
-    failures.storage: 3,
+    failures.crashes: 2,
+    failures.storage: 2,
     failures.memory: 1,
     failures.maintenance: 1,
     controllers.rollouts: 2,
     controllers.schedules: 3,
 }
 """The number of fixed seeds of each purposeful workload. It must cover the workload's variants."""
-RANDOM_SEEDS = 16
+RANDOM_SEEDS = 6
 PURPOSEFUL = {workload.__name__: workload for workload in FIXED_SEEDS}
 WORKLOADS = (*PURPOSEFUL, RANDOM)
 

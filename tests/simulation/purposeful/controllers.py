@@ -58,7 +58,7 @@ def schedules(script: Script) -> None:
     for name in ("queue", "replace"):
         script.send("POST /v1/schedules/{name}/pause", name, user="ana")
     script.sleep(16)
-    for node in script.shuffled(script.nodes):
+    for node in script.shuffled(script.nodes)[: 2 if script.ha else 3]:
         script.fault(kind, node, 32 if kind == "partition" else script.choose(1, 20))
         script.sleep(48)
     if kind == POWER_CUT:

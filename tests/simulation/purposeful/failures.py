@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.simulation.edges.tripwire import STEPS
+from tests.simulation.edges.tripwire import STEPS, SYNC
 from tests.simulation.purposeful.script import GIB, LEADER, Script
 from tests.simulation.workload.faults import BROKEN_NODE, POWER_CUT
 
@@ -96,7 +96,7 @@ def _change_objects(script: Script, node: str, number: int) -> None:
 
 def crashes(script: Script) -> None:
     """Interrupt a home node while it accepts, runs and archives jobs, and right after it has acknowledged them."""
-    script.ha = script.variant(False, True, False)
+    script.ha = script.variant(False, True)
     script.config["scheduler.history_jobs_max"] = 10
     home = script.choose(*script.nodes)
     script.copy_image()
@@ -104,9 +104,10 @@ def crashes(script: Script) -> None:
     for number, step in enumerate(script.shuffled(list(STEPS))):
         script.send("POST /v1/jobs", user="bob", node=home, body=[quick] * 11)
         script.sleep(0.5)
-        after_steps = script.rng.randrange(2 if step == "sync" else 12)
+        after_steps = script.rng.randrange(2 if step == SYNC else 12)
         script.fault(f"{script.choose('agent crash', POWER_CUT)} at a {step}", home, 1, after_steps)
-        _change_objects(script, home, 2 * number)
+        if step != SYNC:  # The next sync then belongs to the archive.
+            _change_objects(script, home, 2 * number)
         script.sleep(20)
     for number in range(3):
         script.fault("slow disk", home, 0.5)
@@ -118,13 +119,13 @@ def crashes(script: Script) -> None:
             _change_objects(script, home, 5)
         script.fault("blackout", home, 1)
         script.sleep(20)
-    script.sleep(40)
+    script.sleep(20)
     script.wait_until_idle()
 
 
 def storage(script: Script) -> None:
     """Change objects on both sides of a partition and on a full disk. Then lose a home node's disk."""
-    script.ha = script.variant(False, True, True)
+    script.ha = script.variant(False, True)
     victim, other = script.rng.sample(script.nodes, 2)
     script.copy_image()
     for number in (2, 12):
@@ -144,7 +145,7 @@ def storage(script: Script) -> None:
         script.submit(command, home=victim, on=other, array="0-1")
     script.submit("sleep 1", home=victim, hold=True)
     script.sleep(2)
-    script.fault(script.variant("reinstallation", "host replacement", "reinstallation"), victim, 3)
+    script.fault(script.variant("reinstallation", "host replacement", "host replacement", "reinstallation"), victim, 3)
     script.sleep(30)
     for _ in range(4):
         script.submit("sleep 1", home=victim)

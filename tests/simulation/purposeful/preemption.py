@@ -1,4 +1,4 @@
-"""A workload that brings about each rule of preemption in an episode of its own."""
+"""Workloads for preemption and worker pools."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ def _conflict(script: Script, victims: list[dict[str, Any]], urgent: dict[str, A
     jobs.append(script.submit(**{"command": "sleep 1", "cores": 2, "partition": "high"} | urgent))
     script.sleep(wait_s)
     script.cancel(*reversed(jobs))
-    script.wait_until_idle()
+    script.sleep(1 + victims[0].get("stop_grace_s", 0))
 
 
-def _repeated_preemptions(script: Script) -> None:
+def _repeated_preemptions(script: Script, count: int) -> None:
     """Preempt one task as early and as often as possible, while a younger job of its tier waits."""
     node = script.small
     jobs = [script.submit("traps TERM 0", 2, on=node, user="bob", attempts_max=1)]
     script.sleep(1)
     jobs.append(script.submit("serve", 2, on=node, user="bob"))
-    for _ in range(3):
+    for _ in range(count):
         jobs.append(script.submit("sleep 3", 2, on=node, partition="high"))
         script.sleep(15)
     script.cancel(*reversed(jobs))
@@ -36,6 +36,7 @@ def _repeated_preemptions(script: Script) -> None:
 
 
 def preemption(script: Script) -> None:
+    """Bring about each rule of preemption in an episode of its own."""
     small, medium, large = ({"on": node} for node in (script.small, script.medium, script.large))
     script.set("partition/middle", tier=1)
     script.set("partition/high", tier=2)
@@ -46,7 +47,7 @@ def preemption(script: Script) -> None:
     _conflict(script, [small], small, 3)
     mode = script.variant("requeue", "freeze")
     script.set("preemption/default", mode=mode, run_min_s=RUN_MIN_S, patience_s=8, times_max=2, grace_s=3)
-    _repeated_preemptions(script)
+    _repeated_preemptions(script, 3 if mode == "requeue" else 2)  # `times_max` does not limit freezes.
     middle = {"partition": "middle"}
     safe = {"partition": "safe"}
     licensed = {"licences": {"solver": 1}}
@@ -72,6 +73,11 @@ def preemption(script: Script) -> None:
         episodes += [([small | {"exclusive": True}], small), ([small | {"kind": "service"}], small)]
     for victims, urgent in script.shuffled(episodes):
         _conflict(script, victims, urgent)
+    blocked = [script.submit("serve", 2, on=script.small, partition="safe")]
+    script.sleep(1)
+    blocked.append(script.submit("sleep 1", 2, on=script.small, partition="high"))
+    _conflict(script, [medium, medium], medium)
+    script.cancel(*reversed(blocked))
     script.set("qos/guest")
     script.set("qos/owner", preempts=["guest"])
     script.allow_qos("guest", "owner")

@@ -51,7 +51,7 @@ def ranking(script: Script) -> None:
 
 
 def _gaps_on_one_node(script: Script) -> None:
-    """Offer jobs that finish before a planned start, fit beside it, or would delay the first or second one."""
+    """Offer jobs that finish before a planned start, fit beside it, or would delay it."""
     node = script.large
     script.submit("sleep 24", 3, on=node, time_limit_s=30)
     script.submit("sleep 2", 64)
@@ -66,6 +66,19 @@ def _gaps_on_one_node(script: Script) -> None:
         script.submit("sleep 5", cores, on=node, time_limit_s=limit_s, user="bob")
     script.sleep(15)
     script.cancel(service)
+    script.wait_until_idle()
+
+
+def _gaps_before_several_jobs(script: Script) -> None:
+    """Offer long jobs that would delay the head of another node, or the second job of one node."""
+    script.submit("sleep 12", 6, on=script.large, time_limit_s=15)
+    script.submit("sleep 12", 3, on=script.medium, time_limit_s=15)
+    for cores, node in ((5, script.large), (3, script.large), (4, script.medium)):
+        script.sleep(0.5)
+        script.submit("sleep 1", cores, on=node, time_limit_s=200)
+    script.sleep(3)
+    for node in script.nodes:
+        script.submit("sleep 1", 1, on=node, time_limit_s=100, home=LEADER)
     script.wait_until_idle()
 
 
@@ -90,13 +103,14 @@ def backfill(script: Script) -> None:
     script.copy_image()
     script.add_partitions()
     _gaps_on_one_node(script)
+    _gaps_before_several_jobs(script)
     _gaps_before_a_gang(script)
     shapes = [
         (1, {}), (1, {"partition": "east"}), (2, {"partition": "fast"}), (3, {}), (4, {}), (7, {}),
         (2, {"gang": {"nodes": script.choose(2, 3)}}), (1, {"array": "0-2"}), (1, {"extra": {"gpu": 1}}),
         (1, {"extra": {"gpu": 2}}), (1, {"memory_bytes": 7 * GIB}), (1, {"exclusive": True}),
     ]  # fmt: skip
-    for cores, options in script.shuffled(2 * shapes):
+    for cores, options in script.shuffled(shapes + script.rng.sample(shapes, 6)):
         run_s = script.rng.uniform(3, 10)
         limit_s = round(run_s) + script.choose(1, 1, 8, 40)
         script.submit(f"sleep {run_s:.1f}", cores, time_limit_s=limit_s, user=script.choose("ana", "bob"), **options)

@@ -37,6 +37,18 @@ SHARED_LIMITS = ("licensed", "group", "child", "heir", "quality", "person", "tea
 """A second user submits one job under each of these limits."""
 
 
+def _held_licence(script: Script) -> None:
+    """Let a job wait for all units of a licence, while smaller jobs would keep taking some."""
+    script.set("licence/scarce", count=2)
+    script.submit("sleep 12", time_limit_s=15, licences={"scarce": 1})
+    script.sleep(1)
+    script.submit("sleep 1", time_limit_s=5, licences={"scarce": 2})
+    for limit_s in (20, None, 3):
+        script.sleep(3)
+        script.submit("sleep 2", time_limit_s=limit_s, licences={"scarce": 1}, user="bob")
+    script.wait_until_idle()
+
+
 def limits(script: Script) -> None:
     """Submit more single jobs, arrays and gangs than each kind of limit allows."""
     users = list(LIMITS)[script.variant(0, 1) :: 2]
@@ -58,13 +70,14 @@ def limits(script: Script) -> None:
     script.sleep(4)
     script.explain(*last_jobs)
     script.wait_until_idle()
+    _held_licence(script)
     script.set("licence/changing", count=2)
     licensed = {"licences": {"changing": 1}}
     holders = [script.submit("serve", home=home, **licensed) for home in (LEADER, "n3")]
     script.sleep(1)
     script.submit("sleep 2", array="0-2", home="n2", **licensed)
     script.fault("agent stop", script.variant(LEADER, "n3"), 8)
-    script.sleep(28)
+    script.sleep(26)
     for count in (1, 3):
         script.set("licence/changing", count=count)
         script.sleep(5)
@@ -144,8 +157,9 @@ def _foreign_requests(script: Script) -> None:
     script.sleep(2)
     for node in (LEADER, "n2"):
         foreign = {"user": "bob", "node": node, "forbidden": "users change only their own work"}
-        for action in ("hold", "requeue", "freeze", "rerun"):
+        for action in ("hold", "requeue", "freeze"):
             script.send(f"POST /v1/jobs/{{id}}/{action}", running, **foreign)
+        script.send("POST /v1/jobs/{id}/rerun", running, body={}, **foreign)
         script.send("POST /v1/jobs/{id}/release", held, **foreign)
         script.send("POST /v1/jobs/{id}/exec", running, body={"argv": ["exit", "0"]}, **foreign)
         script.send("POST /v1/jobs/{id}/signal", running, body={"signal": "USR1"}, **foreign)

@@ -50,6 +50,7 @@ class Script:
         self.set("user/*", account="staff")
 
     def plan(self) -> Plan:
+        self.send("GET /v1/queue")  # This step carries the last pause.
         machines = dict(sorted(self.machines.items()))
         return Plan(self.seed, machines, tuple(self._steps), self.ha, self.config, workload=self.workload)
 
