@@ -43,7 +43,7 @@ class ServiceObserver(Component):
     def instances(self, service: Service, local: Iterable[Job], now: float) -> list[RolloutInstance]:
         """Return all instances that are running, starting or leaving."""
         announced = list(self._table.of_service(service.key))
-        ready = self._ready(announced, now)
+        ready = self._ready(announced, service.version, now)
         jobs = {job.id: job for job in local}
         instances = [self._rollout_instance(job, ready, now) for job in jobs.values()]
         instances += (
@@ -107,12 +107,16 @@ class ServiceObserver(Component):
         spec = service.spec_of(instance.version)
         return spec is not None and not (spec.files.has_writable_volume or spec.deploy.private_paths)
 
-    def _ready(self, announced: Iterable[tuple[str, Instance]], now: float) -> set[int]:
-        """Return the IDs of the jobs whose container is ready and has completed any warm-up."""
+    def _ready(self, announced: Iterable[tuple[str, Instance]], version: int, now: float) -> set[int]:
+        """Return the IDs of the jobs whose container is ready and has completed any warm-up.
+
+        An instance that is outdated when it is first seen needs none. Otherwise a controller that restarts or takes
+        over during an update would consider all old instances idle, and stop them at once.
+        """
         ready = set()
         for _, each in announced:
             if each.state is InstanceState.READY:
-                since_s = self._ready_s.setdefault(each.id, now)
+                since_s = self._ready_s.setdefault(each.id, now if each.version == version else -inf)
                 if each.is_healthy and (each.checked or now - since_s >= WARM_UP_S):
                     ready.add(each.id.job)
             else:
