@@ -158,7 +158,9 @@ class Scheduler(Queries):
         self._stored_usage.flush(fx)
         parts.leader.flush(fx)
         if parts.leader.leading:  # A node does not receive its own gossip.
-            parts.home.ranges.on_leader_status(parts.leader.status)
+            status = parts.leader.status
+            parts.home.queue_client.waiting = status.waiting
+            parts.home.ranges.on_leader_status(status)
         parts.home.flush(fx)
         for event, times in fx.counts.items():
             self.counts[event] += times
@@ -425,7 +427,8 @@ class Scheduler(Queries):
 
     def _apply_gossiped_report(self, fx: Effects, report: Report) -> None:
         could_lead = self.parts.view.may_lead(report.node)
-        self.parts.view.update_report(report)
+        leader = self.parts.leader
+        self.parts.view.update_gossiped_report(report, is_planning=leader.leading and leader.waitlist.waiting > 0)
         fx.report_only = could_lead == self.parts.view.may_lead(report.node)
         if not fx.report_only:
             self.parts.home.on_home_changed(fx, report.node)

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Container, Hashable, Iterator, Mapping
 from math import inf
 
+from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from scheduler.model.gossip import OverflowLabels, with_labels
@@ -167,13 +168,31 @@ class ClusterView:
 
     # --- Capacity
 
+    def update_gossiped_report(self, report: Report, *, is_planning: bool) -> None:
+        """Store a gossiped report, which omits the expected releases and the preemptible capacity if it is large.
+
+        A queue leader with waiting jobs `is_planning`. Nodes send it every change of their load directly, and gossip
+        can overtake that message. The leader then waits for the message, or it would backfill into reserved capacity.
+        """
+        node = self._nodes.get(report.node)
+        if node is not None and (old := node.report) is not None and old.boot_epoch == report.boot_epoch:
+            if report.sequence <= old.sequence:
+                return
+            may_be_partial = bool(old.ends or old.tiers) and not (report.ends or report.tiers) and report.containers > 0
+            if report.committed == old.committed:
+                if may_be_partial:
+                    report = replace(report, ends=old.ends, tiers=old.tiers)
+            elif is_planning and (may_be_partial or node.in_flight):  # A task in flight would count twice.
+                return
+        self.update_report(report)
+
     def update_report(self, report: Report) -> bool:
-        """Store a report if it is newer than the current one, and return whether it was."""
+        """Store a report if it is newer than the current one or completes it, and return whether it was stored."""
         node = self._nodes.get(report.node)
         if node is None:
             node = self._nodes[report.node] = Node(report.node)
         old, largest, number = node.report, node.largest, node.number
-        if old and (report.boot_epoch, report.sequence) <= (old.boot_epoch, old.sequence):
+        if old and not _supersedes(report, old):
             return False
         may_lead = old is None or not old.clock_off_s
         moved = node.alive and (node.number, may_lead) != (report.number, not report.clock_off_s)
@@ -371,6 +390,12 @@ class ClusterView:
 
 def _is_feasible_on(node: Node, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
     return node.usable and first_unmet(constraints, node.labels) is None and fits(request, node.largest)
+
+
+def _supersedes(report: Report, old: Report) -> bool:
+    if (report.boot_epoch, report.sequence) == (old.boot_epoch, old.sequence):
+        return (report.ends, report.tiers) != (old.ends, old.tiers)
+    return (report.boot_epoch, report.sequence) > (old.boot_epoch, old.sequence)
 
 
 def claim_key(epoch: int, directive_id: int, node: str) -> tuple[str, int, int, str]:
