@@ -78,7 +78,9 @@ def tasks_run_as_often_as_requested(evidence: Evidence):
         if any(_disturbances(model, run) for run in runs):
             # The ledger does not record starts, so a home node that restarts or fails over cannot count a lost one.
             uncounted = sum(job.home in (outage.fault.victims or (job.home,)) for outage in model.history.outages)
-            yield verdict(len(runs) <= job.spec.attempts_max + job.spec.retries + uncounted, runs[-1].started_unix_s, text)
+            yield verdict(
+                len(runs) <= job.spec.attempts_max + job.spec.retries + uncounted, runs[-1].started_unix_s, text
+            )
         elif all(run.stopped_unix_s == math.inf for run in runs):
             expected = 1 if has_succeeded(runs[0]) else 1 + job.spec.retries
             yield verdict(len(runs) == expected, runs[-1].started_unix_s, f"{text} instead of {expected}")

@@ -213,7 +213,9 @@ def licences_are_held_for_the_first_job(evidence: Evidence):
             ((name, count),) = other.spec.queueing.licences.items()
             holders = [holder for holder in state.running if name in model.jobs[holder.job].spec.queueing.licences]
             if holders and count == state.settings[f"licence/{name}"].count and _is_ahead(model, other, job, run):
-                free_unix_s = max(holder.started_unix_s + state.expected_s(model.jobs[holder.job]) for holder in holders)
+                free_unix_s = max(
+                    holder.started_unix_s + state.expected_s(model.jobs[holder.job]) for holder in holders
+                )
                 is_in_time = run.started_unix_s + state.expected_s(job) < free_unix_s + PLAN_ERROR_S
                 yield verdict(is_in_time, run.started_unix_s, f"{run.name} takes the licence that {other} waits for")
 

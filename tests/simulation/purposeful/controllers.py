@@ -14,7 +14,7 @@ def rollouts(script: Script) -> None:
     """Update, break, scale and move a service."""
     at_once = script.variant(1, 2)
     script.ha = script.variant(False, True)
-    rules = script.variant({}, {"placement": {"per_node": 2}})
+    rules = script.variant({}, {"placement": {"per_node": 3}})
 
     def deploy(release: str, replicas: int, command: str = "serve", **fields: Any) -> None:
         body = script.job(command, env={"RELEASE": release}, replicas=replicas, at_once=at_once, **rules, **fields)
@@ -31,8 +31,9 @@ def rollouts(script: Script) -> None:
     deploy("3", 3, script.variant("unhealthy", "exit 3"), life={"health": health})
     settle()
     deploy("4", 3)
-    script.sleep(script.rng.uniform(1, 5))
-    script.fault("agent crash", script.choose(*script.nodes), 2)
+    script.sleep(script.rng.uniform(0.5, 1.5))
+    for node in script.nodes:
+        script.fault("agent crash", node, 2)
     script.sleep(15)
     settle()
     node = script.medium
@@ -49,7 +50,7 @@ def schedules(script: Script) -> None:
     """Run frequent schedules while each node in turn, and therefore each controller, fails."""
     kind, script.ha = script.variant(("partition", False), (POWER_CUT, False), ("partition", True))
     script.copy_image()
-    definitions = [("tick", "sleep 0.1", "skip"), ("tock", "sleep 0.1", "replace")]
+    definitions = [("tick", "sleep 0.1", "skip")]
     definitions += [(overlap, "sleep 11", overlap) for overlap in ("skip", "queue", "replace")]
     for name, command, overlap in definitions:
         body = script.job(command, name=name, every="8s", overlap=overlap, on_lost="fail")

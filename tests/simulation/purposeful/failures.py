@@ -163,13 +163,15 @@ def memory(script: Script) -> None:
 
 
 def maintenance(script: Script) -> None:
-    """Deploy a project twice at once, retry a task, and break a node."""
+    """Deploy a project twice at once, retry a task, spread a service, and break a node."""
     migration = {"name": "migrate", "definition": script.job("sleep 3"), "awaited": "service_completed_successfully"}
     for release in "12":
         front = {"name": "front", "definition": script.job("serve", env={"V": release}), "depends_on": ["migrate"]}
         script.send("PUT /v1/projects/{name}", "shop", user="ana", body={"services": [migration, front]})
         script.sleep(1)
     script.submit("sleep 1 3", retries=1)
+    spread = script.job("serve", replicas=4, env={"RELEASE": "1"}, placement={"spread": "rack"})
+    script.send("PUT /v1/services/{name}", "web", user="ana", body=spread)
     script.sleep(20)
     script.fault(BROKEN_NODE, script.small, 10)
     script.submit("sleep 1", array="0-3", on_lost="fail")
