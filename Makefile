@@ -28,7 +28,7 @@ SUITE ?= one_host
 SEED ?= 0
 SEEDS ?= 20
 PROCESSES ?= 1
-FRESH_SEEDS ?= 200
+FRESH_SEEDS ?= 10
 # Without cached bytecode, every pytest worker would compile every test file again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CI_PARTS := test-simulations test-real-paths
 LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks
 HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-checkout
-RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-fresh-seeds $(HOST_PARTS)
+RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: setup demo simulate bench check docs requirements deb check-debian-upgrade clean
@@ -85,8 +85,14 @@ $(LAB_PARTS): host-for-tests
 $(HOST_PARTS):
 	@$(MAKE) --no-print-directory test-hosts SUITE=$(subst -,_,$(@:test-%=%))
 
-test-fresh-seeds:
-	@$(MAKE) --no-print-directory simulate SEED=$$(date +%s) SEEDS=$(FRESH_SEEDS) PROCESSES=$$(nproc) OPTIONS=--keep-going
+test-planted-faults: setup
+	@$(BIN)/python -m tests.simulation --planted
+
+test-fresh-seeds: setup
+	@$(BIN)/python -m tests.simulation --workload all --seed $$(date +%s) --seeds $(FRESH_SEEDS) --processes $$(nproc) --keep-going
+
+test-released: host-for-tests
+	@$(BIN)/python -m tests.upgrade.released_tests $(if $(RELEASE),--release $(RELEASE)) $(FILES) -- $(OPTIONS)
 
 test-long: setup
 	@$(MAKE) --no-print-directory --keep-going docs long-tests

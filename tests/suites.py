@@ -83,6 +83,7 @@ REAL_PATHS = (
     "end_to_end/test_files_and_workflows.py",
     "end_to_end/test_task_ranges.py",
     # Slurm
+    "end_to_end/slurm/test_failed_launch.py",
     "end_to_end/slurm/test_host_users.py",
     "end_to_end/slurm/test_login_profile.py",
     "end_to_end/slurm/test_scrontab.py",
