@@ -6,6 +6,8 @@ from msgspec.structs import replace
 
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
+from scheduler.home.reruns import active_tasks
+from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobSpec, Origin
 from scheduler.model.task import count_restarts
 
@@ -14,6 +16,7 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
     """Return the spec of a rerun of `job` with its origin.
 
     A rerun that `continues` the job has its IDs. Any other rerun inherits only the shape of its array.
+    Raises OperationNotAllowed if another rerun is still continuing one of the tasks.
     """
     if spec.script is None:
         return spec
@@ -26,8 +29,14 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
         is_complete = origin.array is None or len(origin.array) == len(spec.indices())
         return replace(spec, origin=None if is_complete else Origin(0, origin.array))
     earlier = [job, *jobs.continuations_of(origin.job)]
+    active = active_tasks(earlier[1:])
     runs: list[tuple[int, int]] = []
     for index in spec.indices():
+        if index in active:  # Both runs would write the same files.
+            raise OperationNotAllowed(
+                f"Cannot rerun task {index} of job {job.id}, because job {active[index].id} already repeats it. "
+                "Wait for that job, or cancel it."
+            )
         count = max((_runs(run, index) for run in earlier if index in run.indices), default=0)
         if not runs or runs[-1][1] != count:
             runs.append((index, count))

@@ -6,7 +6,7 @@ did not succeed there counts with the first rerun in which it did.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from scheduler.home.dependencies import JobProgress, has_exited, progress_of, progress_of_task
 from scheduler.home.job_table import JobTable
@@ -22,6 +22,22 @@ def successes(jobs: JobTable, job: Job) -> dict[int, Job]:
     if job.spec.gang is not None:
         runs = [next((run for run in runs if run.state is State.SUCCEEDED), job)]
     return {index: run for run in reversed(runs) for index in run.succeeded() if run is job or index in job.indices}
+
+
+def active_tasks(runs: Iterable[Job]) -> dict[int, Job]:
+    """Map each index that is pending or running in one of these jobs to that job."""
+    active = {}
+    for run in runs:
+        if not run.finished and not run.record.cancelled:
+            unfinished = (index for index in run.indices if not run.task(index).state.final)
+            active.update({index: run for index in unfinished if not run.is_cancelled(index)})
+    return active
+
+
+def covering_runs(jobs: JobTable, job: Job) -> dict[int, Job]:
+    """Map each index that needs no further rerun to the run in which it has succeeded or still can."""
+    active = active_tasks(jobs.reruns_of(job))
+    return successes(jobs, job) | {index: run for index, run in active.items() if index in job.indices}
 
 
 def completed_tasks(jobs: JobTable, job: Job) -> set[int]:
@@ -104,11 +120,7 @@ def completing_rerun(jobs: JobTable, job: Job) -> Job | None:
     """Return the rerun with which the last failed task of a job outside a workflow has succeeded or still can."""
     if job.spec.workflow or not job.finished or job.state is State.SUCCEEDED:
         return None
-    runs = successes(jobs, job)
-    for rerun in jobs.reruns_of(job):
-        if not rerun.finished and not rerun.record.cancelled:
-            unfinished = (index for index in rerun.indices if not rerun.task(index).state.final)
-            runs |= {index: rerun for index in unfinished if index in job.indices and not rerun.is_cancelled(index)}
+    runs = covering_runs(jobs, job)
     if len(runs) < len(job.indices):
         return None
     latest = max(runs.values(), key=lambda run: run.id)

@@ -17,7 +17,7 @@ from scheduler.home.archived import lacks_secrets
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.origins import with_origin
-from scheduler.home.reruns import cancelled_dependents, successes
+from scheduler.home.reruns import cancelled_dependents, covering_runs
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.ranges import Ranges, index_ranges, ranges_contain
@@ -93,7 +93,7 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
         stale = {id_ for id_, other in names.items() if other in repeated}
         spec = _repetition(jobs, templates[name], stale, failed_only)
         if failed_only and not repeated:
-            spec = _without_succeeded_tasks(jobs, spec, step)
+            spec = _without_covered_tasks(jobs, spec, step)
         spec = with_origin(jobs, templates[name], spec, continues=continues)
         positions[name] = len(steps)
         spec = replace(spec, workflow=new_workflow) if workflow and not failed_only else spec
@@ -126,13 +126,13 @@ def _repetition(jobs: JobTable, step: Job, stale: set[int], failed_only: bool) -
     return replace(spec, attached=False, queueing=queueing, files=replace(spec.files, inputs=inputs))
 
 
-def _without_succeeded_tasks(jobs: JobTable, spec: JobSpec, step: Job) -> JobSpec:
-    succeeded = set(successes(jobs, step))
-    if len(succeeded) == len(step.indices):  # A job can be rerun again after its reruns have succeeded.
-        succeeded = set(step.succeeded())
-    if spec.array is None or not succeeded:
+def _without_covered_tasks(jobs: JobTable, spec: JobSpec, step: Job) -> JobSpec:
+    covered = set(covering_runs(jobs, step))
+    if len(covered) == len(step.indices):  # A job can be rerun again after its reruns have succeeded.
+        covered = set(step.succeeded())
+    if spec.array is None or not covered:
         return spec
-    return _with_indices(spec, [index for index in step.indices if index not in succeeded])
+    return _with_indices(spec, [index for index in step.indices if index not in covered])
 
 
 def _selected_tasks(jobs: JobTable, job: Job, tasks: Ranges) -> JobSpec:

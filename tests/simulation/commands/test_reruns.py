@@ -137,3 +137,17 @@ def test_corresponding_element_waits_for_a_requeued_success(shell):
     shell.finish(again)
     shell.advance(30)
     assert sorted(ana.output("squeue -h -n next -t R -o %K").split()) == ["2", "3"]
+
+
+@with_shell
+def test_rerun_of_failures_omits_an_element_that_is_running_again(shell):
+    shell.start_cluster([HostSpec()] * 2)
+    ana = shell.login("ana")
+    job = int(ana.output("sbatch --parsable --mem=100M -a 2-3 --wrap true"))
+    shell.advance(5)
+    shell.finish(job, 1)
+    shell.advance(5)
+    ana.output(f"scontrol requeue {job}_3")
+    ana.ok("job", "rerun", job, "--failed")
+    shell.advance(30)
+    assert sorted(ana.output("squeue -h -r -o %K").split()) == ["2", "3"]
