@@ -15,7 +15,6 @@ flight.
 
 from __future__ import annotations
 
-import sys
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -40,7 +39,7 @@ from scheduler.queue.scopes import NodeScopes, NodeSet, Scope, depends_on_tasks,
 ELIGIBLE_CACHE_MAX = 256
 """The number of distinct constraint sets whose matching nodes are cached."""
 
-_BEST_RANK = Rank(-sys.maxsize, 0.0, 0.0, 0)
+_BEST_RANK = Rank(-(1 << 62), 0.0, 0.0, 0)
 _free_cpu, _free_memory = attrgetter("cpu_milli"), attrgetter("memory_bytes")
 
 
