@@ -347,11 +347,7 @@ class Assembly:
         runner = AllocationRunner(services, driver.container_changed, nursery)
         memory = self.containers.memory_watch(base, services.limiter)
         sessions = self._exec_sessions(base, runner)
-        published = base.network is not None and bool(services.address)
-        sites = NodeSites(
-            self._config, driver, home, base.peers, sessions, nursery,
-            demand=base.runtime.meter.demand_of, published=published,
-        )  # fmt: skip
+        sites = self._sites(base, driver, home, sessions, nursery)
         prefetcher = ImagePrefetcher(machine.upcoming_images, base.images.ensure_content, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, base))
         handlers = ActionHandlers(
@@ -399,6 +395,13 @@ class Assembly:
             homes,
             IngressDirectory(base.store, base.credentials, machine),
         )
+
+    def _sites(
+        self, base: BaseParts, driver: SchedulerDriver, home: HomeService, sessions: ExecSessions, nursery: trio.Nursery
+    ) -> NodeSites:
+        published = base.network is not None and bool(self.containers.published_host(base))
+        demand = base.runtime.meter.demand_of
+        return NodeSites(self._config, driver, home, base.peers, sessions, nursery, demand=demand, published=published)
 
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
         seed = random.getrandbits(64)
