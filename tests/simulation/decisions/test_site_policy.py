@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 
-from node.containers.allocations.container_spec import allocation_of
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually
@@ -134,8 +133,8 @@ def test_operator_extends_time_limit_of_running_job_on_all_nodes(shell: Shell) -
     shell.at("n2").output(f"scontrol update JobId={job} TimeLimit=+30")
     assert ana.output(f"squeue -h -j {job} -o %l") == "30:12"
     assert "Only operators can extend the time limit of a running job" in ana("update", job, "--time", "1h").err
-    shell.advance(1)
-    assert [allocation_of(run.spec).spec.time_limit_s for run in shell.running(job)] == [1812, 1812]
+    shell.advance(30)
+    assert [run.spec.time_limit_s for run in shell.running(job)] == [1812, 1812]
     shell.finish(job)
     ana.ok("wait", job)
 
