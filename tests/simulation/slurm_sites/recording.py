@@ -126,7 +126,7 @@ def _add_outcomes(slurm: Slurm, by_id: dict[str, Job], origin_s: int) -> None:
 
 
 def record(sites: list[str]) -> None:
-    """Run all workloads of the sites at the same time, which takes about 25 minutes."""
+    """Run all workloads of the sites at the same time, which takes about half an hour."""
     workloads = [(site, seed) for site in sites for seed in SEEDS]
     with ExitStack() as clusters, ThreadPoolExecutor(len(workloads)) as pool:
         runs = {}

@@ -12,7 +12,7 @@ import msgspec
 DIRECTORY = Path(__file__).parent
 USERS = ("daemon", "bin", "sys")
 """Slurm needs Unix accounts, and every Debian host has these."""
-SEEDS = (1, 2, 3, 4)
+SEEDS = range(1, 9)
 ARRIVALS_S = 600
 FAILING_SHARE = 0.05
 OVERRUNNING = "overrunning"

@@ -23,7 +23,7 @@ start() { # NAME COMMAND...
     setsid "$@" >"$top/log/$name.out" 2>&1 </dev/null &
     echo $! >"$top/pids/$name"
 }
-wait_for() { for _ in $(seq 100); do "$@" >/dev/null 2>&1 && return; sleep 0.2; done; echo "gave up on: $*" >&2; tail -n 3 "$top"/log/* >&2; exit 1; }
+wait_for() { for _ in $(seq 600); do "$@" >/dev/null 2>&1 && return; sleep 0.2; done; echo "gave up on: $*" >&2; tail -n 3 "$top"/log/* >&2; exit 1; }
 
 head -c 128 /dev/urandom >"$top/munge/key"
 chmod 400 "$top/munge/key"
