@@ -4,6 +4,7 @@ The node escalates in a fixed order, emits a notice for each step, and targets t
 """
 
 import itertools
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -232,7 +233,7 @@ def test_task_is_not_frozen_indefinitely_under_memory_pressure():
     node.now = 29.0
     assert not of_type(node.memory(0.5, **used), ThawContainer), "others may leave meanwhile"
     node.now = 30.0
-    assert of_type(node.handle(Timer()), ThawContainer) == [ThawContainer(stays)]
+    assert of_type(node.handle(Timer()), ThawContainer) == [ThawContainer(stays, ANY)]
     node.handle(ContainerThawed(stays))
     assert not of_type(node.memory(0.1, **used), FreezeContainer), "once in a time of need"
 
@@ -257,7 +258,7 @@ def test_cpu_pressure_throttles_then_freezes_and_recovers():
     node.cores = 4
     calm = node.cpu(*uses[1:], times=2)
     assert of_type(calm, SetCpuWeight) == [SetCpuWeight(ids[0], 1000)]
-    assert of_type(calm, ThawContainer) == [ThawContainer(ids[0])]
+    assert of_type(calm, ThawContainer) == [ThawContainer(ids[0], ANY)]
     assert [kind for kind, _, _ in node.pop_notices()] == ["task.squeezed", "task.eased"]
 
 
