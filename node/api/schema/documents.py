@@ -437,6 +437,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     # A pair. Schemathesis rejects a tuple of fixed length in a response that several routes share.
     limit: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     node: str | msgspec.UnsetType = msgspec.UNSET
+    warning_subjects: list[str] | msgspec.UnsetType = msgspec.UNSET
     needs_host: bool | msgspec.UnsetType = msgspec.UNSET
     service: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET

@@ -33,6 +33,7 @@ DURATIONS = (
     "time_limit_default",
     "half_life",
     "run_min",
+    "preempt_notice",
     "patience",
     "grace",
     "job_time_max",

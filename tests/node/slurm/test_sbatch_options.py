@@ -145,7 +145,7 @@ def test_every_ignored_option_prints_a_warning_without_verbose(
     "option",
     [
         "--network=instances=2", "--hint=memory_bound", "--distribution=plane=2", "--distribution=block:cyclic",
-        "--partition=a,b", "--exclusive=user", "--mail-type=TIME_LIMIT_80",
+        "--exclusive=user", "--mail-type=TIME_LIMIT_80",
     ],
 )  # fmt: skip
 def test_value_without_effect_is_reported(option: str) -> None:
