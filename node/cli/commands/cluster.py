@@ -88,6 +88,8 @@ def create(
     config = host_setup.existing_config(path)
     if host_setup.is_member(config):
         requested = _requested(name, address, network)
+        if click.get_current_context().get_parameter_source("cluster_name") is click.core.ParameterSource.DEFAULT:
+            cluster_name = config.cluster.name
         requested |= {"cluster.name": cluster_name, "network.mode": "nat" if nat else None}
         is_running = host_start.report_unchanged(path, config, requested, as_json)
         address = host_setup.own_address(config)
@@ -95,6 +97,7 @@ def create(
         if alone:
             click.echo("fofoca: --alone applies only to a new cluster. `fofoca cluster` shows the mode.", err=True)
     else:
+        host_setup.refuse_lost_key(path, config)
         host_start.check_host(config, force)
         address = address or host_setup.default_address()
         ports = (config.gossip.port, config.api.port)

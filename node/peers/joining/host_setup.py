@@ -110,8 +110,23 @@ def is_member(config: AgentConfig) -> bool:
     The first host has no seeds. A newly installed package has a key too, but no address that others could join.
     """
     has_key = config.key_file is not None and config.key_file.exists()
-    has_address = config.gossip.host != AgentConfig().gossip.host or config.gossip.host == config.node.address
-    return bool(config.cluster.seeds) or (has_key and has_address)
+    return bool(config.cluster.seeds) or (has_key and _has_address(config))
+
+
+def _has_address(config: AgentConfig) -> bool:
+    return config.gossip.host != AgentConfig().gossip.host or config.gossip.host == config.node.address
+
+
+def refuse_lost_key(path: Path, config: AgentConfig) -> None:
+    """Raise InvalidValue if a host of a cluster has lost its key. A new one could not decrypt the host's data."""
+    has_run = (config.data_dir / "host-id").exists()
+    if has_run and _has_address(config) and config.key_file is not None and not config.key_file.exists():
+        raise InvalidValue(
+            "cluster.key_file",
+            str(config.key_file),
+            f"This host belongs to cluster {config.cluster.name}, but its key is missing. Copy the file from another "
+            f"host. To create a new cluster instead, remove {path} first.",
+        )
 
 
 def own_address(config: AgentConfig) -> str:
