@@ -950,6 +950,7 @@ class RerunBody(TypedDict):
     key: NotRequired[str]
     tasks: NotRequired[str]
     requeue: NotRequired[bool]
+    hold: NotRequired[bool]
 
 class ReservationDocument(TypedDict):
     kind: Literal["reservation"]

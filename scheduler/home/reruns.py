@@ -36,16 +36,23 @@ def active_tasks(runs: Iterable[Job]) -> dict[int, Job]:
 
 def covering_runs(jobs: JobTable, job: Job) -> dict[int, Job]:
     """Map each index that needs no further rerun to the run in which it has succeeded or still can."""
-    active = active_tasks(jobs.reruns_of(job))
-    return successes(jobs, job) | {index: run for index, run in active.items() if index in job.indices}
+    overwritten = unsuccessful_continuations(jobs, job)
+    succeeded = {index: run for index, run in successes(jobs, job).items() if index not in overwritten}
+    active = active_tasks([*jobs.reruns_of(job), *jobs.continuations_of(job.id)])
+    return succeeded | {index: run for index, run in active.items() if index in job.indices}
+
+
+def has_failures(jobs: JobTable, job: Job) -> bool:
+    """Return whether a job has finished without success, or a requeue has since replaced its success."""
+    return job.finished and (job.state is not State.SUCCEEDED or bool(unsuccessful_continuations(jobs, job)))
 
 
 def completed_tasks(jobs: JobTable, job: Job) -> set[int]:
     """Return the indices that satisfy `aftercorr`. A requeued task counts only once its latest run has succeeded."""
-    return successes(jobs, job).keys() - _unsuccessful_continuations(jobs, job)
+    return successes(jobs, job).keys() - unsuccessful_continuations(jobs, job)
 
 
-def _unsuccessful_continuations(jobs: JobTable, job: Job) -> set[int]:
+def unsuccessful_continuations(jobs: JobTable, job: Job) -> set[int]:
     """Return the requeued tasks whose latest run has not succeeded."""
     runs = list(jobs.continuations_of(job.id))
     runs += (run for run in jobs.reruns_of(job) if run.state is State.SUCCEEDED)
@@ -66,7 +73,7 @@ def progress_with_reruns(jobs: JobTable, job: Job, index: int | None, now: float
         return progress
     if not all(has_exited(run) if index is None else progress_of_task(run, index, now).ended for run in runs):
         return JobProgress(begun_s=progress.begun_s, is_rerunning=True)
-    unsuccessful = _unsuccessful_continuations(jobs, job)
+    unsuccessful = unsuccessful_continuations(jobs, job)
     if index in unsuccessful or (index is None and unsuccessful):
         progress.succeeded = False
     return progress
@@ -118,7 +125,7 @@ def continuation(jobs: JobTable, job: Job) -> Job | None:
 
 def completing_rerun(jobs: JobTable, job: Job) -> Job | None:
     """Return the rerun with which the last failed task of a job outside a workflow has succeeded or still can."""
-    if job.spec.workflow or not job.finished or job.state is State.SUCCEEDED:
+    if job.spec.workflow or not has_failures(jobs, job):
         return None
     runs = covering_runs(jobs, job)
     if len(runs) < len(job.indices):

@@ -17,7 +17,7 @@ from scheduler.home.archived import lacks_secrets
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.origins import with_origin
-from scheduler.home.reruns import cancelled_dependents, covering_runs
+from scheduler.home.reruns import cancelled_dependents, covering_runs, has_failures
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.ranges import Ranges, index_ranges, ranges_contain
@@ -86,7 +86,7 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
     steps: list[Step] = []
     for name in TopologicalSorter(needs).static_order():
         step, repeated = current[name], [each for each in needs[name] if each in positions]
-        if failed_only and not repeated and not (step.finished and step.state is not State.SUCCEEDED):
+        if failed_only and not repeated and not has_failures(jobs, step):
             continue
         if not step.finished:
             raise OperationNotAllowed(f"Cannot rerun job {step.id} ({name}), because it has not finished.")

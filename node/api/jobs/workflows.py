@@ -56,12 +56,14 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `tasks` repeats only these finished tasks of an array, such as `3` or `0-9,20`.
     `requeue` gives a full rerun of a script the first job's IDs in Slurm's variables and file names.
+    `hold` holds the first of the new jobs.
     """
 
     failed: bool = False
     key: str = ""
     tasks: str = ""
     requeue: bool = False
+    hold: bool = False
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -192,6 +194,8 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
 
         steps = plan()
         requested = [as_submitted(machine.cluster_settings, step.spec) for step in steps]
+        if body.hold:
+            requested[0] = replace(requested[0], queueing=replace(requested[0].queueing, hold=True))
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
         if not machine.version.allows(7) and any(step.spec.origin for step in steps):

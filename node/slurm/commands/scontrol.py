@@ -16,7 +16,7 @@ from node.slurm.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands import scontrol_reservations
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
-from node.slurm.jobs import lines
+from node.slurm.jobs import UNFINISHED, lines
 from node.slurm.options import job_changes
 from node.slurm.options.job_selection import matches_selector, resolve_element_ids, unfinished_reruns
 from node.slurm.options.option_parser import OptionError, table_of
@@ -68,7 +68,7 @@ def main(arguments: Sequence[str]) -> int:
         "uhold": lambda words: _each_job(words, "hold"),
         "release": lambda words: _each_job(words, "release"),
         "requeue": lambda words: _each_job(words, "requeue"),
-        "requeuehold": lambda words: _each_job(words, "hold") or _each_job(words, "requeue"),
+        "requeuehold": lambda words: _each_job(words, "requeue", hold=True),
         "suspend": lambda words: _each_job(words, "suspend"),
         "resume": lambda words: _each_job(words, "thaw"),
         "top": top,
@@ -101,7 +101,7 @@ def _split_job_list(words: Sequence[str]) -> list[str]:
     return re.findall(r"(?:[^, \[]|\[[^\]]*\]?)+", " ".join(words))
 
 
-def _each_job(words: Sequence[str], action: JobAction) -> int:
+def _each_job(words: Sequence[str], action: JobAction, *, hold: bool = False) -> int:
     """Apply an action to each named job. `requeue` returns before the job stops, because a job may requeue itself."""
     code = 0
     for word in _split_job_list(words):
@@ -110,17 +110,14 @@ def _each_job(words: Sequence[str], action: JobAction) -> int:
         except InvalidValue:
             print(f"{INVALID_JOB} for job {word}", file=sys.stderr)
             return 1
-        tasks = f".{format_ranges(ranges)}" if ranges else ""
         if action == "requeue":  # a job that requeues itself is signalled during this call
             for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
                 signal.signal(each, signal.SIG_IGN)
         try:
-            if action in ("suspend", "thaw"):
-                _set_frozen(AgentClient(), job, ranges, action)
-            elif action == "requeue":
-                _requeue(AgentClient(), word, job, ranges)
+            if action == "requeue":
+                _requeue(AgentClient(), word, job, ranges, hold=hold)
             else:
-                AgentClient().control_job(f"{job}{tasks}", action)
+                _control_latest_run(AgentClient(), job, ranges, action)
         except ApiProblem as problem:
             text = INVALID_JOB if problem.status == 404 else str(problem)
             # Slurm's texts are fragments that take a suffix. The agent's messages are complete sentences.
@@ -131,10 +128,32 @@ def _each_job(words: Sequence[str], action: JobAction) -> int:
     return code
 
 
-def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
-    """Requeue running tasks. Results are final, so a finished job is submitted again under a new ID instead."""
+def _control(agent: AgentClient, job: int, ranges: Ranges, *actions: JobAction) -> None:
+    for action in actions:
+        if action in ("suspend", "thaw"):
+            _set_frozen(agent, job, ranges, action)
+        else:
+            agent.control_job(f"{job}.{format_ranges(ranges)}" if ranges else job, action)
+
+
+def _control_latest_run(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:
+    """Apply an action to a job and to its unfinished reruns, which are the same job in Slurm."""
+    jobs = agent.jobs(ids=job, tasks="live", reruns=1)
+    reruns = unfinished_reruns(jobs, resolve_element_ids(jobs, [(job, ranges)]))
+    for rerun, elements in reruns:
+        _control(agent, rerun, elements, action)
     try:
-        agent.control_job(f"{job}.{format_ranges(ranges)}" if ranges else job, "requeue")
+        _control(agent, job, ranges, action)
+    except ApiProblem as problem:
+        if not reruns or problem.status != 409:  # The earlier run has finished.
+            raise
+
+
+def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges, *, hold: bool) -> None:
+    """Requeue running tasks. Results are final, so a finished job is submitted again under a new ID instead."""
+    actions: tuple[JobAction, ...] = ("hold", "requeue") if hold else ("requeue",)
+    try:
+        _control(agent, job, ranges, *actions)
     except ApiProblem as problem:
         jobs = agent.jobs(ids=job, tasks="all", reruns=1) if problem.status == 409 else []
         ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
@@ -142,12 +161,12 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
         for rerun, elements in unfinished_reruns(jobs, [(job, ranges)]):
-            agent.control_job(f"{rerun}.{format_ranges(elements)}" if elements else rerun, "requeue")
+            _control(agent, rerun, elements, *actions)
             ranges = ranges or union_ranges(*(line.elements for line in selected))
             ranges = subtract_ranges(ranges, elements)
             if not ranges:
                 return
-        created = _rerun(agent, job, ranges)
+        created = _rerun(agent, job, ranges, hold=hold)
         ids = ", ".join(map(str, created["jobs"].values()))
         print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
         for warning in created.get("warnings", ()):
@@ -156,7 +175,9 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
             print(f"scontrol: A cancelled dependent job was submitted again as job {dependent}", file=sys.stderr)
 
 
-def _rerun(agent: AgentClient, job: int, ranges: Ranges) -> NamedJobsDocument:
+def _rerun(agent: AgentClient, job: int, ranges: Ranges, *, hold: bool) -> NamedJobsDocument:
+    if hold:
+        return agent.rerun_job(job, {"tasks": format_ranges(ranges), "requeue": True, "hold": True})
     if ranges:
         return agent.rerun_job(job, {"tasks": format_ranges(ranges)})
     try:
@@ -247,12 +268,18 @@ def _update_jobs(jobs: str, given: dict[str, str]) -> int:
 
 
 def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
-    listed = agent.jobs(tasks="live", ids=parse_current_job(job)[0])
+    listed = agent.jobs(tasks="live", ids=parse_current_job(job)[0], reruns=1)
     if not listed:
         print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
         return 1
     (named,) = resolve_element_ids(listed, [parse_current_job(job)])
     selected = [line for line in lines(listed[0]) if matches_selector(line, *named)]
+    reruns = unfinished_reruns(listed, [named])
+    for rerun, elements in reruns:
+        if code := _update_job(agent, f"{rerun}_[{format_ranges(elements)}]" if named[1] else str(rerun), fields):
+            return code
+    if reruns and not any(line.state in UNFINISHED for line in selected):
+        return 0
     spec, start_unix_s = (
         (selected[0].asked, selected[0].start_unix_s) if len(selected) == 1 else (listed[0]["asked"], 0.0)
     )

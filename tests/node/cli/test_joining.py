@@ -169,3 +169,15 @@ def test_manual_config_example_matches_generated_config(tmp_path):
     written = path.read_text().replace(str(tmp_path), "/etc/fofoca")
     path.write_text(written)
     assert agent_config.load(tmp_path / "by-hand.toml") == agent_config.load(path)
+
+
+def test_repeated_create_does_not_replace_a_lost_key(welcoming, fofoca, tmp_path):
+    path = tmp_path / "agent.toml"
+    path.write_text(f'[node]\ndata_dir = "{tmp_path}"\n')
+    command = ("cluster", "create", "--address", "192.168.1.11", "--config", str(path))
+    assert fofoca(*command, "mine").code == 0
+    assert "already belongs to cluster mine" in fofoca(*command).out
+    (tmp_path / "host-id").write_text("0123456789abcdef")
+    (tmp_path / "cluster.key").unlink()
+    assert "its key is missing" in fofoca(*command).err
+    assert not (tmp_path / "cluster.key").exists()

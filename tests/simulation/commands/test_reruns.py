@@ -151,3 +151,29 @@ def test_rerun_of_failures_omits_an_element_that_is_running_again(shell):
     ana.ok("job", "rerun", job, "--failed")
     shell.advance(30)
     assert sorted(ana.output("squeue -h -r -o %K").split()) == ["2", "3"]
+
+
+@pytest.mark.parametrize("element", ["", "_3"])
+@with_shell
+def test_first_id_controls_a_held_rerun_and_repeats_its_failure(shell, element):
+    shell.start_cluster([HostSpec()] * 2)
+    ana = shell.login("ana")
+    job = int(ana.output("sbatch --parsable --mem=100M -t 10 -a 2-3 --wrap true"))
+    shell.advance(5)
+    shell.finish(job)
+    ana.ok("wait", job)
+
+    def listed():
+        shell.advance(10)
+        return sorted(ana.output("squeue -h -r -o %K,%t,%l").split())
+
+    indices = [3] if element else [2, 3]
+    ana.output(f"scontrol requeuehold {job}{element}")
+    ana.output(f"scontrol update JobId={job} TimeLimit=5")
+    assert listed() == [f"{index},PD,5:00" for index in indices]
+    ana.output(f"scontrol release {job}{element}")
+    assert listed() == [f"{index},R,5:00" for index in indices]
+    shell.finish(latest(shell).id.job, 1)
+    assert listed() == []
+    ana.ok("job", "rerun", job, "--failed")
+    assert listed() == [f"{index},R,10:00" for index in indices]
