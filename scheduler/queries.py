@@ -104,27 +104,27 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     @property
     def cluster_settings(self) -> ClusterSettings:
-        return self.parts.job_policy.settings
+        return self._parts.job_policy.settings
 
     @property
     def version(self) -> ActiveVersion:
-        return self.parts.version
+        return self._parts.version
 
     @property
     def alive_count(self) -> int:
-        return self.parts.view.alive_count
+        return self._parts.view.alive_count
 
     def cordon(self) -> tuple[str, str] | None:
         """Return the reason and the operator of this node's cordon, or None if it accepts tasks."""
-        reporter = self.parts.executor.reporter
+        reporter = self._parts.executor.reporter
         return None if reporter.accepting else reporter.cordon_reason[:2]
 
     def is_draining(self) -> bool:
-        return self.parts.executor.reporter.draining
+        return self._parts.executor.reporter.draining
 
     def local_spec(self, id_: AllocationId) -> JobSpec | None:
         """Return the spec of an allocation, or None if it is not on this node."""
-        local = self.parts.executor.allocations().get(id_)
+        local = self._parts.executor.allocations().get(id_)
         return local.allocation.spec if local is not None else None
 
     def job(
@@ -134,49 +134,49 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         `tasks` and `states` filter the tasks by index and by state. An empty filter matches all tasks.
         """
-        job = self.parts.home.job(job_id)
+        job = self._parts.home.job(job_id)
         reason = "" if job.finished or count == 0 else self.explain(job_id).summary
-        view = job_view(job, self.parts.node, reason, chosen_tasks(job, tasks, states), first, count)
-        return with_running(view, self.parts.home.batch_grace.presumed_running(job))
+        view = job_view(job, self._parts.node, reason, chosen_tasks(job, tasks, states), first, count)
+        return with_running(view, self._parts.home.batch_grace.presumed_running(job))
 
     def task_states(self, job_id: int, tasks: Ranges) -> Counter[State]:
         """Count the selected tasks of a job by state. Raises UnknownJob."""
-        return task_states(self.parts.home.job(job_id), tasks)
+        return task_states(self._parts.home.job(job_id), tasks)
 
     def latest_attempts(self, job_id: int) -> list[tuple[str, AllocationId]]:
         """Return the node and the latest attempt of each placed task, in index order. Raises UnknownJob."""
-        tasks = sorted(self.parts.home.job(job_id).tasks.items())
+        tasks = sorted(self._parts.home.job(job_id).tasks.items())
         return [(task.node, AllocationId(job_id, index, task.attempt)) for index, task in tasks if task.node]
 
     def element(self, id_: int) -> tuple[int, int] | None:
         """Return the (job ID, task index) for the ID of an array element, or None for any other ID."""
-        named = self.parts.home.jobs.resolve(id_)
+        named = self._parts.home.jobs.resolve(id_)
         return None if named is None or named[1] is None else (named[0].id, named[1])
 
     def is_archived(self, id_: int) -> bool:
         """Return whether a job or an array element of this home can only be in the archive."""
-        return self.parts.config.has_archive and self.parts.home.jobs.resolve(id_) is None
+        return self._parts.config.has_archive and self._parts.home.jobs.resolve(id_) is None
 
     def script(self, job_id: int) -> str:
         """Return the text of a job's script, or "" if it has none. Raises UnknownJob."""
-        script = self.parts.home.job(job_id).spec.script
+        script = self._parts.home.job(job_id).spec.script
         return script.text if script is not None else ""
 
     def jobs(self, job_filter: JobFilter = EVERY_JOB) -> list[JobSummary]:
         """Return a summary of each matching job of this home, oldest first by default."""
-        return list(self.summaries(select(self.parts.home.jobs, job_filter), job_filter))
+        return list(self.summaries(select(self._parts.home.jobs, job_filter), job_filter))
 
     def jobs_in_batches(self, job_filter: JobFilter) -> Iterator[list[JobSummary]]:
         """Yield the summaries of `jobs` in batches of bounded cost. Jobs may be added or removed between batches."""
-        for batch in select_in_batches(self.parts.home.jobs, job_filter):
+        for batch in select_in_batches(self._parts.home.jobs, job_filter):
             yield list(self.summaries(batch, job_filter))
 
     def summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
-        policy = self.parts.job_policy
-        reasons = ListedReasons(policy, self.parts.diagnoses)
+        policy = self._parts.job_policy
+        reasons = ListedReasons(policy, self._parts.diagnoses)
         for job in jobs:
-            summary, spec = job_summary(job, self.parts.node, job_filter.tasks), job.spec
-            summary = with_running(summary, self.parts.home.batch_grace.presumed_running(job))
+            summary, spec = job_summary(job, self._parts.node, job_filter.tasks), job.spec
+            summary = with_running(summary, self._parts.home.batch_grace.presumed_running(job))
             if not policy.settings.empty:
                 qos_priority = policy.priority(spec) - spec.priority
                 weights = billing_weights(policy.settings, spec.queueing.partition)
@@ -190,26 +190,26 @@ class Queries(LedgerQueries, WorkloadQueries):
             try:
                 summary = reasons.add_to(summary, job)
             except Exception as bug:  # noqa: BLE001 (one job must not fail the list)
-                self.parts.on_unexplained(job.id, bug)
+                self._parts.on_unexplained(job.id, bug)
                 summary = replace(summary, why=UNEXPLAINED)
             yield summary
 
     def job_state(self, job_id: int) -> State:
         """Return a job's state in constant time. Raises UnknownJob."""
-        return self.parts.home.job(job_id).state
+        return self._parts.home.job(job_id).state
 
     def spec(self, job_id: int) -> JobSpec:
         """Return a job's spec in constant time. Raises UnknownJob."""
-        return self.parts.home.job(job_id).spec
+        return self._parts.home.job(job_id).spec
 
     def nodes(self) -> list[NodeStatus]:
         """Return all known nodes, including this one, sorted by name."""
-        nodes = [NodeStatus(node.name, node.number, node.membership, node.report) for node in self.parts.view.nodes()]
+        nodes = [NodeStatus(node.name, node.number, node.membership, node.report) for node in self._parts.view.nodes()]
         return sorted(nodes, key=lambda each: each.name)
 
     def node_status(self, name: str) -> NodeStatus | None:
         """Return a node's status, or None if the node is unknown."""
-        node = self.parts.view.get(name)
+        node = self._parts.view.get(name)
         return NodeStatus(node.name, node.number, node.membership, node.report) if node is not None else None
 
     def waiting(self, now: float = 0.0, owner: str | None = None, count: int | None = None) -> list[WaitingView]:
@@ -217,46 +217,46 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         Jobs that exceed a quota or the cluster's capacity come last, with position -1.
         """
-        return queue_view(self.parts.leader, now, owner, count)
+        return queue_view(self._parts.leader, now, owner, count)
 
     def queue_length(self, now: float) -> QueueLength:
         """Return the number of waiting jobs and the longest waiting time, if this node is the leader."""
-        waitlist = self.parts.leader.waitlist
+        waitlist = self._parts.leader.waitlist
         since_s = waitlist.queue.oldest_since_s()
         oldest_wait_s = max(0.0, now - since_s) if since_s is not None else 0.0
-        startable_s = startable_wait_s(self.parts.leader, self.parts.view, now)
+        startable_s = startable_wait_s(self._parts.leader, self._parts.view, now)
         return QueueLength(len(waitlist.entries), waitlist.waiting, len(waitlist.queue), oldest_wait_s, startable_s)
 
     def shares(self, owner: str | None) -> SharesView:
         """Return fair share and quota usage, optionally for one user only, if this node is the leader."""
-        return shares_view(self.parts.leader.waitlist, self.parts.settings.settings, owner)
+        return shares_view(self._parts.leader.waitlist, self._parts.settings.settings, owner)
 
     def jobs_from(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
         """Return the matching jobs in the ledger by ID."""
-        jobs = self.parts.home.jobs.values()
+        jobs = self._parts.home.jobs.values()
         return {job.id: job for job in jobs if job.id >= from_id and job_filter.matches(job)}
 
     def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
         """Return a page of this node's durable state, starting after the job ID `after`. Use 0 for the first page."""
-        page = copy_jobs(self.parts.node, self.parts.clock.unix_s(now), self.parts.home.jobs, after, count)
+        page = copy_jobs(self._parts.node, self._parts.clock.unix_s(now), self._parts.home.jobs, after, count)
         if after:
             return page
         return copy_node(
-            page, self.parts.config, self.parts.executor, self.parts.settings.settings, self.parts.home.usage, now
+            page, self._parts.config, self._parts.executor, self._parts.settings.settings, self._parts.home.usage, now
         )
 
     def usage_of_jobs(self) -> list[JobUsage]:
-        return list(self.parts.home.usage.of_jobs(self.parts.home.jobs))
+        return list(self._parts.home.usage.of_jobs(self._parts.home.jobs))
 
     def settings(self) -> list[tuple[str, AnySetting]]:
         """Return this node's copy of the cluster settings, sorted by name."""
         return sorted(
-            (each.name, each.value) for each in self.parts.settings.settings.entries() if each.value is not None
+            (each.name, each.value) for each in self._parts.settings.settings.entries() if each.value is not None
         )
 
     def is_stopping(self, id_: AllocationId) -> bool:
         """Return whether a local allocation has begun to stop."""
-        local = self.parts.executor.allocations().get(id_)
+        local = self._parts.executor.allocations().get(id_)
         return local is not None and local.stopping
 
     def allocations(self) -> list[Allocation]:
@@ -264,11 +264,11 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         After a restart, the driver reconciles containers with them.
         """
-        return [held.allocation for held in self.parts.executor.allocations().values() if held.result is None]
+        return [held.allocation for held in self._parts.executor.allocations().values() if held.result is None]
 
     def running_allocations(self) -> list[Allocation]:
         """Return the local allocations that have started and are neither frozen nor stopping, oldest first."""
-        local = self.parts.executor.allocations().values()
+        local = self._parts.executor.allocations().values()
         running = (
             each for each in local if each.running and each.live and not (each.frozen_for or each.condition.frozen)
         )
@@ -278,16 +278,16 @@ class Queries(LedgerQueries, WorkloadQueries):
         """Return the local service tasks that would have to wait if they were evicted, because no other node has
         capacity.
         """
-        live = (each.allocation for each in self.parts.executor.allocations().values() if each.live)
+        live = (each.allocation for each in self._parts.executor.allocations().values() if each.live)
         services = [each for each in live if each.spec.kind is JobKind.SERVICE]
-        return find_stranded(services, self.parts.view, self.parts.job_policy, now)
+        return find_stranded(services, self._parts.view, self._parts.job_policy, now)
 
     def held_tasks(self) -> list[HeldTask]:
         """Return the local tasks, sorted by job: those that are running, and those whose result the home has not
         acknowledged.
         """
-        held = sorted(self.parts.executor.allocations().items())
-        absence_of, orphans = self.parts.home.known_homes.describe_home, self.parts.executor.orphans
+        held = sorted(self._parts.executor.allocations().items())
+        absence_of, orphans = self._parts.home.known_homes.describe_home, self._parts.executor.orphans
         return [
             held_task(
                 each,
@@ -301,38 +301,38 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         The summaries are partial, because they cover only the local tasks.
         """
-        held = self.parts.executor.allocations().values()
-        return list(held_jobs(held, self.parts.node, homes, job_filter))
+        held = self._parts.executor.allocations().values()
+        return list(held_jobs(held, self._parts.node, homes, job_filter))
 
     def needs(self) -> list[TaskNeed]:
-        executor = self.parts.executor
+        executor = self._parts.executor
         return list(executor.learning.needs(executor.allocations()))
 
     def suspended_s(self) -> dict[AllocationId, float]:
         """Map each local allocation that was ever frozen to the time that its time limit does not count."""
-        held = self.parts.executor.allocations().items()
+        held = self._parts.executor.allocations().items()
         totals = {id_: each.freeze_totals.sum_s for id_, each in held if each.freeze_totals is not None}
         return totals | {id_: inf for id_, job in self.frozen().items() if job == SUSPENDED}
 
     def is_changing_suspension(self, id_: AllocationId) -> bool:
-        return self.parts.executor.freezer.is_changing(id_)
+        return self._parts.executor.freezer.is_changing(id_)
 
     def frozen(self) -> dict[AllocationId, int]:
         """Map each allocation that is frozen, or about to be frozen, by preemption to the job that preempted it."""
-        held = self.parts.executor.allocations().items()
+        held = self._parts.executor.allocations().items()
         return {id_: each.frozen_for.job for id_, each in held if each.frozen_for is not None}
 
     def quota_draws(self, owner: str, spec: JobSpec, now: float) -> Draws:
         """Return the quota amounts that one task or gang of a new job would use. Raises InvalidSpec like `forecast`."""
-        spec = self.validate_for(owner, spec, self.parts.clock.unix_s(now))
+        spec = self.validate_for(owner, spec, self._parts.clock.unix_s(now))
         return quota_demands(
-            self.parts.settings.settings, owner, spec, self.parts.job_policy.exclusive_demand(owner, spec).total
+            self._parts.settings.settings, owner, spec, self._parts.job_policy.exclusive_demand(owner, spec).total
         )
 
     def quota_headroom(self, draws: Draws) -> QuotaHeadroom:
         """Return how many more times `draws` fits in its quotas. Only the queue leader tracks their usage."""
         units, quota, dimension = units_within(
-            self.parts.job_policy.settings, self.parts.leader.waitlist.quotas.totals, draws
+            self._parts.job_policy.settings, self._parts.leader.waitlist.quotas.totals, draws
         )
         return QuotaHeadroom(units) if units else QuotaHeadroom(0, quota, dimension)
 
@@ -342,26 +342,26 @@ class Queries(LedgerQueries, WorkloadQueries):
         `headroom` is the result of `quota_headroom` at the queue leader. Without it, quota usage is not considered.
         """
         headroom = headroom or QuotaHeadroom()
-        unix_s = self.parts.clock.unix_s(now)
+        unix_s = self._parts.clock.unix_s(now)
         spec = self.validate_for(owner, spec, unix_s)
         job = Job(JobRecord(0, owner, spec, unix_s), now)
-        job.exclusive_demand = self.parts.job_policy.exclusive_demand(owner, spec)
-        job.pending_reasons = tuple(self.parts.home.eligibility.preview_reasons(owner, spec, now))
+        job.exclusive_demand = self._parts.job_policy.exclusive_demand(owner, spec)
+        job.pending_reasons = tuple(self._parts.home.eligibility.preview_reasons(owner, spec, now))
         job.queue_status.quota, job.queue_status.quota_dimension = headroom.exhausted, headroom.dimension
-        constraints = next_task_constraints(job, self.parts.job_policy.constraints(spec, now), self.parts.view)
-        leader, client = self.parts.leader, self.parts.home.queue_client
+        constraints = next_task_constraints(job, self._parts.job_policy.constraints(spec, now), self._parts.view)
+        leader, client = self._parts.leader, self._parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
         placements = {}
-        never = any(describe_exceeded_quotas(self.parts.settings.settings, owner, spec, job.exclusive_demand.total))
+        never = any(describe_exceeded_quotas(self._parts.settings.settings, owner, spec, job.exclusive_demand.total))
         blocked = (
             never or not headroom.units or any(each.kind in ("hold", "dependency") for each in job.pending_reasons)
         )
         if not blocked and not job.pending_reasons and not waiting:
-            placements = places_now(job, constraints, self.parts.view, headroom.units, self._seed)
-        policy, view, releases = self.parts.job_policy, self.parts.view, self.parts.releases
+            placements = places_now(job, constraints, self._parts.view, headroom.units, self._seed)
+        policy, view, releases = self._parts.job_policy, self._parts.view, self._parts.releases
         in_s, nodes = earliest_start(spec, policy, view, releases, now, preempts=False)
         unaided_s = in_s
-        if self.parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
+        if self._parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
             in_s, preempted_nodes = earliest_start(spec, policy, view, releases, now, preempts=True)
             nodes = nodes if in_s == unaided_s else preempted_nodes
         return Forecast(
@@ -370,11 +370,11 @@ class Queries(LedgerQueries, WorkloadQueries):
             waiting,
             explain(
                 job,
-                self.parts.diagnoses,
+                self._parts.diagnoses,
                 -1,
                 waiting,
-                settings=self.parts.settings.settings,
-                reserved=self.parts.job_policy.reserved_nodes(spec, now),
+                settings=self._parts.settings.settings,
+                reserved=self._parts.job_policy.reserved_nodes(spec, now),
             ),
             never,
             spec.queueing.partition,
@@ -384,7 +384,7 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:
         """Return the nodes that could run a task of this job if they were empty. Raises InvalidSpec like `forecast`."""
-        spec, view = self.validate_for(owner, spec, self.parts.clock.unix_s(now)), self.parts.view
+        spec, view = self.validate_for(owner, spec, self._parts.clock.unix_s(now)), self._parts.view
         constraints = requirements(spec)
         return [node.name for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints)]
 
@@ -393,7 +393,7 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         The owner's current limits and permissions do not apply, because they must not block maintenance.
         """
-        view, constraints = self.parts.view, (*requirements(spec), *self.parts.job_policy.partition_constraints(spec))
+        view, constraints = self._parts.view, (*requirements(spec), *self._parts.job_policy.partition_constraints(spec))
         feasible = (node for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints))
         return {node.name: fits(spec.request, node.free) for node in feasible}
 
@@ -402,11 +402,11 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         If all nodes use one runtime, return that runtime.
         """
-        all_runtimes = self.parts.view.label_values(RUNTIME, Resources(), ())
+        all_runtimes = self._parts.view.label_values(RUNTIME, Resources(), ())
         return (
             all_runtimes
             if len(all_runtimes) < 2
-            else self.parts.view.label_values(RUNTIME, spec.request, requirements(spec))
+            else self._parts.view.label_values(RUNTIME, spec.request, requirements(spec))
         )
 
     def warnings(self, owner: str, spec: JobSpec, now: float) -> list[JobWarning]:
@@ -414,43 +414,43 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         A job that the policy rejects has no warnings.
         """
-        absent = ((each, self.parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
+        absent = ((each, self._parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
         warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
         queued = self._as_queued(owner, spec, now)
-        total = self.parts.job_policy.exclusive_demand(owner, queued).total
-        limits = exceeded_quotas(self.parts.settings.settings, owner, queued, total)
+        total = self._parts.job_policy.exclusive_demand(owner, queued).total
+        limits = exceeded_quotas(self._parts.settings.settings, owner, queued, total)
         warnings += [JobWarning(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
         if spec.time_limit_s is None and (
-            text := describe_whole_budget(self.parts.settings.settings, owner, queued, total)
+            text := describe_whole_budget(self._parts.settings.settings, owner, queued, total)
         ):
             warnings.append(JobWarning(text, WarningCode.WHOLE_BUDGET))
-        if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self.parts.settings.settings):
+        if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self._parts.settings.settings):
             text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"
             warnings.append(JobWarning(text, WarningCode.QOS_IGNORED))
-        plain = spec.gang is None and next(self.parts.settings.settings.of_kind(Partition), None) is None
-        reserved = self.parts.job_policy.reserved_nodes(spec, now)
-        if plain and not reserved and self.parts.view.is_feasible(spec.request, requirements(spec)):
+        plain = spec.gang is None and next(self._parts.settings.settings.of_kind(Partition), None) is None
+        reserved = self._parts.job_policy.reserved_nodes(spec, now)
+        if plain and not reserved and self._parts.view.is_feasible(spec.request, requirements(spec)):
             return warnings  # Fast path for almost all jobs.
-        unix_s = self.parts.clock.unix_s(now)
+        unix_s = self._parts.clock.unix_s(now)
         try:
-            spec = self.parts.job_policy.apply(owner, spec, unix_s)
+            spec = self._parts.job_policy.apply(owner, spec, unix_s)
         except (InvalidSpec, OperationNotAllowed):
             return []
         job = Job(JobRecord(0, owner, spec, unix_s), now)
-        if causes := unschedulable_reasons(job, self.parts.diagnoses):
+        if causes := unschedulable_reasons(job, self._parts.diagnoses):
             warnings.append(
                 JobWarning(f"it waits until the cluster changes: {'; '.join(causes)}", WarningCode.NO_SUCH_NODE)
             )
-        elif reserved and (causes := unschedulable_reasons(job, self.parts.diagnoses, reserved)):
+        elif reserved and (causes := unschedulable_reasons(job, self._parts.diagnoses, reserved)):
             warnings.append(JobWarning(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
         return warnings
 
     def _as_queued(self, owner: str, spec: JobSpec, now: float) -> JobSpec:
         """Return the spec with its default QOS and time limit, or unchanged if the policy rejects it."""
-        if self.parts.settings.settings.empty:
+        if self._parts.settings.settings.empty:
             return spec
         try:
-            return self.parts.job_policy.apply(owner, spec, self.parts.clock.unix_s(now))
+            return self._parts.job_policy.apply(owner, spec, self._parts.clock.unix_s(now))
         except (InvalidSpec, OperationNotAllowed):
             return spec
 
@@ -463,14 +463,14 @@ class Queries(LedgerQueries, WorkloadQueries):
     def validate_for(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
         """Return the spec as it would be queued. Raises InvalidSpec if this owner could not submit it."""
         validate(spec)
-        return self.parts.job_policy.apply(owner, spec, unix_s)
+        return self._parts.job_policy.apply(owner, spec, unix_s)
 
     @property
     def timelines(self) -> tuple[Timeline, ...]:
         """The timelines (spans of job IDs) that this home is responsible for, newest first."""
-        return self.parts.home.job_ids.timelines
+        return self._parts.home.job_ids.timelines
 
     @property
     def leader(self) -> str:
         """The node that should be the queue leader, according to this node's view."""
-        return self.parts.view.leader
+        return self._parts.view.leader

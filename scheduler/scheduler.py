@@ -65,7 +65,7 @@ class Scheduler(Queries):
         self.counts = dict.fromkeys(Count, 0)
         self._events = self._event_handlers()
         self._messages = self._message_handlers()
-        self.parts.timers.handle(expected_homes=self._forget_expected)
+        self._parts.timers.handle(expected_homes=self._forget_expected)
 
     @classmethod
     def of_archived_job(cls, config: SchedulerConfig, finished: FinishedJob, now: float, unix_s: float) -> Scheduler:
@@ -77,14 +77,14 @@ class Scheduler(Queries):
 
     def report_unexplained(self, report: Callable[[int, Exception], None]) -> None:
         """Pass bugs in the explanation of a job to `report`, instead of raising them."""
-        self.parts.on_unexplained = report
+        self._parts.on_unexplained = report
 
     def restore(self, now: float, unix_s: float, rows: Rows) -> Outcome:
         """Initialize the state from the ledger's rows, which are empty at the first start.
 
         Call this once, before `handle`.
         """
-        fx, parts = Effects(now), self.parts
+        fx, parts = Effects(now), self._parts
         parts.leader.epoch_seen = parts.executor.reporter.epoch = get_meta_number(rows, "epoch")
         parts.clock.sync(now, unix_s)
         parts.settings.restore(fx, rows)
@@ -107,15 +107,15 @@ class Scheduler(Queries):
         Raises SchedulerError without changing any state if the event is rejected. A change of a cluster object is
         applied at once. To commit it to the store first, use `propose`.
         """
-        fx, timers = Effects(now), self.parts.timers
-        self.parts.clock.sync(now, getattr(event, "unix_s", 0.0))
+        fx, timers = Effects(now), self._parts.timers
+        self._parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         answer = self._events[type(event)](fx, event)
         fx.answer = self._apply(fx, answer) if isinstance(answer, Proposal) else answer
         mark = timers.mark
         while (key := timers.pop_due(now, mark)) is not None:
             fx.report_only = False
             timers.fire(fx, key)
-        if fx.report_only and self.parts.leader.is_idle:
+        if fx.report_only and self._parts.leader.is_idle:
             # Fast path for node reports, which are most events in a large cluster. No component reacts to them
             # directly.
             return fx.outcome()
@@ -127,21 +127,21 @@ class Scheduler(Queries):
         Return the event that applies it, and the object that the store must commit first, if anything changes.
         """
         fx = Effects(now)
-        self.parts.clock.sync(now, getattr(event, "unix_s", 0.0))
+        self._parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         proposal = self._events[type(event)](fx, event)
         stored = proposal.table.stored_form(fx, proposal.entry) if proposal.entry is not None else None
         return events.ProposalCommitted(proposal, tuple(fx.outcome().notices)), stored
 
     def transaction(self) -> AbstractContextManager[None]:
         """Return a context in which `propose` checks each setting as if the earlier proposals had been applied."""
-        return self.parts.settings.draft()
+        return self._parts.settings.draft()
 
     def next_timer(self) -> float | None:
         """Return the time at which `handle(now, Timer())` must be called next, or None if no timer is set."""
-        return self.parts.timers.next()
+        return self._parts.timers.next()
 
     def _finish(self, fx: Effects) -> Outcome:
-        parts = self.parts
+        parts = self._parts
         for job_id in fx.jobs_changed():
             parts.sites.on_job(fx, job_id)
             parts.services.on_job(job_id)
@@ -169,9 +169,9 @@ class Scheduler(Queries):
     # --- Events
 
     def _event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
-        home = self.parts.home
-        node = self.parts.executor
-        services = self.parts.service_requests
+        home = self._parts.home
+        node = self._parts.executor
+        services = self._parts.service_requests
         return {
             events.Timer: lambda _fx, _: None,
             events.MessagesReceived: self._on_messages,
@@ -203,10 +203,10 @@ class Scheduler(Queries):
             events.StopOrphans: node.on_stop_orphans,
             events.ObjectsStored: self._on_objects_stored,
             events.ProposalCommitted: self._on_proposal_committed,
-            events.SetSetting: self.parts.settings.on_set,
+            events.SetSetting: self._parts.settings.on_set,
             events.VolumesMoved: home.volume_moves.on_moved,
             events.SuspensionsChanged: self._suspensions_changed,
-            events.ClusterVersionChanged: lambda _, event: self.parts.version.rise_to(event.version),
+            events.ClusterVersionChanged: lambda _, event: self._parts.version.rise_to(event.version),
             events.MemberUp: self._on_member_event,
             events.MemberDown: self._on_member_event,
             events.MemberFailed: self._on_member_event,
@@ -218,8 +218,8 @@ class Scheduler(Queries):
             JobsRecalled: home.on_jobs_recalled,
             events.UsageStored: self._stored_usage.on_stored,
             events.CollectUsage: self._stored_usage.on_collect,
-            events.RunClaimsEnabled: self.parts.schedules.on_claims_enabled,
-            events.RunClaimed: self.parts.schedules.on_claimed,
+            events.RunClaimsEnabled: self._parts.schedules.on_claims_enabled,
+            events.RunClaimed: self._parts.schedules.on_claimed,
             **self._site_event_handlers(),
             events.WakeSiteTask: lambda fx, event: node.on_wake(fx, event.id),
             events.DeployService: services.on_deploy,
@@ -227,13 +227,13 @@ class Scheduler(Queries):
             events.RollBackService: services.on_roll_back,
             events.PinServiceAddress: services.on_pin_address,
             events.RemoveService: services.on_remove,
-            events.SetSchedule: self.parts.schedule_requests.on_set,
-            events.ControlSchedule: self.parts.schedule_requests.on_control,
-            ReencryptSecrets: lambda fx, event: on_reencrypt_secrets(self.parts, fx, event),
+            events.SetSchedule: self._parts.schedule_requests.on_set,
+            events.ControlSchedule: self._parts.schedule_requests.on_control,
+            ReencryptSecrets: lambda fx, event: on_reencrypt_secrets(self._parts, fx, event),
         }
 
     def _site_event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
-        sites = self.parts.sites
+        sites = self._parts.sites
         return {
             events.EnsureSite: sites.on_ensure,
             events.SiteUsed: sites.on_used,
@@ -249,7 +249,7 @@ class Scheduler(Queries):
 
     def _on_objects_stored(self, fx: Effects, event: events.ObjectsStored) -> None:
         try:
-            self.parts.object_tables[event.table].on_stored(fx, event.values)
+            self._parts.object_tables[event.table].on_stored(fx, event.values)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise BadMessage(f"Cannot decode the stored {event.table}: {error}.") from error
 
@@ -270,7 +270,7 @@ class Scheduler(Queries):
             self._events[type(each)](fx, each)
 
     def _suspensions_changed(self, fx: Effects, event: events.SuspensionsChanged) -> None:
-        parts = self.parts
+        parts = self._parts
         changed = parts.job_policy.suspended ^ event.users
         if changed:
             parts.job_policy.suspended = event.users
@@ -285,25 +285,25 @@ class Scheduler(Queries):
         if event.node == self.node:
             return
         if isinstance(event, events.MemberUp):
-            self.parts.view.set_membership(event.node, Membership.ALIVE, event.number)
+            self._parts.view.set_membership(event.node, Membership.ALIVE, event.number)
             self._update_timelines(fx, event.node, event.timelines, event.boot_epoch)
-            self.parts.leader.on_home_up(fx, event.node)
-            self.parts.home.on_up(fx, event.node)
-            self.parts.executor.on_up(fx, event.node)
-            self.parts.services.on_up(event.node, event.boot_epoch)
+            self._parts.leader.on_home_up(fx, event.node)
+            self._parts.home.on_up(fx, event.node)
+            self._parts.executor.on_up(fx, event.node)
+            self._parts.services.on_up(event.node, event.boot_epoch)
         else:
             self._on_member_unreachable(fx, event)
-        self.parts.home.on_home_changed(fx, event.node)
-        self.parts.schedules.on_membership(fx, event.node)
-        self.parts.leader.on_members(fx)
+        self._parts.home.on_home_changed(fx, event.node)
+        self._parts.schedules.on_membership(fx, event.node)
+        self._parts.leader.on_members(fx)
         self._stored_usage.on_members()
         self._review_controllers(fx, event.node)
         if not isinstance(event, events.MemberUp):
-            self.parts.sites.on_gateway_unreachable(event.node)
+            self._parts.sites.on_gateway_unreachable(event.node)
 
     def _review_controllers(self, fx: Effects, node: str) -> None:
         """Check the controllers of sites, services and schedules after a change of a node's availability."""
-        parts = self.parts
+        parts = self._parts
         parts.sites.on_members(fx)
         parts.services.on_member(fx, node)
         parts.schedules.definitions.on_member(fx, node)
@@ -312,12 +312,12 @@ class Scheduler(Queries):
                 parts.services.on_timer(fx, service.key)
 
     def _on_hosts_changed(self, fx: Effects, event: events.HostsChanged) -> None:
-        view, home = self.parts.view, self.parts.home
+        view, home = self._parts.view, self._parts.home
         view.removed -= {*event.active, *event.expired}
         view.removed |= event.removed.keys()
         view.handing_over = (view.handing_over & view.removed) - event.removed.keys() | event.with_work
-        if self.parts.executor.orphans.on_hosts_changed():
-            self.parts.executor.reporter.refresh()
+        if self._parts.executor.orphans.on_hosts_changed():
+            self._parts.executor.reporter.refresh()
         for node, number in event.active.items():
             home.known_homes.on_recorded(fx, node, number, is_expected=True)
         for node, number in (*event.expired.items(), *event.removed.items()):
@@ -333,27 +333,27 @@ class Scheduler(Queries):
 
     def _release_removed(self, fx: Effects, node: str) -> None:
         """Stop waiting for a removed host. It stays in the view until gossip drops it, so that users can see it."""
-        self.parts.home.on_forgotten(fx, node)
-        self.parts.leader.on_forgotten(node)
+        self._parts.home.on_forgotten(fx, node)
+        self._parts.leader.on_forgotten(node)
         self._stored_usage.on_members()
 
     def _on_drain(self, fx: Effects, event: events.Drain) -> None:
-        self.parts.executor.drain_state.on_drain(fx, event)
-        self.parts.home.batch_grace.end_if_set_down(fx, self.node, event.reason)
+        self._parts.executor.drain_state.on_drain(fx, event)
+        self._parts.home.batch_grace.end_if_set_down(fx, self.node, event.reason)
 
     def _begin_timeline(self, fx: Effects, event: events.BeginTimeline) -> None:
-        self.parts.home.on_begin_timeline(fx, event)
-        boot_epoch = self.parts.executor.reporter.boot_epoch
-        self._update_timelines(fx, self.node, self.parts.home.job_ids.timelines, boot_epoch)
+        self._parts.home.on_begin_timeline(fx, event)
+        boot_epoch = self._parts.executor.reporter.boot_epoch
+        self._update_timelines(fx, self.node, self._parts.home.job_ids.timelines, boot_epoch)
         if event.first > 1:
-            self.parts.schedules.on_older_ledger(fx)
+            self._parts.schedules.on_older_ledger(fx)
 
     def _update_timelines(self, fx: Effects, home: str, timelines: tuple[Timeline, ...], boot_epoch: int) -> None:
-        former = {each.id for each in self.parts.view.timelines(home)}
-        if self.parts.view.set_timelines(home, timelines, boot_epoch):
-            self.parts.executor.on_timelines(fx, home)
+        former = {each.id for each in self._parts.view.timelines(home)}
+        if self._parts.view.set_timelines(home, timelines, boot_epoch):
+            self._parts.executor.on_timelines(fx, home)
             if former and former.isdisjoint(each.id for each in timelines):
-                self.parts.leader.on_forgotten(home)
+                self._parts.leader.on_forgotten(home)
             self._stored_usage.on_members()
 
     def _on_member_unreachable(
@@ -361,80 +361,80 @@ class Scheduler(Queries):
     ) -> None:
         match event:
             case events.MemberDown():
-                self.parts.view.set_membership(event.node, Membership.DOWN)
-                self.parts.home.on_down(fx, event.node)
+                self._parts.view.set_membership(event.node, Membership.DOWN)
+                self._parts.home.on_down(fx, event.node)
             case events.MemberFailed():
-                self.parts.view.set_membership(event.node, Membership.FAILED)
-                self.parts.home.on_node_unreachable(fx, event.node, self.parts.config.lost_grace_s)
+                self._parts.view.set_membership(event.node, Membership.FAILED)
+                self._parts.home.on_node_unreachable(fx, event.node, self._parts.config.lost_grace_s)
             case events.MemberLeft():
-                failed = self.parts.view.membership(event.node) is Membership.FAILED
-                self.parts.view.set_membership(event.node, Membership.LEFT)
+                failed = self._parts.view.membership(event.node) is Membership.FAILED
+                self._parts.view.set_membership(event.node, Membership.LEFT)
                 if not failed:  # Removing a failed host does not restart the grace period.
-                    self.parts.home.on_node_unreachable(fx, event.node, self.parts.config.left_grace_s)
-        self.parts.leader.on_home_unreachable(fx, event.node)
-        self.parts.executor.on_home_unreachable(fx, event.node)
-        self.parts.executor.reporter.clock_check.forget(event.node)
-        if event.node in self.parts.view.removed:
+                    self._parts.home.on_node_unreachable(fx, event.node, self._parts.config.left_grace_s)
+        self._parts.leader.on_home_unreachable(fx, event.node)
+        self._parts.executor.on_home_unreachable(fx, event.node)
+        self._parts.executor.reporter.clock_check.forget(event.node)
+        if event.node in self._parts.view.removed:
             self._release_removed(fx, event.node)
 
     def _forget(self, fx: Effects, node: str) -> None:
         """Discard the state of a node that gossip has dropped permanently, once no local job has a task on it."""
-        if node != self.node and not self.parts.view.alive(node):
-            self.parts.home.on_forgotten(fx, node)
-            self.parts.leader.on_forgotten(node)
-            self.parts.executor.on_forgotten(node)
-            self.parts.services.on_forgotten(node)
-            self.parts.view.forget(node)
-            self.parts.releases.forget(node)
+        if node != self.node and not self._parts.view.alive(node):
+            self._parts.home.on_forgotten(fx, node)
+            self._parts.leader.on_forgotten(node)
+            self._parts.executor.on_forgotten(node)
+            self._parts.services.on_forgotten(node)
+            self._parts.view.forget(node)
+            self._parts.releases.forget(node)
             self._stored_usage.on_members()
 
     def _forget_expected(self, fx: Effects) -> None:
-        for node in self.parts.home.known_homes.unseen_nodes():
+        for node in self._parts.home.known_homes.unseen_nodes():
             self._forget(fx, node)
 
     def _on_gossip(self, fx: Effects, event: events.GossipReceived) -> None:
         if event.key == image_locality.GOSSIP_KEY:
-            self.parts.view.update_images(event.node, image_locality.decode(event.value))
+            self._parts.view.update_images(event.node, image_locality.decode(event.value))
             return
         if event.node == self.node:
             return
         if event.key in (REPORT_KEY, LABELS_KEY, LOAD_KEY):
             self._on_node_gossip(fx, event)
         elif event.key == USE_KEY:
-            self.parts.executor.learning.on_gossip(event.value)
+            self._parts.executor.learning.on_gossip(event.value)
         elif event.key == SERVICES:
-            self.parts.services.on_gossip(event.node, event.value)
+            self._parts.services.on_gossip(event.node, event.value)
         elif event.key == "leader":
             leader_status = decode_gossip(event.value, LeaderStatus)
             self._on_epoch(fx, leader_status.epoch)
-            self.parts.home.queue_client.on_leader_status(event.node, leader_status)
-            self.parts.home.ranges.on_leader_status(leader_status)
+            self._parts.home.queue_client.on_leader_status(event.node, leader_status)
+            self._parts.home.ranges.on_leader_status(leader_status)
 
     def _on_node_gossip(self, fx: Effects, event: events.GossipReceived) -> None:
         """Handle one of the three parts of a node's gossiped state: its report, its overflow labels or its load."""
-        node = self.parts.view.get(event.node)
+        node = self._parts.view.get(event.node)
         if event.key == REPORT_KEY:
             report = decode_gossip(event.value, Report)
             if report.node != event.node:
                 raise BadMessage(f"Node {event.node} published a report that belongs to node {report.node}.")
             report = with_labels(report, node.overflow_labels if node is not None else None)
             self._apply_gossiped_report(fx, report)
-            self.parts.releases.on_report(fx.now, report, pushed=False)
+            self._parts.releases.on_report(fx.now, report, pushed=False)
         elif event.key == LABELS_KEY:
-            self.parts.view.update_labels(event.node, decode_gossip(event.value, OverflowLabels))
+            self._parts.view.update_labels(event.node, decode_gossip(event.value, OverflowLabels))
         elif node is not None and (newer := with_load(node.report, decode_gossip(event.value, Load))) is not None:
             self._apply_gossiped_report(fx, newer)
 
     def _apply_gossiped_report(self, fx: Effects, report: Report) -> None:
-        could_lead = self.parts.view.may_lead(report.node)
-        leader = self.parts.leader
-        self.parts.view.update_gossiped_report(report, is_planning=leader.leading and leader.waitlist.waiting > 0)
-        fx.report_only = could_lead == self.parts.view.may_lead(report.node)
+        could_lead = self._parts.view.may_lead(report.node)
+        leader = self._parts.leader
+        self._parts.view.update_gossiped_report(report, is_planning=leader.leading and leader.waitlist.waiting > 0)
+        fx.report_only = could_lead == self._parts.view.may_lead(report.node)
         if not fx.report_only:
-            self.parts.home.on_home_changed(fx, report.node)
+            self._parts.home.on_home_changed(fx, report.node)
             self._review_controllers(fx, report.node)
-        self.parts.home.batch_grace.end_if_set_down(fx, report.node, report.closed_for[0])
-        self.parts.executor.reporter.clock_check.on_report(fx.now, report)
+        self._parts.home.batch_grace.end_if_set_down(fx, report.node, report.closed_for[0])
+        self._parts.executor.reporter.clock_check.on_report(fx.now, report)
 
     # --- Messages from other schedulers, and the leader epochs that most of them carry
 
@@ -446,8 +446,8 @@ class Scheduler(Queries):
             self._messages[type(item)](fx, event.sender, item)
 
     def _message_handlers(self) -> dict[type[messages.Item], Callable[[Effects, str, Any], None]]:
-        home, leader, node = self.parts.home, self.parts.leader, self.parts.executor
-        responses, services, schedules = home.node_responses, self.parts.services, self.parts.schedules
+        home, leader, node = self._parts.home, self._parts.leader, self._parts.executor
+        responses, services, schedules = home.node_responses, self._parts.services, self._parts.schedules
         return {
             messages.Admit: self._on_admit,
             messages.Stop: node.on_stop,
@@ -515,43 +515,43 @@ class Scheduler(Queries):
     def _on_admit(self, fx: Effects, sender: str, item: messages.Admit) -> None:
         if item.epoch:
             self._on_epoch(fx, item.epoch)
-        self.parts.executor.on_admit(fx, sender, item)
+        self._parts.executor.on_admit(fx, sender, item)
 
     def _on_bind_range(self, fx: Effects, sender: str, item: messages.BindRange) -> None:
         if item.request.epoch:
             self._on_epoch(fx, item.request.epoch)
-        self.parts.executor.freezer.return_cpu(fx)
-        self.parts.executor.ranges.on_bind(fx, sender, item)
+        self._parts.executor.freezer.return_cpu(fx)
+        self._parts.executor.ranges.on_bind(fx, sender, item)
 
     def _on_report_ack(self, fx: Effects, sender: str, item: messages.ReportAck) -> None:
-        if item.boot_epoch == self.parts.executor.reporter.boot_epoch:
-            self.parts.executor.reporter.leader_updates.on_report_ack(sender, item.sequence)
+        if item.boot_epoch == self._parts.executor.reporter.boot_epoch:
+            self._parts.executor.reporter.leader_updates.on_report_ack(sender, item.sequence)
 
     def _on_hold_capacity(self, fx: Effects, sender: str, item: messages.HoldCapacity) -> None:
         self._on_epoch(fx, item.epoch)
-        if item.epoch == self.parts.executor.reporter.epoch:
-            self.parts.executor.holds.on_hold_capacity(fx.now, item)
+        if item.epoch == self._parts.executor.reporter.epoch:
+            self._parts.executor.holds.on_hold_capacity(fx.now, item)
             fx.send(sender, messages.HoldAck(item.epoch, item.sequence, item.job))
 
     def _on_sync_request(self, fx: Effects, sender: str, item: messages.SyncRequest) -> None:
         self._on_epoch(fx, item.epoch)
-        if sender == self.parts.view.leader:
-            self.parts.executor.on_new_epoch(fx, sender, item.epoch)
-        self.parts.home.send_charges(fx)
-        self.parts.home.queue_client.on_sync_request(fx, sender, item.epoch)
+        if sender == self._parts.view.leader:
+            self._parts.executor.on_new_epoch(fx, sender, item.epoch)
+        self._parts.home.send_charges(fx)
+        self._parts.home.queue_client.on_sync_request(fx, sender, item.epoch)
 
     def _on_report_update(self, fx: Effects, sender: str, item: messages.ReportUpdate) -> None:
         if item.report.node == sender:
-            self.parts.view.update_report(item.report)
-            self.parts.releases.on_report(fx.now, item.report, pushed=True)
+            self._parts.view.update_report(item.report)
+            self._parts.releases.on_report(fx.now, item.report, pushed=True)
             if item.push:
                 fx.send(sender, messages.ReportAck(item.report.boot_epoch, item.report.sequence))
-            self.parts.leader.on_epoch(fx, item.epoch)
+            self._parts.leader.on_epoch(fx, item.epoch)
 
     def _on_epoch(self, fx: Effects, epoch: int) -> None:
-        reporter = self.parts.executor.reporter
+        reporter = self._parts.executor.reporter
         reporter.epoch = max(reporter.epoch, epoch)
-        self.parts.leader.on_epoch(fx, epoch)
+        self._parts.leader.on_epoch(fx, epoch)
 
 
 def object_key(event: events.Event) -> str:

@@ -17,7 +17,7 @@ class WorkloadQueries:
     """A part of `Queries`."""
 
     def __init__(self, parts: Components) -> None:
-        self.parts = parts
+        self._parts = parts
         self.site = parts.sites.view
         self.site_spec = parts.sites.site
         self.controls_site = parts.sites.has
@@ -44,17 +44,17 @@ class WorkloadQueries:
 
     def are_instances_known(self) -> bool:
         """Return whether this node has received the instances of all services since it started."""
-        return self.parts.services.table.settled
+        return self._parts.services.table.settled
 
     def sites(self, now: float) -> list[SiteView]:
-        return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys()]
+        return [self._parts.sites.view(key, now) for key in self._parts.sites.site_keys()]
 
     def sites_for_host(self, host: str, now: float) -> list[SiteView]:
-        return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys_for_host(host)]
+        return [self._parts.sites.view(key, now) for key in self._parts.sites.site_keys_for_host(host)]
 
     def served(self) -> dict[str, list[tuple[str, Instance]]] | None:
         """Return the (node, instance) pairs that serve each service, or None until all instances are known."""
-        services = self.parts.services
+        services = self._parts.services
         return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
 
     def service_address_steps(self) -> dict[str, int]:
@@ -63,12 +63,12 @@ class WorkloadQueries:
         The keys are ordered from the oldest service to the newest, so that all nodes resolve collisions in the same
         way.
         """
-        services = sorted(self.parts.services.definitions.all(), key=lambda each: (each.born, each.key))
+        services = sorted(self._parts.services.definitions.all(), key=lambda each: (each.born, each.key))
         return {each.key: each.address_step for each in services}
 
     def published_ports(self) -> set[tuple[str, int]]:
         """Return the ports that services publish on every node, including old ports that an instance still serves."""
-        specs = (each.spec_of(each.version) for each in self.parts.services.definitions.all())
+        specs = (each.spec_of(each.version) for each in self._parts.services.definitions.all())
         declared = {(each.protocol.value, each.host_port) for spec in specs if spec for each in spec.networking.publish}
         instances = (each for served in (self.served() or {}).values() for _, each in served)
         return declared | {(port.protocol, port.port) for each in instances for port in each.ports}
@@ -78,18 +78,18 @@ class WorkloadQueries:
 
         Return None until all instances are known.
         """
-        if not self.parts.services.table.settled:
+        if not self._parts.services.table.settled:
             return None
-        named = (each for each in self.parts.services.definitions.all() if each.name == name)
-        return [(each.owner, self.parts.services.serving(each.key)) for each in named]
+        named = (each for each in self._parts.services.definitions.all() if each.name == name)
+        return [(each.owner, self._parts.services.serving(each.key)) for each in named]
 
     def resolve_service_name(self, container: str, name: str) -> str:
         """Resolve a service name, as used by a local container, to a service of the container's owner.
 
         Return "" if the name refers to no service that the container may reach.
         """
-        local = self.parts.executor.allocations().get(AllocationId.parse(container))
-        requests = self.parts.service_requests
+        local = self._parts.executor.allocations().get(AllocationId.parse(container))
+        requests = self._parts.service_requests
         if local is None:
             return name
         owner, project = local.allocation.owner, local.allocation.spec.project
@@ -97,6 +97,6 @@ class WorkloadQueries:
             name = requests.resolve_in_project(owner, name, project)
         elif len(candidates := requests.matching_names(owner, name)) == 1:
             name = candidates[0]
-        service = self.parts.services.definitions.get(service_key(owner, name))
+        service = self._parts.services.definitions.get(service_key(owner, name))
         spec = service.spec_of(service.version) if service is not None else None
         return "" if spec is not None and are_separated(local.allocation.spec, spec) else name

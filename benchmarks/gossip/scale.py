@@ -208,7 +208,7 @@ class Cluster:
         """Make the first node the queue leader, with an empty queue on every home."""
         leader = self.listening[self.names[0]]
         leader.handle(self.kernel.now, Timer())
-        done = b"".join(encode([SyncDone(leader.parts.leader.epoch)]))
+        done = b"".join(encode([SyncDone(leader._parts.leader.epoch)]))
         for name in self.names:
             leader.handle(self.kernel.now, MessagesReceived(name, done))
 

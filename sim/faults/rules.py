@@ -67,7 +67,7 @@ class RuleCheckers(Checkers):
     def _is_current(self, allocation: Allocation) -> bool:
         """Return whether an attempt still counts. A cancelled one releases its quota before its container exits."""
         id_, home = allocation.id, self._world.hosts.get(allocation.home)
-        job = home.agent.parts.home.jobs.get(id_.job) if home is not None and home.agent is not None else None
+        job = home.agent._parts.home.jobs.get(id_.job) if home is not None and home.agent is not None else None
         if job is None or job.finished:
             return False
         is_live = id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt

@@ -297,7 +297,7 @@ class World:
     def _remove_schedule(self) -> None:
         """Remove the schedule, retrying until no node has it."""
         for host in self.hosts.values():
-            if host.agent is not None and host.agent.parts.schedules.definitions.all():
+            if host.agent is not None and host.agent._parts.schedules.definitions.all():
                 host.request(ControlSchedule("user/tick", ScheduleStep.REMOVE, host.unix()), lambda _: None)
                 self.kernel.after(CLIENT_RETRY_S, self._remove_schedule)
                 return

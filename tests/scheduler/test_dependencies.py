@@ -45,7 +45,7 @@ def busy_cluster():
 def test_stored_versions_schedules_and_pending_jobs_need_their_images():
     cluster, held = busy_cluster()
     needed = {
-        key[-1]: labels for key, labels in dependents(workloads(cluster.agent("n2").parts), DataKind.IMAGE).items()
+        key[-1]: labels for key, labels in dependents(workloads(cluster.agent("n2")._parts), DataKind.IMAGE).items()
     }
     assert (needed["1"], needed["3"], needed["4"]) == (["service ana/web"], ["schedule ana/tick"], [f"job {held}"])
 

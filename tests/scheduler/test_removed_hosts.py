@@ -144,19 +144,19 @@ def test_instances_of_a_removed_home_are_replaced_without_downtime():
         """Run the cluster, and return the node numbers in the job IDs of the running instances."""
         for _ in range(int(seconds * 10)):
             cluster.step()
-            assert seconds > 30 or len(cluster.agent(other).parts.services.serving(KEY)) >= 3
+            assert seconds > 30 or len(cluster.agent(other)._parts.services.serving(KEY)) >= 3
         return [id_.job % 1000 for host in cluster.world.hosts.values() for id_ in host.containers]
 
     assert number in instances(40)
     remove(cluster, home)
     homes = instances(30)
     assert (len(homes), number in homes) == (3, False)
-    assert all(job.state.final for job in cluster.agent(home).parts.home.jobs.values())
+    assert all(job.state.final for job in cluster.agent(home)._parts.home.jobs.values())
 
 
 def copy_usage(cluster: Cluster, name: str) -> dict:
     agent = cluster.agent(name)
-    copies = agent.usage_copies(agent.timelines, agent.parts.home.usage.items())
+    copies = agent.usage_copies(agent.timelines, agent._parts.home.usage.items())
     post_to_all(cluster, UsageStored(copies))
     return copies
 
@@ -187,7 +187,7 @@ def test_spent_budget_counts_once_whatever_happens_to_its_home(fate):
     cluster.run(10)
     for leader in ("n1", "n2"):
         assert spent_minutes(cluster, leader) == pytest.approx(1.0, abs=0.05)
-        (charge_s,) = cluster.agent(leader).parts.leader.waitlist.shares.usage_s().values()
+        (charge_s,) = cluster.agent(leader)._parts.leader.waitlist.shares.usage_s().values()
         assert charge_s == pytest.approx(usage[0].used.charged_ms / 1000, rel=0.1)
         power_off(cluster, "n1")
         cluster.run(10)

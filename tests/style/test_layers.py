@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from scheduler import Scheduler
+from scheduler.model.config import SchedulerConfig
 from tests.style.syntax import imports, parsed
 
 ROOT = Path(__file__).parents[2]
@@ -40,6 +42,7 @@ ORDER = {
 }
 # Thin compatibility modules for the import paths that the released manual used.
 OLD_PATHS = {"node/cli/slurm/program.py", "scheduler/backfill.py", "scheduler/model/__init__.py"}
+PRIVATE_STATE = {"_parts", "_home", "_stored_usage", "_events", "_messages", "_seed"}
 PURE = ("scheduler", "cluster")
 # Modules that provide time, randomness or I/O.
 IMPURE_NAMES = """asyncio fcntl http httpx logging multiprocessing os pathlib psutil secrets select selectors signal
@@ -205,3 +208,21 @@ def test_no_import_cycles(package: str) -> None:
         TopologicalSorter(import_graph(package)).prepare()
     except CycleError as error:
         pytest.fail(" -> ".join(error.args[1]))
+
+
+def test_agent_does_not_reach_into_the_scheduler() -> None:
+    """The agent uses events, actions and queries. Only the simulator's checkers may inspect the components."""
+    violations = []
+    for path in modules("node"):
+        lines = [line for line, name in imports(path) if name.startswith("scheduler.components")]
+        for node in ast.walk(parsed(path)):
+            if isinstance(node, ast.Attribute) and node.attr in PRIVATE_STATE and ast.unparse(node.value) != "self":
+                lines.append(node.lineno)
+        violations += [f"{path.relative_to(ROOT)}:{line}" for line in lines]
+    assert not violations
+
+
+def test_scheduler_exposes_none_of_its_components() -> None:
+    machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
+    data = {name for name, value in vars(machine).items() if not callable(value)}
+    assert data - PRIVATE_STATE == {"config", "counts", "node", "object_tables"}

@@ -39,7 +39,7 @@ async def test_pending_and_finished_jobs_need_only_the_new_key_after_a_rotation(
         wire.cut.add(wire.join("down").name)
         findings = await Dependents(wire.join("n2"), lambda: ["n1", "previous", "down"]).reencrypt()
         assert (findings.merged(), findings.silent, sorted(findings.unsupported)) == ([], ["down"], ["n2", "previous"])
-        first, second = (node.effects.machine.parts.home.jobs[each].spec.files.secrets[0] for each in jobs)
+        first, second = (node.effects.machine._parts.home.jobs[each].spec.files.secrets[0] for each in jobs)
         assert JobSecrets(KeyRing(NEW_KEY)).decrypt("ann", first) == b"value"
         assert first == second
         assert all(first.sealed in row for row in ledger.durable["jobs"].values())

@@ -75,14 +75,14 @@ async def test_dependencies_on_jobs_of_a_removed_host_are_resolved(has_ledger, a
     node.driver.post(MemberUp("n1", 1, 1))
     node.driver.post(MemberFailed("n1"))
     await node.remove("n1")
-    (finished,) = (await load_scheduler(SchedulerConfig(), "n1", rows)).parts.home.jobs.values()
+    (finished,) = (await load_scheduler(SchedulerConfig(), "n1", rows))._parts.home.jobs.values()
     kinds = After.OK, After.NOT_OK, After.ANY
     for kind in kinds:
         spec = replace(SPEC, queueing=replace(SPEC.queueing, after=(Dependency(kind, finished.id),)))
         node.driver.post(SubmitJob(finished.record.owner, spec, 0.0))
 
     def states():
-        eligibility = node.machine.parts.home.eligibility
+        eligibility = node.machine._parts.home.eligibility
         progress = eligibility.job_watches.progress((finished.id, None), finished.record.owner)
         return [evaluate(Dependency(kind, finished.id), progress, 0.0).value for kind in kinds]
 

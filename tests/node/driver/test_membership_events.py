@@ -347,7 +347,7 @@ async def test_rebooted_node_receives_instances_if_its_digest_arrives_before_it_
     running = cluster.world.hosts.pop(instance.node)
     (rebooted,) = cluster.world.hosts.values()
     cluster.world.hosts[running.name] = running
-    digest = running.agent.parts.services.definitions.map.digest
+    digest = running.agent._parts.services.definitions.map.digest
 
     network = FakeGossipNetwork()
     observer, starting = network.join(running.name), network.join(rebooted.name)

@@ -149,7 +149,7 @@ def test_services_that_cannot_migrate_are_identified_before_drain() -> None:
     assert agent.stranded_services(cluster.world.hosts["n1"].clock()) == []
     cluster.submit("n2", msgspec.structs.replace(third, constraints=(Constraint("zone", Operator.IN, ("b",)),)))
     cluster.run(1)
-    claims = agent.parts.view.claims()
+    claims = agent._parts.view.claims()
     (stranded,) = agent.stranded_services(cluster.world.hosts["n1"].clock())
     assert stranded.id.job in services
-    assert agent.parts.view.claims() == claims
+    assert agent._parts.view.claims() == claims

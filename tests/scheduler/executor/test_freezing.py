@@ -285,9 +285,9 @@ def test_expected_starts_exclude_cpu_reclaimed_by_frozen_tasks() -> None:
     assert cluster.frozen(low, high) == [low]
     behind = cluster.submit("n1", spec())
     cluster.run(5)
-    leader = cluster.agent("n1").parts.leader
+    leader = cluster.agent("n1")._parts.leader
     expected_start_s = leader.expected_starts_s()[behind]
-    low_runs_s = cluster.agent("n1").parts.config.estimate_s
+    low_runs_s = cluster.agent("n1")._parts.config.estimate_s
     assert 90 + 0.99 * low_runs_s < expected_start_s - cluster.world.kernel.now < 100 + low_runs_s
 
 
@@ -321,7 +321,7 @@ def test_frozen_task_of_higher_tier_resumes_first() -> None:
 def test_task_resumes_if_preempting_job_is_cancelled_before_start() -> None:
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
-    admission = cluster.agent("n1").parts.executor.admission
+    admission = cluster.agent("n1")._parts.executor.admission
     admission._refusal = lambda *_: ("no", 0, 0)  # type: ignore[method-assign]
     high = cluster.submit("n1", spec("high"))
     cluster.run(1)
@@ -338,7 +338,7 @@ def test_task_resumes_as_soon_as_capacity_hold_of_higher_tier_expires() -> None:
     cluster.run(5)
     now = cluster.host.clock()
     hold = HoldCapacity(99, 1, "nobody", 7, 0, (-10.0, 0.0, 0.0, 7.0), 0.0, WHOLE)
-    cluster.agent("n1").parts.executor.holds.on_hold_capacity(now, hold)
+    cluster.agent("n1")._parts.executor.holds.on_hold_capacity(now, hold)
     cluster.finish(high)
     ttl_s = SchedulerConfig().hold_ttl_s
     cluster.run(ttl_s - 0.1)
@@ -354,7 +354,7 @@ def test_capacity_hold_of_same_tier_does_not_block_resume() -> None:
     cluster.run(5)
     waiting = cluster.submit("n1", spec(priority=1000))
     cluster.run(5)
-    assert waiting in cluster.agent("n1").parts.executor.holds._holds
+    assert waiting in cluster.agent("n1")._parts.executor.holds._holds
     cluster.finish(high)
     cluster.run(1)
     assert (cluster.frozen(low), states(cluster, waiting)) == ([], ["pending"])

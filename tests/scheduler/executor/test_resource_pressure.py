@@ -137,12 +137,12 @@ def test_memory_cap_is_reapplied_after_agent_restart_and_limit_update():
     node = Node()
     burstable = node.run(1, limit_gib=3)
     assert not of_type(node.started, CapMemory), "it may have all that its limit says"
-    guard = node.machine.parts.executor.memory_guard
-    guard.on_restored(node.machine.parts.executor.allocations()[burstable])
+    guard = node.machine._parts.executor.memory_guard
+    guard.on_restored(node.machine._parts.executor.allocations()[burstable])
     assert of_type(node.handle(ContainerStarted(burstable, node.now)), CapMemory) == [CapMemory(burstable, 0, False)]
     node.memory(1.1, **{str(burstable): 1})
     spec = msgspec.structs.replace(
-        node.machine.parts.executor.allocations()[burstable].allocation.spec, limit=Resources()
+        node.machine._parts.executor.allocations()[burstable].allocation.spec, limit=Resources()
     )
     node.handle(MessagesReceived("n1", *encode([UpdateTasks(burstable.job, 1, spec, ((0, 1),))], 1 << 20)))
     assert of_type(node.handle(ContainerUpdated(burstable, 1, "")), CapMemory) == [CapMemory(burstable, 0, False)], (
@@ -196,7 +196,7 @@ def test_node_admits_again_after_memory_hog_exits():
     node = Node(learn_memory=True)
     node.run(9)
     burstable = node.run(0.5, limit_gib=8)
-    free = node.machine.parts.executor.capacity
+    free = node.machine._parts.executor.capacity
     node.memory(0.1, **{str(burstable): 1})
     assert free.free.memory_bytes == 0
     node.handle(ContainerEnded(burstable, Result(exit_code=137, signal=9)))
@@ -251,7 +251,7 @@ def test_cpu_pressure_throttles_then_freezes_and_recovers():
     assert not of_type(node.cpu(*uses), SetCpuWeight), "what is wanted beyond the request is nobody's loss"
     node.cores = 2  # the host lost two cores
     assert of_type(node.cpu(*uses), SetCpuWeight) == [SetCpuWeight(ids[0], 100)]
-    assert node.machine.parts.executor.reporter.report().free.cpu_milli <= 0, "nothing new is promised"
+    assert node.machine._parts.executor.reporter.report().free.cpu_milli <= 0, "nothing new is promised"
     (frozen,) = of_type(node.cpu(*uses, times=4), FreezeContainer)
     assert frozen.id == ids[0], "the hungriest first"
     node.handle(ContainerFrozen(frozen.id))

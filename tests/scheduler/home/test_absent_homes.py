@@ -143,7 +143,7 @@ def test_quota_reason_states_limit_or_excessive_request():
         (3, "licence/matlab", "the job requests 3 matlab licences, but the cluster has only 2"),
     ):
         job_id = home.submit(request=SPEC.request, queueing=Queueing(licences={"matlab": count}))
-        job = home.machine.parts.home.jobs[job_id]
+        job = home.machine._parts.home.jobs[job_id]
         job.queue_status = msgspec.structs.replace(job.queue_status, quota=quota)
         explanation = home.machine.explain(job_id)
         assert explanation.quota_reason == reason

@@ -180,7 +180,7 @@ class ArrayControlMachine(RuleBasedStateMachine):
 
     @invariant()
     def as_many_can_be_placed_as_are_free(self):
-        job = self.home.machine.parts.home.jobs[self.job]
+        job = self.home.machine._parts.home.jobs[self.job]
         free = set(self.indices) - self.held - self.cancelled - self.done - set(self.live())
         assert job.placeable == len(free)
         assert job.waiting == len(set(self.indices) - self.cancelled - self.done - set(self.live()))

@@ -83,7 +83,7 @@ def test_cancelled_task_keeps_timestamps_and_usage():
     assert (task.state, task.reason) == (State.CANCELLED, "cancelled")
     assert task.result == msgspec.structs.replace(stopped, weights=())
     assert [row.used.cpu_ms for row in home.machine.usage_of_jobs()] == [7000]
-    (ended,), _ = ended_tasks(home.machine.parts.home.jobs, None, (0, -1), 10)
+    (ended,), _ = ended_tasks(home.machine._parts.home.jobs, None, (0, -1), 10)
     assert (ended.ended_unix_s, ended.memory_peak_bytes) == (9.0, 5)
 
 

@@ -88,7 +88,7 @@ def test_finished_job_leaves_the_ledger_only_if_the_archive_has_its_latest_state
     jobs = [submit(home, "ana") for _ in range(21)]
     for job in jobs:
         home.handle(CancelJob(job, 0.0))
-    first, second, *_ = home.machine.parts.home.jobs_to_archive(4e9, 1e9)
+    first, second, *_ = home.machine._parts.home.jobs_to_archive(4e9, 1e9)
     outdated = msgspec.structs.replace(second.job.record, cancelled=False)
     home.handle(JobsArchived([(first.job.record, first.usage), (outdated, second.usage)]))
     assert [job.id for job in home.machine.jobs()] == jobs[1:]

@@ -27,7 +27,7 @@ def start_array(nodes, elements, fails_on):
 
         host.draw_run = draw_run
     job = cluster.submit("n1", replace(SPEC, request=Resources(250, 1 << 20), array=ArrayRange(1, elements)))
-    return cluster, cluster.agent("n1").parts.home.job(job)
+    return cluster, cluster.agent("n1")._parts.home.job(job)
 
 
 @pytest.mark.long

@@ -78,7 +78,7 @@ def test_replacement_starts_before_old_attempt_is_stopped() -> None:
         2,
         [AllocationId(cluster.service, 0, 2)],
     )
-    record = cluster.agent("n2").parts.home.job(cluster.service).tasks[0]
+    record = cluster.agent("n2")._parts.home.job(cluster.service).tasks[0]
     assert (record.tries, record.leaving) == (0, "")
 
 

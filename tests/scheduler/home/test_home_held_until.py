@@ -35,4 +35,4 @@ def test_ledger_lock_expiry_sets_lease_deadline() -> None:
     machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
     machine.restore(0.0, 0.0, {})
     machine.handle(1.0, HomeHeldUntil(21.0))
-    assert machine.parts.home.leases.home_until_s == 21.0
+    assert machine._parts.home.leases.home_until_s == 21.0

@@ -104,12 +104,12 @@ def test_charges_equal_the_resources_held_over_time(seed: int, monkeypatch: pyte
     for job in jobs:
         request(cluster, f"n{job % 1000}", CancelJob(job, 0.0))
     cluster.run(10)
-    homes = [cluster.agent(name).parts.home for name in cluster.world.hosts]
+    homes = [cluster.agent(name)._parts.home for name in cluster.world.hosts]
     by_job = {each.job: each.used.core_ms / 1000 for home in homes for each in home.usage.of_jobs(home.jobs)}
     assert by_job == pytest.approx(dict(truth.core_s), abs=0.3)
     daily = sum(row.used.core_ms for home in homes for row in home.usage.rows()) / 1000
     assert daily == pytest.approx(sum(by_job.values()))
-    assert not [key for host in cluster.world.hosts.values() for key in host.agent.parts.home.meters._stored]
+    assert not [key for host in cluster.world.hosts.values() for key in host.agent._parts.home.meters._stored]
 
 
 def test_running_job_is_reported_and_its_result_has_its_mean_size(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +139,7 @@ def test_update_of_a_requeued_job_does_not_change_its_earlier_attempt(monkeypatc
         spec = cluster.agent("n1").job(job).spec
         request(cluster, "n1", UpdateJob(job, replace(spec, request=sized(cpu_milli).request)))
     request(cluster, "n1", CancelJob(job, 0.0))
-    jobs = cluster.agent("n1").parts.home.jobs
+    jobs = cluster.agent("n1")._parts.home.jobs
     assert [each.request.cpu_milli for each in jobs[job].record.former_terms] == [1000]
     (row,), _ = ended_tasks(jobs, None, (0, 0), 1)
     assert row.cpu_milli / 1000 * row.held_s == pytest.approx(truth.core_s[job], abs=0.3)
@@ -180,7 +180,7 @@ def test_task_that_is_lost_with_its_host_records_the_time_that_was_charged() -> 
     cluster.run(20)
     cluster.world.hosts["n3"].lose_power()
     cluster.run(900)
-    (usage,), task = cluster.agent("n1").usage(), cluster.agent("n1").parts.home.jobs[job].tasks[0]
+    (usage,), task = cluster.agent("n1").usage(), cluster.agent("n1")._parts.home.jobs[job].tasks[0]
     assert task.state is State.LOST
     assert task.result.held_s == pytest.approx(usage.used.core_ms / 1000, abs=0.01)
     assert 20 < task.result.held_s < 900
@@ -190,7 +190,7 @@ def test_outage_of_a_host_is_not_charged() -> None:
     cluster = Cluster(run_mean_s=1e6)
     job = cluster.submit("n1", sized(1000, constraints=(Constraint("node", Operator.IN, ("n3",)),)))
     cluster.run(20)
-    host, home = cluster.world.hosts["n3"], cluster.agent("n1").parts.home
+    host, home = cluster.world.hosts["n3"], cluster.agent("n1")._parts.home
     ((id_, container),) = host.containers.items()
     host.lose_power()
     cluster.run(900)
@@ -224,7 +224,7 @@ def test_requeued_exclusive_gang_is_charged_for_all_its_nodes(monkeypatch: pytes
     request(cluster, "n1", HoldJob(job))
     request(cluster, "n1", RequeueJob(job))
     request(cluster, "n1", CancelJob(job, 0.0))
-    rows, _ = ended_tasks(cluster.agent("n1").parts.home.jobs, None, (0, 0), 9)
+    rows, _ = ended_tasks(cluster.agent("n1")._parts.home.jobs, None, (0, 0), 9)
     (charged,) = cluster.agent("n1").usage()
     assert min(each.cpu_milli for each in rows) >= 1000
     assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
@@ -258,7 +258,7 @@ def test_new_billing_weights_apply_only_to_later_time() -> None:
     )
     cluster.run(100)
     request(cluster, "n1", CancelJob(job, 0.0))
-    (row,) = cluster.agent("n1").parts.home.usage.rows()
+    (row,) = cluster.agent("n1")._parts.home.usage.rows()
     assert row.used.charged_ms / 1000 == pytest.approx(10 * 100 + 101.5, abs=20)
 
 
@@ -277,7 +277,7 @@ def test_member_that_outlives_its_home_and_first_node_is_charged(monkeypatch: py
     cluster.world.hosts["n2"].start()
     cluster.run(30)
     request(cluster, "n1", CancelJob(job, 0.0))
-    rows, _ = ended_tasks(cluster.agent("n1").parts.home.jobs, None, (0, 0), 9)
+    rows, _ = ended_tasks(cluster.agent("n1")._parts.home.jobs, None, (0, 0), 9)
     (charged,) = cluster.agent("n1").usage()
     assert charged.used.core_ms >= 59_000
     assert charged.used.core_ms == pytest.approx(sum(each.cpu_milli * each.held_s for each in rows), rel=0.02)
@@ -300,7 +300,7 @@ def test_attempt_that_was_lost_with_its_home_is_charged_when_its_node_reports_it
     cluster.run(1)
     (charged,) = cluster.agent("n1").usage()
     assert (charged.used.core_ms, charged.used.attempts) == (pytest.approx(result.held_s * 1000, abs=1), 1)
-    assert not cluster.agent("n1").parts.home.meters._stored
+    assert not cluster.agent("n1")._parts.home.meters._stored
 
 
 def test_running_element_is_charged_where_it_started_although_its_array_moves(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -57,7 +57,7 @@ class RangeCluster(Cluster):
         self.run(0.01)
 
     def tasks(self, job: int):
-        return self.agent("n1").parts.home.job(job).tasks
+        return self.agent("n1")._parts.home.job(job).tasks
 
     def counts(self, job: int) -> dict[State, int]:
         return {state: count for state, count in self.agent("n1").job(job).counts.items() if count}
@@ -115,7 +115,7 @@ def test_ranges_are_not_used_for_unsupported_nodes_or_ineligible_jobs(offer, fac
 @pytest.mark.parametrize("has_image", [True, False])
 def test_first_containers_are_sent_individually_to_node_that_must_fetch_their_image(has_image):
     cluster, digest = RangeCluster(RANGES_FOR_ALL), "sha256:" + "ab" * 32
-    cluster.agent("n1").parts.view.update_images("n1", frozenset(image_prefixes(digest if has_image else "")))
+    cluster.agent("n1")._parts.view.update_images("n1", frozenset(image_prefixes(digest if has_image else "")))
     job = cluster.submit("n1", array(200, image="busybox", image_digest=digest))
     cluster.run(20)
     assert cluster.counts(job) == {State.SUCCEEDED: 200}
@@ -249,7 +249,7 @@ def test_task_range_sent_before_agent_restart_uses_no_attempt(monkeypatch):
     cluster.world.hosts["n2"].crash()
     cluster.world.hosts["n2"].start()
     cluster.run(5)
-    monkeypatch.setattr(cluster.agent("n1").parts.view, "boot_epoch", lambda _: 1)
+    monkeypatch.setattr(cluster.agent("n1")._parts.view, "boot_epoch", lambda _: 1)
     job = cluster.submit("n1", array(100))
     monkeypatch.undo()
     cluster.run(10)
@@ -275,7 +275,7 @@ def test_drained_node_starts_no_more_tasks_and_evicts_long_ones():
     cluster.submit("n1", array(100, argv=("long",), stop_grace_s=0.0))
     cluster.request(Drain(0.0, cluster.world.hosts["n2"].unix()), "n2")
     cluster.run(3)
-    assert (cluster.running(), cluster.agent("n2").parts.executor.capacity.containers) == (4, 0)
+    assert (cluster.running(), cluster.agent("n2")._parts.executor.capacity.containers) == (4, 0)
 
 
 def run_with_faults(seed: int):
@@ -333,7 +333,7 @@ def test_task_range_sent_to_crashed_agent_is_completed_elsewhere():
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.world.hosts["n3"].crash()
     job = cluster.submit("n1", array(600))
-    assert "n3" in {each.node for each in cluster.agent("n1").parts.home.job(job).ranges.values()}
+    assert "n3" in {each.node for each in cluster.agent("n1")._parts.home.job(job).ranges.values()}
     cluster.run(90)
     assert cluster.counts(job) == {State.SUCCEEDED: 600}
 

@@ -208,7 +208,7 @@ def test_repeated_admission_of_same_job_is_idempotent(holder: Node) -> None:
 def test_orphaned_task_is_reported_and_stopped_after_grace_period(holder: Node) -> None:
     actions = begin_new_timeline(holder)
     assert OrphansChanged("n1", (ID,), 100.0) in actions
-    assert holder.machine.parts.executor.reporter.report().orphans == (("n1", 1),)
+    assert holder.machine._parts.executor.reporter.report().orphans == (("n1", 1),)
     holder.now += 50
     sent = holder.sent_items(holder.handle(Timer()), "n1")
     assert not any(isinstance(each, AllocationStatus) for each in sent), "it is none of the new ledger's business"
@@ -283,7 +283,7 @@ def test_job_of_lost_ledger_is_not_reported_finished_while_it_may_run() -> None:
     home = Dispatcher(orphan_grace_s=100.0)
     home.handle(BeginTimeline("b", LATER))
     for after_s, expected in ((50, []), (150, [WatchedJobStatus(1009, False, owner="user")])):
-        home.machine.parts.clock.sync(home.now, ZERO_UNIX_S + YEAR_S + after_s)
+        home.machine._parts.clock.sync(home.now, ZERO_UNIX_S + YEAR_S + after_s)
         sent = [item for _, item in home.receive("n1", WatchJob(1009, "user", False, -1))]
         assert [each for each in sent if isinstance(each, WatchedJobStatus)] == expected
     dependent_home = Dispatcher()

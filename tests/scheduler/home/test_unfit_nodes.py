@@ -81,7 +81,7 @@ def test_faulty_node_is_retried_with_exponential_backoff():
         node, id_ = dispatcher.requested_attempts()[-1]
         dispatcher.receive(node, Ended(id_, IMAGE_UNAVAILABLE))
         excluded_s = dispatcher.now
-        while any(each.excluded for each in dispatcher.machine.parts.home.jobs[job].unfit.values()):
+        while any(each.excluded for each in dispatcher.machine._parts.home.jobs[job].unfit.values()):
             dispatcher.wait(0.5)
         pauses.append(dispatcher.now - excluded_s)
         dispatcher.receive("n1", PlaceTasks(1001, order, job, node, 1))
@@ -135,7 +135,7 @@ def test_node_with_crashed_agent_keeps_only_admitted_tasks(taken, restarts):
     dispatcher.handle(MemberDown(node))
     for _ in range(3):
         dispatcher.wait(10.5)
-    assert (dispatcher.machine.parts.home.job(job).tasks[0].node == node) is taken
+    assert (dispatcher.machine._parts.home.job(job).tasks[0].node == node) is taken
 
 
 def test_only_restartable_task_is_moved_from_unresponsive_node():

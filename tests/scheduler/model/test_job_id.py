@@ -68,8 +68,8 @@ def test_renumbered_home_still_owns_old_jobs_and_reuses_no_id(before: int, after
     issued += [submit(node) for _ in range(3)]
     assert [home_number(each) for each in issued] == [before] * 3 + [after] * 3
     for _ in range(2):
-        assert all(node.machine.parts.home.job_ids.has_issued(each) for each in issued)
-        assert not node.machine.parts.home.job_ids.has_issued(issued[-1] + issued[-1] - issued[-2])
+        assert all(node.machine._parts.home.job_ids.has_issued(each) for each in issued)
+        assert not node.machine._parts.home.job_ids.has_issued(issued[-1] + issued[-1] - issued[-2])
         node.boot()
     assert submit(node) > issued[-1]
     node.disk[JOBS].clear()

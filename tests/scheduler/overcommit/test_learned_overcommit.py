@@ -101,7 +101,7 @@ class Node:
 
     @property
     def report(self):
-        return self.machine.parts.executor.reporter.report()
+        return self.machine._parts.executor.reporter.report()
 
 
 def fill(node, steps, life=100):
@@ -190,7 +190,7 @@ def test_idle_node_gossips_no_statistics():
 
 
 def test_task_larger_than_node_is_infeasible_despite_overcommit(knowing):
-    view = knowing.machine.parts.view
+    view = knowing.machine._parts.view
     assert knowing.report.permitted.cpu_milli > 2 * CAPACITY.cpu_milli
     assert not view.is_feasible(Resources(CAPACITY.cpu_milli + 1000), ())
     assert view.is_feasible(Resources(CAPACITY.cpu_milli), ())

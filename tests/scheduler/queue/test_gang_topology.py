@@ -124,7 +124,7 @@ def test_bug_in_an_explanation_is_reported_and_fails_no_view(cluster: Cluster, m
     job = cluster.submit("n1", whole_nodes(cluster, Gang(nodes=4, within="rack")))
     home = cluster.agent("n1")
     reported = []
-    home.parts.on_unexplained = lambda job_id, _bug: reported.append(job_id)
+    home._parts.on_unexplained = lambda job_id, _bug: reported.append(job_id)
     monkeypatch.setattr("scheduler.home.explain._describe_unschedulable", lambda *_: 1 / 0)
     assert home.jobs()[0].why == UNEXPLAINED
     assert home.job(job).tasks[0].reason == UNEXPLAINED

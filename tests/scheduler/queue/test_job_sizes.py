@@ -63,7 +63,7 @@ class MixedCluster(RuleCluster):
         return next(lines(to_builtins(render.summary(next(each for each in summaries if each.id == job)))))
 
     def update(self, job: int, tasks: Ranges = (), **fields: object) -> None:
-        parts = self.agent("n1").parts
+        parts = self.agent("n1")._parts
         spec = replace(parts.home.job(job).spec, **fields)
         parts.home.on_update_job(Effects(parts.clock.now), UpdateJob(job, spec, tasks))
 
@@ -166,7 +166,7 @@ def test_update_cannot_bypass_deny_on_limit() -> None:
 def test_time_limit_of_an_array_of_short_tasks_can_be_changed() -> None:
     cluster = MixedCluster({})
     job = cluster.submit("n1", SHAPES["range"])
-    cluster.wait(lambda: bool(cluster.agent("n1").parts.home.job(job).ranges), 5.0)
+    cluster.wait(lambda: bool(cluster.agent("n1")._parts.home.job(job).ranges), 5.0)
 
     def is_updated() -> bool:
         try:
@@ -187,7 +187,7 @@ def test_pending_element_gets_its_own_time_limit_within_the_limits() -> None:
         cluster.update(job, ((2, 2),), time_limit_s=901.0)
     cluster.update(job, ((2, 2),), time_limit_s=800.0)
     assert (cluster.row(job).index, cluster.row(job).asked["time_limit_s"]) == (2, 800.0)
-    assert cluster.agent("n1").parts.home.job(job).planning_spec.time_limit_s == 800.0
+    assert cluster.agent("n1")._parts.home.job(job).planning_spec.time_limit_s == 800.0
     cluster.run(30.0)
     (held,) = (each for node in cluster.world.hosts for each in cluster.agent(node).allocations())
     assert (held.id.index, held.spec.time_limit_s) == (2, 800.0)
@@ -221,5 +221,5 @@ def test_new_billing_weights_do_not_change_finished_jobs(weights: dict[str, floa
 def test_history_has_the_gpus_of_each_component() -> None:
     cluster = MixedCluster({})
     run_and_cancel(cluster)
-    rows, _ = ended_tasks(cluster.agent("n1").parts.home.jobs, None, (0, 0), 10)
+    rows, _ = ended_tasks(cluster.agent("n1")._parts.home.jobs, None, (0, 0), 10)
     assert [row.gpus for row in rows] == [1, 0, 0]

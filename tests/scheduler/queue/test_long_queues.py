@@ -252,7 +252,7 @@ def test_pass_over_100_000_pending_jobs_keeps_agent_responsive():
 
 def test_reranking_is_done_in_slices_with_one_final_pass():
     leader, _ = leader_with_queue(20 * RERANK_BATCH_SIZE, 1, owners=3)
-    shares, passes = leader.parts.leader.waitlist.shares, leader.counts[Count.SCHEDULING_PASS]
+    shares, passes = leader._parts.leader.waitlist.shares, leader.counts[Count.SCHEDULING_PASS]
     charges = UsageCharges((("", "u0", 100.0), ("", "u1", 10.0), ("", "u2", 1.0)))
     leader.handle(2.0, MessagesReceived("n2", b"".join(encode([charges], 1 << 20))))
     now = 2.0

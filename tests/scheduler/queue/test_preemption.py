@@ -139,7 +139,7 @@ def test_task_at_preemption_limit_is_not_preempted_again() -> None:
     assert cluster.agent("n1").explain(again).making_room == 0
     cluster.run(100)
     assert running(cluster, [low, again]) == [low]
-    assert list(cluster.agent("n1").parts.executor.preemption._declined.values()) == [inf]
+    assert list(cluster.agent("n1")._parts.executor.preemption._declined.values()) == [inf]
 
 
 def test_gang_is_preempted_and_preempts_as_a_unit() -> None:

@@ -180,7 +180,7 @@ def test_reranking_long_queue_does_not_block_scheduling() -> None:
     cluster = Cluster(run_mean_s=20.0)
     jobs = [cluster.submit("n2") for _ in range(3 * RERANK_BATCH_SIZE)]
     cluster.run(120)
-    leader = next(each for each in map(cluster.agent, ("n1", "n2", "n3")) if each.parts.leader.leading).parts.leader
+    leader = next(each for each in map(cluster.agent, ("n1", "n2", "n3")) if each._parts.leader.leading)._parts.leader
     assert not leader.waitlist.shares.stale
     factor = leader.waitlist.shares.factor("", "user")
     assert factor < 1
@@ -229,7 +229,7 @@ def test_old_usage_decays() -> None:
     cluster = Cluster(run_mean_s=20.0)
     cluster.submit("n2")
     cluster.run(200)
-    usage = cluster.agent("n2").parts.home.usage
+    usage = cluster.agent("n2")._parts.home.usage
     now = cluster.world.hosts["n2"].clock()
     (fresh,) = usage.charges_s(now).values()
     (old,) = usage.charges_s(now + 14 * DAY_S).values()

@@ -45,7 +45,7 @@ class ScheduleCluster(Cluster):
         return self.request(ControlSchedule(KEY, step, self.world.hosts[at].unix()), at)
 
     def show(self, at: str = "n1") -> ScheduleView:
-        return self.agent(at).parts.schedule_requests.view(KEY, self.world.hosts[at].unix())
+        return self.agent(at)._parts.schedule_requests.view(KEY, self.world.hosts[at].unix())
 
     def run_times(self) -> list[int]:
         """Return the scheduled times of all runs in the homes' ledgers, including those of unreachable homes."""
@@ -334,6 +334,6 @@ def test_manual_runs_in_the_same_second_get_a_job_each():
 def test_listing_continues_when_a_schedule_is_removed_meanwhile():
     cluster = ScheduleCluster()
     cluster.set()
-    views = cluster.agent("n1").parts.schedule_requests.views("ana", cluster.world.hosts["n1"].unix())
+    views = cluster.agent("n1")._parts.schedule_requests.views("ana", cluster.world.hosts["n1"].unix())
     cluster.control(ScheduleStep.REMOVE)
     assert next(views).schedule.key == KEY

@@ -86,11 +86,11 @@ def test_instance_with_a_volume_runs_until_its_node_has_the_new_image(prefetches
     cluster.request(cluster.deploy_event(replace(version(2), files=files, image_digest=new)))
     cluster.advance(30)
     if prefetches:
-        assert (cluster.serving(), cluster.agent("n1").parts.services.upcoming_images(KEY)) == ([1], [new])
+        assert (cluster.serving(), cluster.agent("n1")._parts.services.upcoming_images(KEY)) == ([1], [new])
         assert "fetching the image of version 2 on n1" in cluster.show().doing
         host.post(GossipReceived("n1", image_locality.GOSSIP_KEY, image_locality.encode([new])))
     cluster.until(lambda: cluster.healthy(2), 20)
-    assert cluster.agent("n1").parts.services.upcoming_images(KEY) == []
+    assert cluster.agent("n1")._parts.services.upcoming_images(KEY) == []
 
 
 def test_restart_of_an_agent_does_not_replace_its_instance_of_a_global_service():
@@ -124,7 +124,7 @@ def test_restarted_controller_waits_for_the_instances_on_its_own_node(monkeypatc
     second = next(name for name in ("n1", "n2") if name != first)
     # After a change of controller, only the nodes' announcements show the instances.
     for name in ("n1", "n2", "n3"):
-        definitions = cluster.agent(name).parts.services.definitions
+        definitions = cluster.agent(name)._parts.services.definitions
         entry = definitions.map.entries()[0]
         moved = replace(entry, version=entry.version + 1, value=replace(entry.value, keeper=second))
         definitions.map.merge([moved], 0.0)
@@ -138,6 +138,6 @@ def test_restarted_controller_waits_for_the_instances_on_its_own_node(monkeypatc
     cluster.world.hosts[second].start()
     cluster.advance(SETTLE_MAX_S - 2)
 
-    assert cluster.agent(second).parts.services.local_jobs(KEY) == []
+    assert cluster.agent(second)._parts.services.local_jobs(KEY) == []
     cluster.advance(10)
-    assert cluster.agent(second).parts.services.table.settled
+    assert cluster.agent(second)._parts.services.table.settled

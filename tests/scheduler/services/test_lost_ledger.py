@@ -55,4 +55,4 @@ def test_node_refuses_a_second_writer_that_the_controller_did_not_expect() -> No
     cluster.world.hosts["n1"].post(SubmitJob("ana", container.allocation.spec, 0.0))
     cluster.advance(5.0)
     assert running(cluster) == ["1"]
-    assert len(cluster.agent("n1").parts.home.jobs) == 2
+    assert len(cluster.agent("n1")._parts.home.jobs) == 2

@@ -222,7 +222,7 @@ def test_leaving_instance_runs_until_a_slow_node_has_rerouted_its_requests(monke
 
 def test_starting_instance_gets_no_requests_while_an_unhealthy_one_can_respond():
     cluster = ServiceCluster(nodes=1)
-    table = cluster.agent("n1").parts.services.table
+    table = cluster.agent("n1")._parts.services.table
     starting, overloaded = (
         Instance(AllocationId(job, 0, 1), "n1", 1, 1, InstanceState.STARTING, reported=health)
         for job, health in ((1001, HealthState.STARTING), (2001, HealthState.UNHEALTHY))
@@ -474,7 +474,7 @@ def test_update_cannot_give_an_instance_a_time_limit():
     cluster = ServiceCluster()
     cluster.deploy(1)
     cluster.until(lambda: cluster.healthy(1))
-    (job,) = cluster.agent("n1").parts.home.jobs.values()
+    (job,) = cluster.agent("n1")._parts.home.jobs.values()
     with pytest.raises(InvalidSpec, match="A service cannot have a time limit"):
         cluster.handle_directly(UpdateJob(job.id, replace(job.spec, time_limit_s=3.0)))
 
@@ -701,7 +701,7 @@ def test_new_controller_stops_an_instance_whose_home_crashed_while_migrating_it(
     cluster = ServiceCluster(2, lost_grace_s=3.0)
     cluster.deploy(1, replicas=2)
     cluster.until(lambda: cluster.healthy(1))
-    drained, table = cluster.world.hosts["n2"], cluster.agent("n2").parts.services.table
+    drained, table = cluster.world.hosts["n2"], cluster.agent("n2")._parts.services.table
     drained.post(Drain(None, drained.unix()))
     cluster.until(lambda: any(each.id.attempt == 2 for _, each in table.of_service(KEY)))
     cluster.world.hosts["n1"].crash()
@@ -843,7 +843,7 @@ def test_instance_that_arrives_before_its_definition_is_not_taken_for_one_of_a_r
     cluster.request(RemoveService(KEY))
     cluster.advance(5)
     cluster.world.injector.inject(Fault(0, "partition", ("n3",), 60.0))
-    second, outdated = cluster.deploy(1).service.born, cluster.agent("n3").parts.services.definitions
+    second, outdated = cluster.deploy(1).service.born, cluster.agent("n3")._parts.services.definitions
     assert outdated.get(KEY) is None
     assert (outdated.is_removed(KEY, first), outdated.is_removed(KEY, second)) == (True, False)
 
@@ -897,5 +897,5 @@ def test_nodes_without_services_settle_without_announcements(monkeypatch):
     cluster.world.hosts["n2"].crash()
     cluster.world.hosts["n2"].start()
     cluster.run(SETTLE_MIN_S + 1)
-    assert all(cluster.agent(name).parts.services.table.settled for name in cluster.world.hosts)
+    assert all(cluster.agent(name)._parts.services.table.settled for name in cluster.world.hosts)
     assert received == []

@@ -28,7 +28,7 @@ def waits_for(cluster: RuleCluster, job: int) -> str:
 
 
 def check(cluster: RuleCluster, spec: JobSpec, owner: str = "user") -> JobSpec:
-    checked = cluster.agent("n1").parts.home.intake.check(SubmitJob(owner, spec, 0.0))
+    checked = cluster.agent("n1")._parts.home.intake.check(SubmitJob(owner, spec, 0.0))
     assert isinstance(checked, JobSpec)
     return checked
 
@@ -109,7 +109,7 @@ def test_running_job_cannot_grow_beyond_its_limit() -> None:
     cluster.run(1)
     larger = replace(cluster.agent("n1").spec(job), request=Resources(700, TASK.request.memory_bytes))
     with pytest.raises(OperationNotAllowed, match=r"limited to 0\.6 cores"):
-        cluster.agent("n1").parts.home.on_update_job(Effects(0.0), UpdateJob(job, larger))
+        cluster.agent("n1")._parts.home.on_update_job(Effects(0.0), UpdateJob(job, larger))
 
 
 def test_usage_of_a_sibling_lowers_the_fair_share_of_the_whole_subtree() -> None:
@@ -137,7 +137,7 @@ def test_usage_of_a_sibling_lowers_the_fair_share_of_the_whole_subtree() -> None
 def test_invalid_setting_is_rejected(name: str, value: AnySetting | None, message: str) -> None:
     cluster = RuleCluster({"account/top": Account(), "account/lab": Account(parent="top")})
     with pytest.raises(InvalidSpec, match=message):
-        cluster.agent("n1").parts.settings.on_set(Effects(0.0), SetSetting(name, value, 0.0))
+        cluster.agent("n1")._parts.settings.on_set(Effects(0.0), SetSetting(name, value, 0.0))
 
 
 def test_cost_of_a_released_quota_does_not_depend_on_the_blocked_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +199,7 @@ def test_usage_of_a_deleted_account_stays_in_its_parents_budget() -> None:
     cluster.run(70)
     (after,) = cluster.agent("n1").shares(None).quotas
     assert after.used == before.used > 0
-    assert [row.parents for row in cluster.agent("n1").parts.home.usage.rows()] == [("lab",)]
+    assert [row.parents for row in cluster.agent("n1")._parts.home.usage.rows()] == [("lab",)]
     key = UsageKey(7, "grant", "ana", was_defined=True, parents=("lab", "faculty"))
     assert UsageKey.decode(key.encode()) == key
 

@@ -362,7 +362,7 @@ def test_forecast_starts_overlapping_job_after_the_reservation() -> None:
 def test_node_that_enforces_reservation_early_is_reported_and_skipped() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1",), 30 * 86_400, HOUR_S)
-    admission = cluster.agent("n1").parts.executor.admission
+    admission = cluster.agent("n1")._parts.executor.admission
     admission._job_policy = copy.copy(admission._job_policy)  # imitate an older release
     admission._job_policy.refusal = lambda *_: "reserved as maint until 2027-01-31 10:00:00 UTC"
     jobs = [cluster.submit("n2", SERVICE) for _ in range(4)]

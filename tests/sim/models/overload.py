@@ -125,7 +125,7 @@ def run_array(
     assert host.agent is not None
     spec = JobSpec("array", ("true",), Resources(1000, MIB), array=ArrayRange(0, tasks - 1, 1, 0))
     host.request(SubmitJob("user", spec, host.unix()), lambda _: None)
-    (job,) = host.agent.parts.home.jobs.values()
+    (job,) = host.agent._parts.home.jobs.values()
     while (unfinished := job.waiting + len(job.live)) and world.kernel.now < start_s + limit_s:
         world.run_until(world.kernel.now + STEP_S)
     finished, checks = tasks - unfinished, world.checks
