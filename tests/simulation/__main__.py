@@ -129,15 +129,15 @@ def _is_found(name: str, fault: planted.PlantedFault) -> bool:
         print(f"{name} is OUTDATED: {error}")
         return False
     seeds = [seed for workload, seed in fixed_seeds() if workload == fault.workload]
-    other_checks = set()
+    others = []
     for seed in sorted(seeds, key=lambda seed: seed != fault.seed):
         (outcome,) = run_plans([plan_of(fault.workload, seed)], planted=fault)
         for violation in outcome.violations:
             if violation.guarantee == fault.check:
                 print(f"{name} is found by {fault.workload} seed {seed}:\n{violation!s:.200}", flush=True)
                 return True
-            other_checks.add(violation.guarantee)
-    print(f"{name} is MISSED by {fault.check}. Other checks that failed: {sorted(other_checks)}", flush=True)
+            others.append(violation)
+    print(f"{name} is MISSED by {fault.check}.", *others, sep="\n", flush=True)
     return False
 
 

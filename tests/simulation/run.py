@@ -117,7 +117,11 @@ def _judge(evidence: Evidence) -> None:
     for name, (check, workloads) in CHECKS.items():
         if workloads and evidence.plan.workload not in workloads:
             continue
-        verdicts = list(check(evidence))
+        try:
+            verdicts = list(check(evidence))
+        except Exception:  # noqa: BLE001 (a violation can break the assumptions of another check)
+            history.report(COMPLETES, traceback.format_exc())
+            continue
         history.judged[name] += len(verdicts)
         if first := min(filter(None, verdicts), default=None):
             history.report(name, first[1], first[0])

@@ -92,11 +92,11 @@ def _schedules(evidence: Evidence):
 def each_scheduled_time_has_one_job(evidence: Evidence):
     """A job belongs to the last scheduled time before its submission, whatever the schedule's history records."""
     listings = evidence.history.successes("GET /v1/jobs")
-    submitted = {job["id"]: job["submitted_unix_s"] for listing in listings for job in listing.document}
-    for creation, interval_s, runs in _schedules(evidence):
+    jobs = {job["id"]: job for listing in listings for job in listing.document}
+    for creation, interval_s, _ in _schedules(evidence):
         first_unix_s = creation.document["next_unix_s"]
-        jobs = [run.job for run in runs if run.job in submitted]
-        times = [((submitted[job] + 0.01 - first_unix_s) // interval_s, job) for job in jobs]
+        own = (job for job in jobs.values() if job["name"] == creation.request.body["name"])
+        times = [((job["submitted_unix_s"] + 0.01 - first_unix_s) // interval_s, job["id"]) for job in own]
         yield verdict_of(schedule_errors(times), creation.sent_unix_s, f"in {creation.request.path},")
 
 

@@ -128,6 +128,7 @@ class Job:
             self.cancelled_unix_s = min(self.cancelled_unix_s, change.sent_unix_s)
         elif request.method == "PATCH":
             queueing = self._body.get("queueing", {}) | request.body.get("queueing", {})
+            self._body["time_limit_s"] = self.specs.at(math.inf).time_limit_s  # A move keeps the time limit.
             self._body |= request.body | {"queueing": queueing}
             self.specs.set(change.sent_unix_s, self._effective_spec(change.sent_unix_s))
         else:

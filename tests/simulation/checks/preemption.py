@@ -121,7 +121,9 @@ def preemption_chooses_the_cheapest_victims(evidence: Evidence):
                     continue
                 spared_tier = state.tier(model.jobs[spared.job])
                 is_younger = _resumed_unix_s(spared, unix_s) > _resumed_unix_s(run, unix_s) + START_S
-                is_cheaper = spared_tier < tier or (spared_tier == tier and node == run.host and is_younger)
+                lacks_less = state.free[node].cpu_milli > state.free[run.host].cpu_milli
+                wins_tie = is_younger if node == run.host else lacks_less
+                is_cheaper = spared_tier < tier or (spared_tier == tier and wins_tie)
                 yield verdict(not is_cheaper, unix_s, f"{run.name} is preempted instead of {spared.name}")
 
 

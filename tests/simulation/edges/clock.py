@@ -18,6 +18,8 @@ START_UNIX_S = 2_020_000_000.0
 UPTIME_S = 100_000.0
 """The initial monotonic time. trio's real clock also starts far from zero."""
 IDLE_POLLS_MAX = 100
+QUEUED_S = 0.01
+"""The time that a call waits for a slow disk before it has any effect, so that a premature response can overtake it."""
 LATENESS_S = 1e-6
 """Real timers fire slightly late. Code that waits until a deadline has passed relies on that."""
 
@@ -87,6 +89,8 @@ class Clock:
         if process is None:
             return function(*arguments)
         disk = process.host.disk
+        if disk.delay_s:
+            await self.sleep(QUEUED_S)
         borrower = object()
         if limiter is not None:
             await limiter.acquire_on_behalf_of(borrower)

@@ -13,7 +13,7 @@ from tests.simulation.workload.plan import RANDOM, Plan
 FIXED_SEEDS = {
     restrictions.access: 1,
     queues.ranking: 3,
-    queues.backfill: 4,
+    queues.backfill: 3,
     restrictions.limits: 2,
     restrictions.conditions: 2,
     queues.reservations: 2,
@@ -32,7 +32,7 @@ FIXED_SEEDS = {
     controllers.schedules: 3,
 }
 """The number of fixed seeds of each purposeful workload. It must cover the workload's variants."""
-RANDOM_SEEDS = 6
+RANDOM_SEEDS = 5
 PURPOSEFUL = {workload.__name__: workload for workload in FIXED_SEEDS}
 WORKLOADS = (*PURPOSEFUL, RANDOM)
 

@@ -50,17 +50,17 @@ def schedules(script: Script) -> None:
     """Run frequent schedules while each node in turn, and therefore each controller, fails."""
     kind, script.ha = script.variant(("partition", False), (POWER_CUT, False), ("partition", True))
     script.copy_image()
-    definitions = [("tick", "sleep 0.1", "skip")]
-    definitions += [(overlap, "sleep 11", overlap) for overlap in ("skip", "queue", "replace")]
-    for name, command, overlap in definitions:
-        body = script.job(command, name=name, every="8s", overlap=overlap, on_lost="fail")
+    definitions = [("tick", "sleep 0.1", "replace", "requeue")]
+    definitions += [(overlap, "sleep 11", overlap, "fail") for overlap in ("skip", "queue", "replace")]
+    for name, command, overlap, on_lost in definitions:
+        body = script.job(command, name=name, every="8s", overlap=overlap, on_lost=on_lost)
         script.send("PUT /v1/schedules/{name}", name, user="ana", body=body)
     script.sleep(27)
     for name in ("queue", "replace"):
         script.send("POST /v1/schedules/{name}/pause", name, user="ana")
-    script.sleep(16)
+    script.sleep(14)  # Each fault begins just after a run, so that it is detected before the next one.
     for node in script.shuffled(script.nodes)[: 2 if script.ha else 3]:
-        script.fault(kind, node, 32 if kind == "partition" else script.choose(1, 20))
+        script.fault(kind, node, 36 if kind == "partition" else script.choose(1, 20))
         script.sleep(48)
     if kind == POWER_CUT:
         script.fault("blackout", "n1", 0.5)

@@ -109,14 +109,15 @@ def crashes(script: Script) -> None:
         if step != SYNC:  # The next sync then belongs to the archive.
             _change_objects(script, home, 2 * number)
         script.sleep(20)
-    for number in range(3):
+    held = script.submit("serve", home=home, hold=True)
+    changes = [
+        ("DELETE /v1/jobs/{id}", (held,), None),
+        ("POST /v1/jobs", (), quick),
+        ("PUT /v1/settings/{kind}/{name}", ("licence", "last"), {"count": 1}),
+    ]
+    for route, arguments, body in changes:
         script.fault("slow disk", home, 0.5)
-        if number == 0:
-            script.cancel(script.submit("serve", home=home, hold=True))
-        elif number == 1:
-            script.submit("sleep 1", home=home, attempts_max=20)
-        else:
-            _change_objects(script, home, 5)
+        script.send(route, *arguments, body=body, node=home)
         script.fault("blackout", home, 1)
         script.sleep(20)
     script.sleep(20)

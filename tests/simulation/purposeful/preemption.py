@@ -58,6 +58,7 @@ def preemption(script: Script) -> None:
         ([small | middle], small | middle | {"user": "ops", "priority": 9}),
         ([medium, medium | middle], medium | middle | {"cores": 4}),
         ([small | middle, medium | middle | {"cores": 4}, large | {"cores": 8}], {}),
+        ([small, medium | {"cores": 3}, large | {"cores": 8}], {}),
         ([small | {"time_limit_s": 12}], small),
         ([small | {"time_limit_s": 40}], small),
         ([small | {"on_lost": script.variant("fail", "single")}], small),

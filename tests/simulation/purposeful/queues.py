@@ -82,6 +82,19 @@ def _gaps_before_several_jobs(script: Script) -> None:
     script.wait_until_idle()
 
 
+def _gaps_beside_a_service(script: Script) -> None:
+    """Let a job wait for a very long task, because a service occupies its other node."""
+    service = script.submit("serve", 5, on=script.large, kind="service")
+    script.submit("sleep 6", 3, on=script.medium, time_limit_s=7200)
+    script.sleep(1)
+    script.submit("sleep 1", 4, time_limit_s=60)
+    script.sleep(3)
+    script.submit("sleep 1", 1, on=script.medium, time_limit_s=9000)
+    script.sleep(5)
+    script.cancel(service)
+    script.sleep(3)
+
+
 def _gaps_before_a_gang(script: Script) -> None:
     """Let a gang wait for a task with a long or no time limit, while the other nodes have gaps."""
     script.submit("sleep 14", 4, on=script.medium, time_limit_s=script.choose(40, None))
@@ -99,11 +112,12 @@ def _gaps_before_a_gang(script: Script) -> None:
 
 def backfill(script: Script) -> None:
     """Saturate the cluster with jobs of many shapes and time limits, under each queue policy."""
-    script.config["scheduler.queue_policy"] = script.variant("easy", "conservative", "fcfs", "easy")
+    script.config["scheduler.queue_policy"] = script.variant("easy", "conservative", "fcfs")
     script.copy_image()
     script.add_partitions()
     _gaps_on_one_node(script)
     _gaps_before_several_jobs(script)
+    _gaps_beside_a_service(script)
     _gaps_before_a_gang(script)
     shapes = [
         (1, {}), (1, {"partition": "east"}), (2, {"partition": "fast"}), (3, {}), (4, {}), (7, {}),
@@ -128,9 +142,11 @@ def contention(script: Script) -> None:
         (0.1, {"exclusive": True}),
     ]  # fmt: skip
     for cores, options in shapes:
+        script.fault("slow network", LEADER, 0.2)
         for home in sorted(script.nodes, key=lambda node: node != script.medium):
             script.submit("sleep 1", cores, on=script.medium, home=home, **options)
         script.wait_until_idle()
+    script.fault("slow network", LEADER, 0.2)
     for home in script.nodes:
         script.submit("sleep 1", 3 * ratio, gang={"nodes": 2}, home=home)
     script.submit("sleep 1", 3 * ratio, on=script.medium)

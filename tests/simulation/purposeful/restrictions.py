@@ -122,6 +122,11 @@ def conditions(script: Script) -> None:
     script.set("partition/closed", open=False)
     script.copy_image()
     held = script.submit("sleep 1", hold=True)
+    for node in (script.small, script.large):
+        script.set(f"partition/{node}", constraints=[f"node={node}"], time_limit_max_s=script.machines[node].cpus)
+    script.submit("sleep 1", partition=script.large, array="0-1", placement={"prefer_spread": "rack"})
+    moved = script.submit("sleep 5", partition=script.small, begin_unix_s=from_now(8))
+    script.update(moved, user="ana", queueing={"partition": script.large})
     held_later = script.submit("sleep 2", array="0-2%1")
     closed_later = script.submit("sleep 2", array="0-2%1", partition="night")
     waiting = [held, script.submit("sleep 1", partition="closed"), script.submit("sleep 1", begin_unix_s=from_now(18))]

@@ -115,7 +115,7 @@ class Script:
     def copy_image(self) -> None:
         """Run a task on every node, so that the image neither attracts nor delays later tasks."""
         for node in self.nodes:
-            self.submit("exit 0", on=node)
+            self.submit("exit 0", on=node, home=node)
         self.sleep(3)
 
     def wait_until_idle(self) -> None:

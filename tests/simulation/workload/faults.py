@@ -143,6 +143,7 @@ FAULTS = {
     "blackout": lambda session, fault: _interrupt(session, fault, session.nodes, "power_cut"),
     "partition": _partition,
     "packet loss": lambda session, fault: _impair(session, fault, session.cluster.network, loss=0.2, delay_s=0.05),
+    "slow network": lambda session, fault: _impair(session, fault, session.cluster.network, delay_s=0.3),
     "connection resets": lambda session, fault: _impair(session, fault, session.cluster.network, reset_rate=0.05),
     "unknown commits": lambda session, fault: _impair(session, fault, session.cluster.etcd, unknown_outcome_rate=0.2),
     "slow disk": lambda session, fault: _impair(session, fault, _victim(session, fault).disk, delay_s=1.0),
