@@ -72,7 +72,7 @@ class Scheduler(Queries):
         """Return a temporary scheduler that has only this job, and responds as the job's home did."""
         machine = cls(config, finished.home, home_number(finished.job.id), 1, 0)
         machine.restore(now, unix_s, {})
-        machine.parts.home.jobs.add(copy(finished.job))
+        machine._parts.home.jobs.add(copy(finished.job))
         return machine
 
     def report_unexplained(self, report: Callable[[int, Exception], None]) -> None:
