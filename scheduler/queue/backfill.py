@@ -23,7 +23,7 @@ from math import inf
 from operator import attrgetter
 
 from scheduler.model.job import Constraint
-from scheduler.model.resources import WHOLE_NODE, Resources
+from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.placement.affinity import requires_other_tasks
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes
@@ -376,7 +376,7 @@ class BackfillPlan:
                     left -= better.amount
             if not hold.amount.get(WHOLE_NODE):  # An exclusive job also needs the capacity that it did not request.
                 left += self._releases.released_by(node, now, hold.shadow_s)
-            yield left
+            yield left - WHOLE if left.get(WHOLE_NODE) > 0 else left  # No exclusive job fits beside a hold.
 
     def _free_eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:
         if not constraints:
