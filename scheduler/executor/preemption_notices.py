@@ -37,7 +37,7 @@ class PreemptionNotices(NodePart):
             elif _runs_script(allocation):
                 fx.act(SignalContainer(allocation.id, ("CONT", life.warn_signal), "command"))
         elif duration_s:
-            fx.act(SignalContainer(allocation.id, ("CONT", "TERM"), "steps"))
+            fx.act(SignalContainer(allocation.id, ("CONT", "TERM"), "steps_only"))
         # The home node stops the other members of a gang when the script has exited.
         if duration_s and _runs_script(allocation):
             self._timers.set(("preemption_notice", allocation.id), fx.now + duration_s)

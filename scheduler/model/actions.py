@@ -144,7 +144,8 @@ class SignalContainer(Action, frozen=True, gc=False):
 
     id: AllocationId
     signals: tuple[str, ...]
-    target: Literal["command", "steps"]
+    target: Literal["command", "steps", "steps_only"]
+    """If no step is running, "steps" selects the descendants of the main process, and "steps_only" selects nothing."""
 
 
 class StopContainer(Action, frozen=True, gc=False):

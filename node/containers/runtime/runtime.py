@@ -228,7 +228,10 @@ class Runtime(ABC):
         directory = self._index.existing(name)
         if not directory.is_locked() or directory.exit() is not None:
             raise SignalError(name, "it is not running")
-        sent = await send_directive(directory, "signal", f"{signal_number(signal_name)} {SIGNAL_TARGETS.index(target)}")
+        # A supervisor of an older release ignores the flag, but would treat an unknown index as all processes.
+        is_strict = target == "steps_only"
+        index = SIGNAL_TARGETS.index("steps" if is_strict else target)
+        sent = await send_directive(directory, "signal", f"{signal_number(signal_name)} {index} {int(is_strict)}")
         if not sent and directory.is_locked():
             raise SignalError(
                 name,

@@ -442,7 +442,8 @@ async def test_warning_can_target_only_main_process(backend: Backend, alone: boo
 STEP = """printf '#!/bin/sh\\ntrap "echo srun" USR1; sh -c "$1" & wait; wait' > /tmp/srun; chmod +x /tmp/srun"""
 
 
-async def test_signal_reaches_selected_processes(backend: Backend) -> None:
+@pytest.mark.parametrize("step_target", ["steps", "steps_only"])
+async def test_signal_reaches_selected_processes(backend: Backend, step_target: SignalTarget) -> None:
     """The steps are the processes below an `srun`.
 
     If there are none, they are all processes that the command started.
@@ -469,7 +470,8 @@ async def test_signal_reaches_selected_processes(backend: Backend) -> None:
         return sorted(runtime.output.read_log("1.1.1", "stdout", size, 100).data.split())
 
     await await_lines(0, 2)
-    assert await signal_and_read("steps") == [b"step"]
+    assert await signal_and_read(step_target) == [b"step"]
+    assert await signal_and_read("steps_only", lines=0) == []
     assert await signal_and_read("steps") == [b"child"]
     assert await signal_and_read("command") == [b"main"]
     assert await signal_and_read("all", lines=2) == [b"child", b"main"]

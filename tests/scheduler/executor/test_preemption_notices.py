@@ -16,7 +16,7 @@ from tests.scheduler.executor.test_freezing import FreezingCluster, set_setting,
 
 NOTICE_S = 60.0
 SCRIPT = {"argv": (), "script": Script("#!/bin/sh")}
-TO_STEPS = ("CONT", "TERM"), "steps"
+TO_STEPS = ("CONT", "TERM"), "steps_only"
 
 
 class GuestCluster(FreezingCluster):

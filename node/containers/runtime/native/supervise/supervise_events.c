@@ -239,10 +239,14 @@ void on_deadline(void) {
 static void on_control_files(void) {
     long long grace_ms = read_number("", "stop", ""), limit_ms = read_number("", "time_limit", "");
     char text[32];
-    int number, target;
+    int number, target, is_strict = 0;
     if (self.phase == RUNNING && read_text("", "signal", text, sizeof text) > 0) {
-        if (sscanf(text, "%d %d", &number, &target) == 2) {
-            send_signal(number, target);
+        if (sscanf(text, "%d %d %d", &number, &target, &is_strict) >= 2) {
+            if (is_strict) {
+                signal_payload(number, target);
+            } else {
+                send_signal(number, target);
+            }
         }
         unlink("signal"); /* acknowledges the signal to the agent */
     }
