@@ -81,7 +81,8 @@ class Attempts(Component):
         self.track(fx, id_, node)
         spec = self._jobs[id_.job].planning_spec
         end_s = fx.now + expected_run_s(spec, self._config)
-        self._view.claim(("ask", id_), node, task_request(spec, id_.index), end_s, tags_in_flight(id_.job, spec))
+        amount = self._view.occupied_by(node, task_request(spec, id_.index))
+        self._view.claim(("ask", id_), node, amount, end_s, tags_in_flight(id_.job, spec))
         self.send_admit_request(fx, id_, node, options)
 
     def send_admit_request(self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions) -> None:

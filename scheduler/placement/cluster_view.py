@@ -17,7 +17,7 @@ from sortedcontainers import SortedList
 from scheduler.model.gossip import OverflowLabels, with_labels
 from scheduler.model.job import Constraint
 from scheduler.model.report import Report
-from scheduler.model.resources import Resources
+from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.timeline import HomeIndex, Timeline
 from scheduler.placement.choice import NodeChoice, static_constraints
 from scheduler.placement.engine import NO_NODES, PlacementEngine
@@ -254,6 +254,16 @@ class ClusterView:
         self.changes += 1
         self.changed[name] = None
         self._engine.update_free(node)
+
+    def occupied_by(self, name: str, request: Resources) -> Resources:
+        """Return the amount to claim for tasks, which is the amount that their node will report as committed.
+
+        The first task keeps exclusive jobs off a node, and an exclusive task keeps all others off.
+        """
+        node = self._nodes.get(name)
+        if node is None or node.free.get(WHOLE_NODE) <= 0:
+            return request
+        return node.free if request.get(WHOLE_NODE) else request + WHOLE
 
     def reduce_claim(self, key: Hashable, amount: Resources) -> None:
         if key in self._claims:

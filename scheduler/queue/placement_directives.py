@@ -73,7 +73,8 @@ class PlacementDirectives(Component):
         number = next(self.numbers)
         directive = self._directives[number] = Directive(job, units, requests, dict(placements), fx.now + estimate_s)
         for node, tasks in directive.placements.items():
-            self._view.claim(self._key(number, node), node, requests[node] * tasks, directive.end_s, tags * tasks)
+            amount = self._view.occupied_by(node, requests[node] * tasks)
+            self._view.claim(self._key(number, node), node, amount, directive.end_s, tags * tasks)
         timeout_s = max(self._config.go_timeout_s, self._response_times.longest_s(fx.now))
         self._timers.set(("directive_timeout", number), fx.now + timeout_s)
         self._unanswered[number] = fx.now
