@@ -161,7 +161,11 @@ def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges, *, hold: b
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
         for rerun, elements in unfinished_reruns(jobs, [(job, ranges)]):
-            _control(agent, rerun, elements, *actions)
+            try:
+                _control(agent, rerun, elements, *actions)
+            except ApiProblem as refusal:
+                if refusal.status != 409:  # A pending rerun is already in the queue.
+                    raise
             ranges = ranges or union_ranges(*(line.elements for line in selected))
             ranges = subtract_ranges(ranges, elements)
             if not ranges:

@@ -16,7 +16,7 @@ from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import JobRow, lines
-from node.slurm.options.job_selection import matches_selector, resolve_element_ids
+from node.slurm.options.job_selection import matches_selector, resolve_element_ids, unfinished_reruns
 from node.slurm.options.request import KILL_WAIT_S
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
 from node.slurm.output import show as entries
@@ -170,12 +170,15 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     except InvalidValue:
         print("scontrol_print_job error: Invalid job id specified", file=sys.stderr)
         return 1
-    query: dict[str, QueryValue] = {"ids": job} if job else {"active_since": int(time.time() - 300)}
+    query: dict[str, QueryValue] = {"ids": job, "reruns": 1} if job else {"active_since": int(time.time() - 300)}
     agent = AgentClient()
     jobs = agent.jobs(tasks="all", **query)
     agent.add_expected_starts(jobs)
     ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
-    shown = [line for each in jobs for line in lines(each) if not ranges or matches_selector(line, job, ranges)]
+    shown = [line for listed in jobs for line in lines(listed)]
+    if job:  # Clients read the first entry, so a rerun precedes the finished run.
+        selectors = [*unfinished_reruns(jobs, [(job, ranges)]), (job, ranges)]
+        shown = [line for selector in selectors for line in shown if matches_selector(line, *selector)]
     if not shown and job:
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
         return 1

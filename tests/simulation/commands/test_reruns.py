@@ -169,6 +169,8 @@ def test_first_id_controls_a_held_rerun_and_repeats_its_failure(shell, element):
 
     indices = [3] if element else [2, 3]
     ana.output(f"scontrol requeuehold {job}{element}")
+    ana.output(f"scontrol requeue {job}{element}")
+    assert "JobState=PENDING" in ana.output(f"scontrol -o show job {job}").splitlines()[0]
     ana.output(f"scontrol update JobId={job} TimeLimit=5")
     assert listed() == [f"{index},PD,5:00" for index in indices]
     ana.output(f"scontrol release {job}{element}")
