@@ -22,7 +22,7 @@ from tests.simulation import checks, statements
 from tests.simulation.checks import ending
 from tests.simulation.checks.registry import CHECKS, Evidence
 from tests.simulation.cluster import Cluster, simulate
-from tests.simulation.edges.tripwire import STEPS
+from tests.simulation.edges.tripwire import RESPONSE, STEPS
 from tests.simulation.planted import PlantedFault
 from tests.simulation.workload import faults, thresholds
 from tests.simulation.workload.plan import RANDOM, Fault, Plan, Request
@@ -36,7 +36,7 @@ SLOW_RESPONSE_S = 1.0
 """After this time, a random plan's next step begins although a request has no response yet."""
 COMPLETES = "simulation_completes"
 CHECK_NAMES = (COMPLETES, *CHECKS, *(check.__name__ for check in (ending.cluster_recovers, *ending.CONDITIONS)))
-COUNTED = (*CHECK_NAMES, *(f"interrupted_{step}" for step in STEPS))
+COUNTED = (*CHECK_NAMES, *(f"interrupted_{step}" for step in (*STEPS, RESPONSE)))
 """The situations that the fixed seeds must bring about."""
 
 

@@ -28,13 +28,16 @@ def _preferred_nodes(state: Snapshot, job: Job) -> set[str]:
 
 @check_of("placement")
 def affinity_rules_select_the_node(evidence: Evidence):
-    for job, run in evidence.model.calm_starts():
+    for run in evidence.model.runs:
+        job = evidence.model.jobs[run.job]
         state = evidence.model.before(run.started_unix_s)[-1]
         nodes = _preferred_nodes(state, job)
         yield verdict(run.host in nodes, run.started_unix_s, f"{run.name} starts on {run.host}, not on one of {nodes}")
     for job in evidence.model.jobs.values():
         unix_s = job.submitted_unix_s
-        if not job.spec.gang and _preferred_nodes(Snapshot(evidence.model, unix_s), job):
+        if not job.spec.gang and all(
+            _preferred_nodes(Snapshot(evidence.model, at_s), job) for at_s in (unix_s, unix_s + START_S)
+        ):
             yield verdict(job.starts_between(unix_s, unix_s + REACTION_S), unix_s, f"{job} fits, but does not start")
 
 

@@ -13,7 +13,7 @@ from tests.simulation.checks.model import REACTION_S, START_S, Job, Model, Snaps
 from tests.simulation.checks.registry import Evidence, Verdict, check_of, verdict, verdict_of
 from tests.simulation.edges.runtime import Run
 
-QUEUES = ("ranking", "backfill", "limits", "conditions", "reservations", "preemption", "shares")
+QUEUES = ("ranking", "backfill", "limits", "conditions", "reservations", "preemption", "shares", "recovery")
 """The workloads without retries, affinity rules and lost tasks, in which the model knows every waiting job."""
 KNOWN_S = 2.0
 """The time after which every home node sends its jobs through the queue, because another job is waiting."""
@@ -166,7 +166,7 @@ def _delay_s(state: Snapshot, waiting: Job, job: Job, node: str) -> float | None
     return after - before if before < math.inf else None
 
 
-@check_of("backfill")
+@check_of("backfill", "recovery")
 def backfill_delays_no_planned_start(evidence: Evidence):
     model = evidence.model
     for job, run in model.calm_starts():

@@ -140,7 +140,7 @@ def usage_is_true(evidence: Evidence):
     reports = evidence.history.successes("GET /v1/usage")
     if not reports or reports[-1].request.query != {"by": "job"}:
         return
-    if not evidence.is_calm() and evidence.plan.workload not in ("restarts", "ranking", "limits", "contention"):
+    if not evidence.is_calm() and evidence.plan.workload not in ("restarts", "ranking", "limits", "recovery"):
         return  # Only these workloads have faults that lose no attempt.
     suspended = evidence.history.jobs_affected_by("POST /v1/jobs/{id}/suspend")
     freezes = "\n".join(line for line in map(str, evidence.cluster.logs) if "container frozen" in line)

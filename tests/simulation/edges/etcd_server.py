@@ -179,6 +179,9 @@ class _Connections:
         if path != "/v3/kv/txn" or rng.random() >= etcd.unknown_outcome_rate:
             response = cluster.execute(path, body)
             cluster.replicate()
+            is_write = response.get("succeeded") and any("requestPut" in step for step in body.get("success", ()))
+            if is_write and tripwire.before(tripwire.RESPONSE):
+                raise GrpcError("etcdserver: request timed out", UNAVAILABLE)
             return response
         delay_s = rng.choice((0.0, rng.uniform(0.0, LATE_COMMIT_S), math.inf))
         etcd.network.clock.call_at(etcd.network.clock.now_s + delay_s, cluster.execute_late, path, body)

@@ -14,6 +14,8 @@ SYNC = "sync"
 CALL = "call"
 """A write to a TCP connection, which is a request or a response."""
 STEPS = (COMMIT, SYNC, CALL)
+RESPONSE = "response"
+"""The response of etcd to a write that it has committed."""
 
 
 @dataclass
@@ -24,15 +26,16 @@ class Tripwire:
     interrupt: Callable[[], None]
 
 
-def before(step: str) -> None:
-    """Count a step of the calling process. Raises Killed if the process is dead, or if the step kills it."""
+def before(step: str) -> bool:
+    """Count a step of the calling process, and return whether it is interrupted. Raises Killed if it is dead then."""
     process = current_process()
     tripwire = process and process.host.tripwire
     if tripwire is None or tripwire.step != step:
-        return
+        return False
     tripwire.remaining -= 1
     if tripwire.remaining < 0:
         process.host.tripwire = None
         with acting_as(None):
             tripwire.interrupt()
         current_process()
+    return tripwire.remaining < 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from tests.simulation import stored
-from tests.simulation.purposeful import controllers, failures, preemption, queues, restrictions
+from tests.simulation.purposeful import controllers, failures, preemption, queues, recovery, restrictions
 from tests.simulation.purposeful.script import Script
 from tests.simulation.workload.generate import generate
 from tests.simulation.workload.plan import RANDOM, Plan
@@ -16,6 +16,7 @@ FIXED_SEEDS = {
     queues.backfill: 3,
     restrictions.limits: 2,
     restrictions.conditions: 2,
+    recovery.recovery: 3,
     queues.reservations: 2,
     queues.shares: 2,
     queues.contention: 2,
@@ -32,7 +33,7 @@ FIXED_SEEDS = {
     controllers.schedules: 3,
 }
 """The number of fixed seeds of each purposeful workload. It must cover the workload's variants."""
-RANDOM_SEEDS = 5
+RANDOM_SEEDS = 4
 PURPOSEFUL = {workload.__name__: workload for workload in FIXED_SEEDS}
 WORKLOADS = (*PURPOSEFUL, RANDOM)
 

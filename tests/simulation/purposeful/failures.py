@@ -19,6 +19,7 @@ def restarts(script: Script) -> None:
     script.submit("sleep 1 3", retries=2)
     script.submit("serve", time_limit_s=1, retries=1)
     script.submit("sleep 1", retries=2)
+    script.submit("sleep 5 3", retries=5)
     shortened, extended, suspended = (script.submit("serve", partition="short", time_limit_s=28) for _ in range(3))
     for node in script.nodes:
         script.submit("sleep 90", on=node, on_lost="single")
@@ -138,6 +139,14 @@ def storage(script: Script) -> None:
     _change_objects(script, other, 13)
     script.submit("exit 0", home=victim, name="isolated")
     script.sleep(60)
+    if script.ha:
+        script.fault("lost commit response", other, 25)
+        script.send("PUT /v1/settings/{kind}/{name}", "licence", "unanswered", body={"count": 1}, node=other)
+        script.sleep(50)
+        script.fault("unknown commits", other, 3)
+        for number in (30, 40):
+            _change_objects(script, other, number)
+        script.sleep(10)
     script.fault("full disk", other, 8)
     _change_objects(script, other, 20)
     script.submit("exit 0", home=other, name="full")

@@ -7,15 +7,25 @@ from typing import Any
 from tests.simulation.purposeful.script import GIB, Script
 
 RUN_MIN_S = 4
+TIMES_MAX = 2
 
 
-def _conflict(script: Script, victims: list[dict[str, Any]], urgent: dict[str, Any], wait_s: float = 9) -> None:
-    """Start some tasks, and submit an urgent job once they may be preempted."""
+def _conflict(
+    script: Script,
+    victims: list[dict[str, Any]],
+    urgent: dict[str, Any],
+    wait_s: float = 9,
+    fresh: dict[str, Any] | None = None,
+) -> None:
+    """Start some tasks, and submit an urgent job once they may be preempted. A `fresh` task starts just before it."""
     jobs = []
     for options in victims:
         jobs.append(script.submit(**{"command": "serve", "cores": 2, "user": "bob"} | options))
         script.sleep(0.6)
     script.sleep(RUN_MIN_S + 2)
+    if fresh is not None:
+        jobs.append(script.submit("serve", 2, user="bob", **fresh))
+        script.sleep(0.6)
     jobs.append(script.submit(**{"command": "sleep 1", "cores": 2, "partition": "high"} | urgent))
     script.sleep(wait_s)
     script.cancel(*reversed(jobs))
@@ -28,7 +38,9 @@ def _repeated_preemptions(script: Script, count: int) -> None:
     jobs = [script.submit("traps TERM 0", 2, on=node, user="bob", attempts_max=1)]
     script.sleep(1)
     jobs.append(script.submit("serve", 2, on=node, user="bob"))
-    for _ in range(count):
+    for number in range(count):
+        if number == TIMES_MAX:
+            script.restart_agents()
         jobs.append(script.submit("sleep 3", 2, on=node, partition="high"))
         script.sleep(15)
     script.cancel(*reversed(jobs))
@@ -46,7 +58,7 @@ def preemption(script: Script) -> None:
     script.set("preemption/default", run_min_s=RUN_MIN_S)
     _conflict(script, [small], small, 3)
     mode = script.variant("requeue", "freeze")
-    script.set("preemption/default", mode=mode, run_min_s=RUN_MIN_S, patience_s=8, times_max=2, grace_s=3)
+    script.set("preemption/default", mode=mode, run_min_s=RUN_MIN_S, patience_s=8, times_max=TIMES_MAX, grace_s=3)
     _repeated_preemptions(script, 3 if mode == "requeue" else 2)  # `times_max` does not limit freezes.
     middle = {"partition": "middle"}
     safe = {"partition": "safe"}
@@ -63,6 +75,7 @@ def preemption(script: Script) -> None:
         ([small | {"time_limit_s": 40}], small),
         ([small | {"on_lost": script.variant("fail", "single")}], small),
         ([small | licensed], small | licensed),
+        ([medium | {"cores": 1}, medium | {"cores": 1}, medium | middle], medium | middle),
         ([gang], medium),
         ([medium | {"cores": 4}, large | safe | {"cores": 8}], gang),
         ([medium | {"cores": 4}, large | {"cores": 8}], gang),
@@ -71,9 +84,13 @@ def preemption(script: Script) -> None:
     if mode == "requeue":
         episodes += [([small | {"command": "stubborn", "stop_grace_s": grace_s}], small) for grace_s in (1, 5)]
     else:
-        episodes += [([small | {"exclusive": True}], small), ([small | {"kind": "service"}], small)]
+        episodes += [([small | {"exclusive": True}], small)]
+        unfreezable = [{"kind": "service"}, {"on_lost": "single"}, {"time_limit_s": 60}]
+        episodes += [([large, *(large | options for options in unfreezable)], large)]
     for victims, urgent in script.shuffled(episodes):
         _conflict(script, victims, urgent)
+    _conflict(script, [medium], medium, fresh=medium)
+    _conflict(script, [medium | middle, large | safe | {"cores": 8}], {"constraints": ["ssd=yes"]}, fresh=medium)
     blocked = [script.submit("serve", 2, on=script.small, partition="safe")]
     script.sleep(1)
     blocked.append(script.submit("sleep 1", 2, on=script.small, partition="high"))

@@ -151,6 +151,11 @@ def contention(script: Script) -> None:
         script.submit("sleep 1", 3 * ratio, gang={"nodes": 2}, home=home)
     script.submit("sleep 1", 3 * ratio, on=script.medium)
     script.wait_until_idle()
+    script.fault("connection resets", LEADER, 8)
+    for home in script.nodes:
+        script.submit("sleep 1", 3 * ratio, array="0-3", home=home)
+    script.sleep(10)
+    script.wait_until_idle()
     jobs = [script.submit("sleep 25", ratio, on=script.medium) for _ in range(2)]
     script.sleep(1)
     script.update(jobs[0], cpu_milli=int(3000 * ratio))
@@ -188,7 +193,7 @@ def shares(script: Script) -> None:
         script.submit("sleep 6 3", 1, user=user)
     script.wait_until_idle()
     if script.variant(False, True):
-        script.fault("agent crash", LEADER, 7)
+        script.restart_agents()
     else:
         script.fault(TIME_JUMP, LEADER, 30 * DAY_S)
     script.sleep(50)
@@ -235,6 +240,31 @@ def reservations(script: Script) -> None:
     script.wait_until_idle()
 
 
+def _rules_under_pressure(script: Script) -> None:
+    """Leave each job only a node that its rule excludes. The first jobs' home nodes have stale views."""
+    node = script.medium
+    script.fault("slow network", LEADER, 0.2)
+    jobs = [script.submit("serve", on=node, home=node, name="db")]
+    for home in (script.small, script.large):
+        jobs.append(script.submit("sleep 1", on=node, home=home, placement={"apart": ["name:db"]}))
+    script.sleep(2)
+    jobs.append(script.submit("serve", on=node, array="0-2", placement={"per_node": 2}))
+    jobs.append(script.submit("sleep 1", on=script.small, placement={"near": ["name:db"]}))
+    script.sleep(2)
+    script.restart_agents()
+    script.cancel(*reversed(jobs[1:]))
+    for rule, pinned in (("prefer_apart", node), ("prefer_near", script.small)):
+        script.sleep(3)
+        script.submit("sleep 1", on=pinned, placement={rule: ["name:db"]})
+    script.sleep(3)
+    script.cancel(jobs[0])
+    script.submit("sleep 8", 4, on=node)
+    script.sleep(3)
+    script.submit("sleep 12", array="0-3", placement={"spread": "rack"})
+    script.submit("sleep 1", gang={"nodes": 2, "including": [node]})
+    script.wait_until_idle()
+
+
 def placement(script: Script) -> None:
     """Submit jobs with affinity and topology rules, so slowly that every node has a current view."""
     script.config["scheduler.policy"] = script.variant("best-fit", "spread")
@@ -264,3 +294,4 @@ def placement(script: Script) -> None:
     script.submit("sleep 1", gang={"nodes": 3, "within": "rack", "within_wait_s": 14})
     script.sleep(15)
     script.wait_until_idle()
+    _rules_under_pressure(script)

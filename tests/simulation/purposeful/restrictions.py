@@ -235,6 +235,9 @@ def access(script: Script) -> None:
         script.sleep(2)
         script.submit("exit 0", user=user, home=second_home, forbidden=f"{field} is reached")
     script.send("POST /v1/users/{name}/suspend", "joy", user=ADMIN)
+    script.restart_agents()
+    for user, home in (("eve", "n2"), ("ivo", "n3")):
+        script.submit("exit 0", user=user, home=home, forbidden="unfinished jobs count after a restart")
     script.submit("exit 0", user="joy", forbidden="the user is suspended")
     script.set("policy/default", bursting=False)
     script.sleep(1)

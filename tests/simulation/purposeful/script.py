@@ -79,6 +79,11 @@ class Script:
     def fault(self, kind: str, node: str, lasts_s: float, after_steps: int = 0) -> None:
         self._steps.append(Fault(kind, (node,), lasts_s, self._take_pause_s(), after_steps))
 
+    def restart_agents(self) -> None:
+        for node in self.nodes:
+            self.fault("agent crash", node, 1)
+        self.sleep(8)
+
     def set(self, setting: str, **fields: Any) -> None:
         self.send("PUT /v1/settings/{kind}/{name}", *setting.split("/"), body=fields)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from tests.simulation.edges.tripwire import STEPS, Tripwire
+from tests.simulation.edges.tripwire import RESPONSE, STEPS, Tripwire
 from tests.simulation.workload.history import Outage
 from tests.simulation.workload.plan import Fault
 from tests.simulation.workload.session import Session, host_spec, poll
@@ -85,6 +85,20 @@ async def _partition(session: Session, fault: Fault) -> None:
     session.cluster.network.heal()
 
 
+async def _lose_commit_response(session: Session, fault: Fault) -> None:
+    """Isolate a host between its next commit in etcd and the response."""
+    host = _victim(session, fault)
+
+    def isolate() -> None:
+        session.cluster.network.partition([host.name], [name for name in session.nodes if name != host.name])
+        session.history.judged[f"interrupted_{RESPONSE}"] += 1
+
+    host.tripwire = Tripwire(RESPONSE, fault.after_steps, isolate)
+    await _endure(session, fault)
+    host.tripwire = None
+    session.cluster.network.heal()
+
+
 async def _drain(session: Session, fault: Fault) -> None:
     await session.call("POST /v1/nodes/{name}/drain", fault.nodes[0], deadline_s="3")
     await _endure(session, fault)
@@ -146,6 +160,7 @@ FAULTS = {
     "slow network": lambda session, fault: _impair(session, fault, session.cluster.network, delay_s=0.3),
     "connection resets": lambda session, fault: _impair(session, fault, session.cluster.network, reset_rate=0.05),
     "unknown commits": lambda session, fault: _impair(session, fault, session.cluster.etcd, unknown_outcome_rate=0.2),
+    "lost commit response": _lose_commit_response,
     "slow disk": lambda session, fault: _impair(session, fault, _victim(session, fault).disk, delay_s=1.0),
     "full disk": lambda session, fault: _impair(session, fault, _victim(session, fault).disk, is_full=True),
     BROKEN_NODE: lambda session, fault: _impair(session, fault, _victim(session, fault), start_error="mount failed"),
