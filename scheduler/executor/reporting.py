@@ -166,7 +166,9 @@ class NodeReporter(Component):
             group = releases[start : start + size]
             amount = group[0].amount if size == 1 else sum((each.amount for each in group), Resources())
             expected.append(ExpectedRelease(math.ceil(group[-1].at_s * 1000), self._capacity.freed_by(amount)))
-        if expected and len(releases) == self._capacity.containers and not self._capacity.exclusive:
+        if expected and len(releases) == self._capacity.containers:
+            if self._capacity.exclusive:  # The report shows everything as committed, whatever the task requested.
+                return (ExpectedRelease(expected[-1].at_ms, self._capacity.permitted),)
             expected[-1] = ExpectedRelease(expected[-1].at_ms, expected[-1].amount + WHOLE)
         return tuple(expected)
 

@@ -95,6 +95,17 @@ def _gaps_beside_a_service(script: Script) -> None:
     script.sleep(3)
 
 
+def _gaps_with_exclusive_jobs(script: Script) -> None:
+    """Let a gang wait for an exclusive job. Such a job holds its whole node, however little it requests."""
+    script.submit("sleep 6", 1, on=script.medium, exclusive=True, time_limit_s=10)
+    script.sleep(1)
+    script.submit("sleep 1", 2, gang={"nodes": 3}, time_limit_s=10)
+    script.sleep(3)
+    script.submit("sleep 1", 1, on=script.small, time_limit_s=60)
+    script.submit("sleep 1", 1, on=script.large, exclusive=True, time_limit_s=60)
+    script.sleep(8)
+
+
 def _gaps_before_a_gang(script: Script) -> None:
     """Let a gang wait for a task with a long or no time limit, while the other nodes have gaps."""
     script.submit("sleep 14", 4, on=script.medium, time_limit_s=script.choose(40, None))
@@ -118,6 +129,7 @@ def backfill(script: Script) -> None:
     _gaps_on_one_node(script)
     _gaps_before_several_jobs(script)
     _gaps_beside_a_service(script)
+    _gaps_with_exclusive_jobs(script)
     _gaps_before_a_gang(script)
     shapes = [
         (1, {}), (1, {"partition": "east"}), (2, {"partition": "fast"}), (3, {}), (4, {}), (7, {}),
