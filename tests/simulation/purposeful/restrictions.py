@@ -239,7 +239,7 @@ def access(script: Script) -> None:
     for user, home in (("eve", "n2"), ("ivo", "n3")):
         script.submit("exit 0", user=user, home=home, forbidden="unfinished jobs count after a restart")
     script.submit("exit 0", user="joy", forbidden="the user is suspended")
-    script.set("policy/default", bursting=False)
+    script.set("policy/default", bursting=False, nesting="operators")
     script.sleep(1)
     script.send("PUT /v1/services/{name}", "greedy", user="ana", body=script.job("serve", limit={"memory_bytes": GIB}))
     script.sleep(3)
