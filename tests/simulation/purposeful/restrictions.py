@@ -235,14 +235,14 @@ def access(script: Script) -> None:
         script.sleep(2)
         script.submit("exit 0", user=user, home=second_home, forbidden=f"{field} is reached")
     script.send("POST /v1/users/{name}/suspend", "joy", user=ADMIN)
-    script.restart_agents()
-    for user, home in (("eve", "n2"), ("ivo", "n3")):
-        script.submit("exit 0", user=user, home=home, forbidden="unfinished jobs count after a restart")
-    script.submit("exit 0", user="joy", forbidden="the user is suspended")
     script.set("policy/default", bursting=False, nesting="operators")
     script.sleep(1)
     script.send("PUT /v1/services/{name}", "greedy", user="ana", body=script.job("serve", limit={"memory_bytes": GIB}))
     script.sleep(3)
+    script.restart_agents()
+    for user, home in (("eve", "n2"), ("ivo", "n3")):
+        script.submit("exit 0", user=user, home=home, forbidden="unfinished jobs count after a restart")
+    script.submit("exit 0", user="joy", forbidden="the user is suspended")
     script.set("policy/default", require_association=True, services="operators")
     script.submit("exit 0", user="bob", forbidden="the policy requires an association")
     script.submit("serve", kind="service", forbidden="the policy forbids services")
