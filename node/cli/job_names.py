@@ -26,15 +26,15 @@ def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
     owner, missing = agents.get_identity().json()["user"], set[str]()
 
     def newest(**query: Any) -> list[int]:
-        found: list[int] = []
+        matches: list[int] = []
         while True:
             response = agents.list_jobs(owner=owner, order="newest", limit=JOBS_PER_PAGE, **query)
             missing.update(filter(None, response.missing.split(",")))
             # The instances of a service have its name, and nobody submitted them.
-            found += [job["id"] for job in response.json() if job["asked"].get("kind") != "service"]
+            matches += [job["id"] for job in response.json() if job["asked"].get("kind") != "service"]
             query["after"] = response.headers.get("x-next-after")
-            if len(found) > 1 or not query["after"]:  # Two jobs prove that a name is ambiguous.
-                return found
+            if len(matches) > 1 or not query["after"]:  # Two jobs prove that a name is ambiguous.
+                return matches
 
     ids = ([] if only_reads else newest(name=name, state=UNFINISHED)) or newest(name=name)
     ids = list(dict.fromkeys(newest()[:1] + ids)) if name == LAST else ids

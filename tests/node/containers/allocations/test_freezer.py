@@ -49,6 +49,11 @@ class Containers:
         self.frozen = frozen
 
 
+async def apply_time_limit(_id) -> str:
+    await trio.lowlevel.checkpoint()
+    return ""
+
+
 class Bench:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.containers = Containers()
@@ -61,7 +66,7 @@ class Bench:
             self.live.__contains__,
             lambda _, frozen: self.frozen_updates.append(frozen),
             nursery,
-            lambda _: trio.to_thread.run_sync(str),
+            apply_time_limit,
         )
 
 
