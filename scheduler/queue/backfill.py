@@ -216,6 +216,8 @@ class BackfillPlan:
         """Hold capacity for exactly these jobs, which are in rank order."""
         for key in sorted(self.reservations.keys() - {queued.key for queued in jobs}):
             self.drop(key)
+        for queued in jobs:  # All holds need their new ranks before any job is planned around them.
+            self._reservation_of(queued)
         for queued in jobs:
             self.hold(now, queued)
 
@@ -227,9 +229,7 @@ class BackfillPlan:
 
     def hold(self, now: float, queued: QueuedJob) -> None:
         """Plan a job's start around the holds of better-ranked jobs, and hold the capacity that it needs then."""
-        reservation = self.reservations.get(queued.key)
-        if reservation is None or reservation.queued != queued:
-            reservation = self._replace_reservation(queued, reservation)
+        reservation = self._reservation_of(queued)
         self._update_times(now, reservation)
         due_s, names = reservation.shadow_window()
         window = self._pins.get(queued.key) or (max(now, due_s), names)
@@ -251,11 +251,14 @@ class BackfillPlan:
         else:
             self._pins.pop(key, None)
 
-    def _replace_reservation(self, queued: QueuedJob, old: BackfillReservation | None) -> BackfillReservation:
-        """Return the reservation of a new or changed job. A change of the rank alone affects only the held nodes."""
+    def _reservation_of(self, queued: QueuedJob) -> BackfillReservation:
+        """Create or update a job's reservation. A change of the rank alone affects only the held nodes."""
+        old = self.reservations.get(queued.key)
+        if old is not None and old.queued == queued:
+            return old
         if old is not None and old.queued.eq_class == queued.eq_class:
             old.queued = queued
-            old.held_window = None
+            self._set_holds(old, {name: hold._replace(rank=queued.rank) for name, hold in old.holds.items()})
             old.stale |= self.scopes.set_of(self.holds) & old.scope.nodes
             return old
         self.drop(queued.key)
