@@ -30,8 +30,7 @@ def import_preemption(
     if kind == "preempt/partition_prio":
         modes = [_mode(pairs.get("preemptmode", default)) for pairs in lines]
         used = set(modes) or {_mode(default)}
-    elif kind == "preempt/qos" and len(tiers) <= 1:
-        # Fofoca's partition tiers always preempt, which a site that preempts by QOS does not expect.
+    elif kind == "preempt/qos":
         used = {_mode(default)}
     used -= {"off", ""}
     if not used:
@@ -39,6 +38,8 @@ def import_preemption(
 
     freezes = used == {"suspend"}
     hazards = []
+    if kind == "preempt/qos" and len(tiers) > 1:
+        hazards.append(Hazard("the preemption by QOS of jobs with a higher PriorityTier (the preempting job may wait)"))
     for partition, mode in zip(partitions, modes, strict=True):
         where = f"partition {partition['name']}: PreemptMode={mode.upper()}"
         if mode == "off":

@@ -79,3 +79,10 @@ def test_suspension_includes_jobs_with_time_limits_once_the_upgrade_has_finished
     settings, _ = import_site(f"{PREEMPTS}SUSPEND,GANG")
     assert settings["preemption", "default"]["freeze_timed"]
     assert [note.split()[0] for note in remove_inactive_fields(settings, 6)] == ["freeze_timed"]
+
+
+@pytest.mark.parametrize("partition", ["", "PriorityTier=10"])
+def test_preemption_by_qos_is_imported_with_and_without_partition_tiers(import_site, partition):
+    settings, notes = import_site("PreemptType=preempt/qos PreemptMode=REQUEUE", partition)
+    assert settings["preemption", "default"]["by_qos"]
+    assert ("with a higher prioritytier" in notes) == bool(partition)
