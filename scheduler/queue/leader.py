@@ -116,7 +116,8 @@ class QueueLeader(Component):
 
     def _start_s(self, job_id: int) -> float:
         reservations = (self._plan.reservations.get(entry.queued.key) for entry in self.waitlist.entries_of(job_id))
-        return min((reservation.shadow_window()[0] for reservation in reservations if reservation), default=inf)
+        times_s = (reservation.shadow_window()[0] for reservation in reservations if reservation)
+        return min((self.preemption.expected_start_s(job_id), *times_s))
 
     def expected_starts_s(self) -> dict[int, float]:
         """Return the expected start time of each job that has a reservation."""
@@ -272,6 +273,7 @@ class QueueLeader(Component):
         job, position, start_s = pending.job, self.position(pending.job), self._start_s(pending.job)
         if entry := self.waitlist.entries.get(job):
             entry.position_sent, entry.limit_sent = position, self.waitlist.limit_of(job)
+            entry.start_sent_s = start_s
         quota, dimension = self.waitlist.limit_of(job)
         status = PendingJobStatus(
             job,
@@ -491,14 +493,12 @@ class QueueLeader(Component):
         """
         due = self._positions_due = self._positions_due or list(self.waitlist.entries)
         keys = (*self.waitlist.queue.first(POSITIONS_SENT_MAX), *self._plan.reservations, *due[-POSITIONS_SENT_MAX:])
-        starts_s = self.expected_starts_s()
         for job_id in dict.fromkeys(map(job_of, keys)):
             if (entry := self.waitlist.entries.get(job_id)) is None:
                 continue
-            start_s = starts_s.get(job_id, inf)
+            start_s = self._start_s(job_id)
             moved = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S
             status = self.position(job_id), self.waitlist.limit_of(job_id)
             if moved or status != (entry.position_sent, entry.limit_sent):
-                entry.start_sent_s = start_s
                 self._send_status(fx, entry)
         del due[-POSITIONS_SENT_MAX:]

@@ -61,6 +61,8 @@ class _Preemption:
     """The capacity that must become free on each node, including any that is held for better-ranked jobs."""
     since_s: float
     until_s: float
+    exit_s: float = 0.0
+    """The longest time that any of the nodes has allowed its victims to exit."""
 
 
 @dataclass(slots=True)
@@ -98,6 +100,19 @@ class PreemptionPlanner(Component):
         """Return the number of nodes on which tasks are being preempted for a job."""
         preemption = self._preemptions.get(job)
         return sum(preemption.nodes.values()) if preemption is not None else 0
+
+    def expected_start_s(self, job: int) -> float:
+        """Return when a job's victims will have exited, or infinity if it has none."""
+        preemption = self._preemptions.get(job)
+        return preemption.since_s + preemption.exit_s if preemption is not None else inf
+
+    def awaiting_victims(self) -> dict[int, int]:
+        """Return the number of nodes of each preemption that may take longer than `patience_s`, by queue key."""
+        return {
+            preemption.queued.key: len(preemption.nodes)
+            for preemption in self._preemptions.values()
+            if preemption.exit_s > self._settings.preemption.patience_s
+        }
 
     def try_preempt(self, fx: Effects, queued: QueuedJob, count: int, due_s: float) -> bool:
         """Start a preemption for a head if that is allowed, necessary and possible. Return whether it started.
@@ -169,6 +184,7 @@ class PreemptionPlanner(Component):
             return
         self._requests.acknowledge(node, response.job)
         if response.enough:
+            preemption.exit_s = max(preemption.exit_s, response.within_s)
             preemption.until_s = max(preemption.until_s, fx.now + response.within_s + RESPONSE_TIMEOUT_S)
             return
         self._paused[node] = fx.now + max(response.within_s, PAUSE_S)

@@ -7,7 +7,7 @@ tries, so that the agent stays responsive. The next pass continues with the rema
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from operator import attrgetter
@@ -18,6 +18,7 @@ from scheduler.model.messages import PlaceGang, PlaceTasks
 from scheduler.placement.reasons import backfilled_past, chosen_by_policy
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import QueuedJob
+from scheduler.queue.followers import find_followers
 from scheduler.queue.heads import HeadSearch
 from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import PlacementDirectives
@@ -205,21 +206,29 @@ class SchedulingPass(Component):
     # --- Reservations
 
     def _reserve(self, fx: Effects) -> None:
-        """Plan the reservations, and preempt lower-tier tasks for each head that needs it."""
+        """Plan the reservations, and preempt lower-tier tasks for each head or follower that needs it."""
         self._refresh(fx)  # The placements may have moved the reservations.
-        jobs = self._to_reserve()
+        preemptors = self._heads | self._followers()
+        jobs = self._to_reserve(preemptors)
         self._plan.reserve(fx.now, jobs)
-        for key, queued in self._heads.items():
+        for key, queued in preemptors.items():
             if queued.eq_class.victims and key in self._plan.reservations:
                 entry = self._waitlist.entry(key)
                 if self._preemption.try_preempt(fx, queued, entry.remaining, self._plan.reservations[key].due_s):
                     self._send_status(fx, entry)
                     self._plan.reserve(fx.now, jobs)
 
-    def _to_reserve(self) -> list[QueuedJob]:
+    def _followers(self) -> dict[int, QueuedJob]:
+        awaiting = self._preemption.awaiting_victims()
+        if not awaiting:
+            return {}
+        followers = find_followers(self._waitlist, self._plan.scopes, self._settings, awaiting)
+        return {queued.key: queued for queued in followers}
+
+    def _to_reserve(self, preemptors: Iterable[int]) -> list[QueuedJob]:
         queue = self._waitlist.queue
         # Without a hold, a worker's replacement would take the capacity that it has freed.
-        keys = {*self._heads, *self._yields.pinned}
+        keys = {*preemptors, *self._yields.pinned}
         if self._config.queue_policy != "easy":
             keys.update(queue.first(self._config.reservations_max))
         return sorted((self._waitlist.entry(key).queued for key in keys if key in queue), key=attrgetter("rank"))
