@@ -33,6 +33,11 @@ class EquivalenceClass(NamedTuple):
         """The different requests of a heterogeneous gang's nodes. `amount` is a lower bound for them."""
         return members_in(self.constraints) if self.nodes else ()
 
+    @property
+    def untimed(self) -> EquivalenceClass:
+        """The same request without its run time."""
+        return self._replace(estimate_s=0.0)
+
     def amounts_on(self, nodes: Iterable[str]) -> dict[str, Resources]:
         """Map the nodes that were chosen for a job, in rank order, to the amount that it needs on each."""
         return dict(zip(nodes, self.members or repeat(self.amount), strict=False))

@@ -41,7 +41,7 @@ class LicencePlanner:
         """Add or update a waiting job. It is ignored if it needs no licence."""
         self.remove(queued.key)
         if draws and any(is_licence(name) for name, _ in draws):
-            demand = draws, queued.eq_class._replace(estimate_s=0.0)
+            demand = draws, queued.eq_class.untimed
             self._jobs[queued.key] = demand, queued.rank
             self._groups.setdefault(demand, SortedList()).add(queued.rank)
 

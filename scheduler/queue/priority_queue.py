@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
@@ -71,13 +72,26 @@ class _JobGroup:
 class Lane:
     """The classes that have the same scope."""
 
-    __slots__ = ("_fronts", "by_size", "first", "scope")
+    __slots__ = ("_fronts", "by_size", "first", "requests", "scope")
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
         self.by_size: SortedKeyList[_JobGroup] = SortedKeyList(key=attrgetter("key"))
         self._fronts: SortedList[Rank] = SortedList()
         self.first: Rank | None = None
+        self.requests: dict[EquivalenceClass, dict[_JobGroup, None]] = {}
+        """The classes by their request without its run time, which does not affect a scope."""
+
+    def add(self, group: _JobGroup) -> None:
+        self.by_size.add(group)
+        self.requests.setdefault(group.eq_class.untimed, {})[group] = None
+
+    def remove(self, group: _JobGroup) -> None:
+        self.by_size.remove(group)
+        request = group.eq_class.untimed
+        del self.requests[request][group]
+        if not self.requests[request]:
+            del self.requests[request]
 
     def front(self, position: int) -> Rank | None:
         """Return the best rank of the class at `position` in rank order, or None if there are too few classes."""
@@ -155,7 +169,7 @@ class PriorityQueue:
             self._serial += 1
             lane = self._lane(self._scope_of(eq_class))
             group = self._groups[eq_class] = _JobGroup(eq_class, self._serial, lane)
-            lane.by_size.add(group)
+            lane.add(group)
         self._set_ranks(job_of(job), (*self._ranks.get(job_of(job), ()), rank))
         self._entries[job] = (rank, group)
         former_first = group.first
@@ -209,12 +223,25 @@ class PriorityQueue:
 
     def update_scopes(self, is_affected: Callable[[Resources], bool]) -> None:
         """Move the classes whose scope has changed to their new lanes. Only the affected requests are examined."""
-        for group in self._groups.values():
-            if is_affected(group.eq_class.amount) and (scope := self._scope_of(group.eq_class)) != group.lane.scope:
-                self._leave_lane(group)
-                group.lane = self._lane(scope)
-                group.lane.by_size.add(group)
-                group.lane.replace_front(None, group.first)
+        for lane in list(self.lanes.values()):
+            scopes = [
+                self._scope_of(request) if is_affected(request.amount) else lane.scope for request in lane.requests
+            ]
+            # One node can change the scope of every class. The lane follows the majority, so that few classes move.
+            ((commonest, _),) = Counter(scopes).most_common(1)
+            if commonest not in self.lanes:
+                self.lanes[commonest] = self.lanes.pop(lane.scope)
+                lane.scope = commonest
+            for groups, scope in zip(list(lane.requests.values()), scopes, strict=True):
+                if scope != lane.scope:
+                    self._move(list(groups), self._lane(scope))
+
+    def _move(self, groups: list[_JobGroup], lane: Lane) -> None:
+        for group in groups:
+            self._leave_lane(group)
+            group.lane = lane
+            lane.add(group)
+            lane.replace_front(None, group.first)
 
     def _lane(self, scope: Scope) -> Lane:
         if scope not in self.lanes:
@@ -224,7 +251,7 @@ class PriorityQueue:
     def _leave_lane(self, group: _JobGroup) -> None:
         lane = group.lane
         lane.replace_front(group.first, None)
-        lane.by_size.remove(group)
+        lane.remove(group)
         if not lane.by_size:
             del self.lanes[lane.scope]
 
