@@ -107,6 +107,17 @@ def format_differences(skipped: Sequence[str]) -> Iterator[str]:
             yield ""
 
 
+def import_warnings(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each imported rule that works as in Slurm, but can lose work."""
+    names = [f"{kind}/{name}" for (kind, name), fields in settings.items() if fields.get("preempt_notice_s")]
+    if names and settings.get(("preemption", "default"), {}).get("mode") == "requeue":
+        yield (
+            f"warning: GraceTime in {', '.join(names)} terminates a preempted job's steps but not its script. "
+            "As in Slurm, a script that then exits with 0 is COMPLETED and is not requeued. "
+            "Use `srun ... || exit` or `set -e` in such scripts."
+        )
+
+
 def _ensure_default_partition(settings: Settings, tree: AccountTree) -> Iterator[str]:
     """Choose a default partition if there is none. A job without a partition could use the nodes of all of them."""
     imported = {name: fields for (kind, name), fields in settings.items() if kind == "partition"}

@@ -248,7 +248,7 @@ class Preemption(Setting, frozen=True, tag="preemption"):
     preempted.
     """
     times_max: int = 3
-    """The maximum number of times that one task can be preempted."""
+    """The maximum number of times that one task can be requeued. Freezing loses no work and has no limit."""
     grace_s: float = 0.0
     """The minimum time between the stop signal and SIGKILL for a preempted task."""
     freeze_timed: bool = False

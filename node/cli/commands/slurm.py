@@ -58,7 +58,7 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     Nothing is removed, and the command can be repeated.
     """
     from node.cli.commands.settings import format_fields
-    from node.cli.slurm_import import format_differences, remove_inactive_fields, site_settings
+    from node.cli.slurm_import import format_differences, import_warnings, remove_inactive_fields, site_settings
     from node.slurm import settings_writer
     from node.slurm.associations import AccountTree
 
@@ -67,7 +67,7 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     settings, skipped = site_settings(conf, dump, qos, tree, agents.list_nodes().json())
     skipped += remove_inactive_fields(settings, agents.get_cluster_version().json()["active"])
     changes = list(settings_writer.changes(settings, tree.settings))
-    for line in format_differences(skipped):
+    for line in (*format_differences(skipped), *import_warnings(settings)):
         print(printable(line), file=sys.stderr)
     if not plan:
         settings_writer.replace_all(agents, changes)

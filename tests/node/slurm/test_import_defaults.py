@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.cli.slurm_import import remove_inactive_fields, site_settings
+from node.cli.slurm_import import import_warnings, remove_inactive_fields, site_settings
 from node.command_support.exit_codes import CommandError
 from node.slurm import settings_writer
 from node.slurm.associations import AccountTree
@@ -86,3 +86,9 @@ def test_preemption_by_qos_is_imported_with_and_without_partition_tiers(import_s
     settings, notes = import_site("PreemptType=preempt/qos PreemptMode=REQUEUE", partition)
     assert settings["preemption", "default"]["by_qos"]
     assert ("with a higher prioritytier" in notes) == bool(partition)
+
+
+@pytest.mark.parametrize(("mode", "seconds", "warns"), [("REQUEUE", 9, True), ("REQUEUE", 0, False), ("OFF", 9, False)])
+def test_grace_time_warns_about_scripts_that_ignore_a_terminated_step(import_site, mode, seconds, warns):
+    settings, _ = import_site(PREEMPTS + mode, f"GraceTime={seconds}")
+    assert ("GraceTime in partition/p " in "".join(import_warnings(settings))) == warns
