@@ -83,6 +83,11 @@ def _refused_services(settings: Settings, tree: AccountTree) -> Iterator[Hazard]
 def remove_inactive_fields(settings: Settings, cluster_version: int) -> list[Hazard]:
     """Remove the fields that a cluster cannot store before its upgrade has finished, and return a note for each."""
     hazards = []
+    tiers = {fields.get("tier", 0) for (kind, _), fields in settings.items() if kind == "partition"}
+    by_qos = settings.get(("preemption", "default"), {}).get("by_qos")
+    if by_qos and len(tiers) > 1 and FIELD_VERSIONS[KINDS["preemption"], "by_qos"] > cluster_version:
+        del settings["preemption", "default"]  # Without `by_qos`, the partitions would preempt each other.
+        hazards.append(Hazard("preemption by QOS (finish the upgrade, and repeat the import)"))
     for (kind, name), fields in settings.items():
         for field in list(fields):
             if FIELD_VERSIONS.get((KINDS[kind], field), 0) > cluster_version:

@@ -92,3 +92,10 @@ def test_preemption_by_qos_is_imported_with_and_without_partition_tiers(import_s
 def test_grace_time_warns_about_scripts_that_ignore_a_terminated_step(import_site, mode, seconds, warns):
     settings, _ = import_site(PREEMPTS + mode, f"GraceTime={seconds}")
     assert ("GraceTime in partition/p " in "".join(import_warnings(settings))) == warns
+
+
+@pytest.mark.parametrize("version", [6, 7])
+def test_preemption_by_qos_with_partition_tiers_waits_for_the_upgrade(import_site, version):
+    settings, _ = import_site("PreemptType=preempt/qos PreemptMode=REQUEUE", "PriorityTier=10")
+    remove_inactive_fields(settings, version)
+    assert (("preemption", "default") in settings) == (version == 7)
