@@ -25,15 +25,15 @@ def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
     """
     owner, missing = agents.get_identity().json()["user"], set[str]()
 
-    def newest(**query: Any) -> list[int]:
+    def newest(**filters: Any) -> list[int]:
         matches: list[int] = []
         while True:
-            response = agents.list_jobs(owner=owner, order="newest", limit=JOBS_PER_PAGE, **query)
+            response = agents.list_jobs(owner=owner, order="newest", limit=JOBS_PER_PAGE, **filters)
             missing.update(filter(None, response.missing.split(",")))
             # The instances of a service have its name, and nobody submitted them.
             matches += [job["id"] for job in response.json() if job["asked"].get("kind") != "service"]
-            query["after"] = response.headers.get("x-next-after")
-            if len(matches) > 1 or not query["after"]:  # Two jobs prove that a name is ambiguous.
+            filters["after"] = response.headers.get("x-next-after")
+            if len(matches) > 1 or not filters["after"]:  # Two jobs prove that a name is ambiguous.
                 return matches
 
     ids = ([] if only_reads else newest(name=name, state=UNFINISHED)) or newest(name=name)

@@ -147,14 +147,14 @@ def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountT
         yield Hazard(f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})")
 
 
-def _merged(kind: str, existing: dict[str, Any], imported: dict[str, Any]) -> dict[str, Any]:
+def _merged(kind: str, fields: dict[str, Any], imported: dict[str, Any]) -> dict[str, Any]:
     """Return a setting with the imported fields. Rules that an operator has added remain."""
-    if kind == "preemption" and existing.get("by_qos"):  # It would disable preemption by partition.
-        return existing | {"by_qos": False} | imported
-    if kind != "partition" or not existing:
-        return existing | imported
+    if kind == "preemption" and fields.get("by_qos"):  # It would disable preemption by partition.
+        return fields | {"by_qos": False} | imported
+    if kind != "partition" or not fields:
+        return fields | imported
     if imported.keys() & DEFAULT_MEMORY_FIELDS:  # A partition can have only one kind of default.
-        existing = {name: value for name, value in existing.items() if name not in DEFAULT_MEMORY_FIELDS}
+        fields = {name: value for name, value in fields.items() if name not in DEFAULT_MEMORY_FIELDS}
     sizes = (name for name in ("job_resources_max", "job_resources_min") if name in imported)
-    merged = {name: existing.get(name, {}) | imported[name] for name in sizes}
-    return existing | {"constraints": []} | imported | merged
+    merged = {name: fields.get(name, {}) | imported[name] for name in sizes}
+    return fields | {"constraints": []} | imported | merged

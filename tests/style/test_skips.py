@@ -29,7 +29,9 @@ def test_every_allowed_skip_names_a_test_file() -> None:
     ],
 )
 def test_only_an_unlisted_skip_fails_ci(tmp_path: Path, source: str, exit_code: int) -> None:
-    (tmp_path / "conftest.py").write_text("from tests.conftest import pytest_configure, pytest_runtest_call\n")
+    (tmp_path / "conftest.py").write_text(
+        "from tests.conftest import pytest_addoption, pytest_configure, pytest_runtest_call\n"
+    )
     (tmp_path / "test_compiler.py").write_text(f"import pytest\n{source}\n")
     (tmp_path / "test_other.py").write_text("def test_passes(): pass\n")
     environment = {**os.environ, "CI": "true", "PYTHONPATH": str(TESTS.parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
