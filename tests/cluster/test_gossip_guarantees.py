@@ -22,7 +22,7 @@ from cluster import (
     StreamReply,
     wire,
 )
-from cluster.config import PACKET_BYTES_MAX
+from cluster.config import PACKET_BYTES_MAX, PROTOCOL_MAX
 from sim.gossip.world import GossipWorld, SimNode
 from sim.kernel import Kernel
 from sim.network import Link, Network
@@ -258,7 +258,7 @@ def test_node_that_lost_its_boot_epoch_supersedes_its_earlier_identity() -> None
     node.machine._core.identity = Identity("n3", node.address, 9)
     for other in world.nodes.values():
         if other is not node:
-            other.machine._membership.apply(wire.Alive("n3", *node.address, 9, 4, b"earlier!", 1, 5), "")
+            other.machine._membership.apply(wire.Alive("n3", *node.address, 9, 4, b"earlier!", 1, PROTOCOL_MAX), "")
     node.boot([world.nodes["n0"].address])
     run(world, 10)
     assert node.machine.identity.boot_epoch == 9
