@@ -115,7 +115,7 @@ class Scheduler(Queries):
         while (key := timers.pop_due(now, mark)) is not None:
             fx.report_only = False
             timers.fire(fx, key)
-        if fx.report_only and self._parts.leader.is_idle:
+        if fx.report_only and self._parts.leader.is_idle and not self._parts.home.queue_client.has_stale_deferrals:
             # Fast path for node reports, which are most events in a large cluster. No component reacts to them
             # directly.
             return fx.outcome()

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from math import inf
 
 from scheduler.core.effects import Effects
+from scheduler.home.deferral import deferred_until_unix_s, just_after_s
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.partition_choice import can_move, move, other_specs
@@ -54,6 +55,9 @@ class QueueClient(Component):
         self._queued: dict[int, Request | None] = {}
         self._movable: set[int] = set()
         """The queued jobs that were last reported with a choice of partitions."""
+        self._near_reservations: dict[int, dict[str, float]] = {}
+        """For each queued job that overlaps a reservation, the reported `not_before_unix_s` by partition."""
+        self._deferrals_version = -1
         self._requests: Counter[Request] = Counter()
         self._feasible = 0
         self._capacity_version = -1
@@ -213,7 +217,49 @@ class QueueClient(Component):
             self._send_all()
 
     def flush(self, fx: Effects) -> None:
+        if self.has_stale_deferrals:
+            self._review_deferrals(fx.now)
         self._pending_jobs.flush(fx)
+
+    # --- Deferred jobs
+
+    @property
+    def has_stale_deferrals(self) -> bool:
+        """Whether the nodes have changed, so that other jobs may depend on reserved nodes than were reported."""
+        return bool(self._near_reservations) and self._deferrals_version != self._view.capacity_version
+
+    def _review_deferrals(self, now: float) -> None:
+        self._deferrals_version = self._view.capacity_version
+        for job_id, reported in self._near_reservations.items():
+            job = self._jobs[job_id]
+            if self._deferrals(job, now) != reported:
+                self._send(job)
+
+    def _deferrals(self, job: Job, now: float) -> dict[str, float]:
+        """Return `not_before_unix_s` for each partition in which a queued job overlaps a reservation."""
+        if job.id not in self._queued or self._config.queue_policy == "fcfs" or not self._cluster_version.allows(7):
+            return {}
+        policy = self._job_policy
+        return {
+            spec.queueing.partition: deferred_until_unix_s(spec, policy, self._view, now)
+            for spec in (job.planning_spec, *other_specs(policy, job).values())
+            if policy.conflicting_reservations(spec, now)
+        }
+
+    def _record_deferrals(self, job: Job, now: float) -> None:
+        if deferrals := self._deferrals(job, now):
+            self._near_reservations[job.id] = deferrals
+        else:
+            self._near_reservations.pop(job.id, None)
+
+    def _not_before_unix_s(self, job: Job, spec: JobSpec) -> float:
+        return self._near_reservations.get(job.id, {}).get(spec.queueing.partition, 0.0)
+
+    def _constraints(self, job: Job, spec: JobSpec, now: float) -> tuple[Constraint, ...]:
+        """Return a job's constraints at the first time at which it may start."""
+        unix_s = self._not_before_unix_s(job, spec)
+        start_s = just_after_s(self._job_policy, unix_s) if unix_s else now
+        return next_task_constraints(job, self._job_policy.constraints(spec, start_s), self._view)
 
     # --- Helpers
 
@@ -232,6 +278,7 @@ class QueueClient(Component):
 
     def _dequeue(self, job_id: int) -> None:
         self._movable.discard(job_id)
+        self._near_reservations.pop(job_id, None)
         request = self._queued.pop(job_id, None)
         if request is not None:
             self._requests[request] -= 1
@@ -254,6 +301,7 @@ class QueueClient(Component):
                 continue
             queue_status, spec = job.queue_status, job.planning_spec
             demands = self._quotas.demands(job)
+            self._record_deferrals(job, fx.now)
             others = tuple(self._option(fx, job, other) for other in other_specs(self._job_policy, job).values())
             for draws in (demands, *(other.draws for other in others)):
                 self._quotas.send_now(fx, leader, draws)
@@ -268,7 +316,7 @@ class QueueClient(Component):
                 since_s=job.since_s,
                 clock_s=fx.now,
                 request=spec.request,
-                constraints=next_task_constraints(job, self._job_policy.constraints(spec, fx.now), self._view),
+                constraints=self._constraints(job, spec, fx.now),
                 estimate_s=occupancy_s(spec, self._config),
                 nodes=spec.gang.nodes if spec.gang else 0,
                 per_node=spec.gang.tasks_per_node if spec.gang else 1,
@@ -283,6 +331,8 @@ class QueueClient(Component):
                 victims=self._job_policy.victims(spec),
                 partition=spec.queueing.partition if spec.queueing.partitions else "",
                 other_partitions=others,
+                not_before_unix_s=self._not_before_unix_s(job, spec),
+                in_reservation=bool(spec.queueing.reservation),
             )
             fx.send(leader, item)
 
@@ -293,8 +343,9 @@ class QueueClient(Component):
             partition=spec.queueing.partition,
             priority=policy.priority(spec),
             request=spec.request,
-            constraints=next_task_constraints(job, policy.constraints(spec, fx.now), self._view),
+            constraints=self._constraints(job, spec, fx.now),
             estimate_s=occupancy_s(spec, self._config),
             draws=quota_demands(self._settings, owner, spec, policy.exclusive_demand(owner, spec).total),
             tier=policy.tier(spec),
+            not_before_unix_s=self._not_before_unix_s(job, spec),
         )

@@ -236,6 +236,7 @@ class PartitionOption(msgspec.Struct, frozen=True, gc=False, array_like=True):
     estimate_s: float
     draws: Draws
     tier: int
+    not_before_unix_s: float = 0.0
 
 
 class PendingJob(Item, frozen=True, tag="wait"):
@@ -281,6 +282,10 @@ class PendingJob(Item, frozen=True, tag="wait"):
     partition: Text = ""
     """For a job with several partitions, the one that the fields above describe."""
     other_partitions: Annotated[tuple[PartitionOption, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
+    not_before_unix_s: float = 0.0
+    """For a deferred job, the end of the operator's reservation that it waits for. `constraints` apply from then."""
+    in_reservation: bool = False
+    """Whether the job requests an operator's reservation."""
 
 
 class PendingJobStatus(Item, frozen=True, tag="heard"):

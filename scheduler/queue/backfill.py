@@ -238,7 +238,10 @@ class BackfillPlan:
         shadow_s, names = reservation.held_window = window
         end_s = inf if self._is_conservative else shadow_s + queued.eq_class.estimate_s
         amounts = queued.eq_class.amounts_on(names)
-        holds = {name: NodeReservation(queued.job, queued.rank, shadow_s, amounts[name], end_s) for name in amounts}
+        holds = {
+            name: NodeReservation(queued.job, queued.rank, shadow_s, amounts[name], end_s, queued.eq_class.is_deferred)
+            for name in amounts
+        }
         self._set_holds(reservation, holds)
 
     def pin(self, key: int, nodes: tuple[str, ...], since_s: float) -> None:
@@ -316,7 +319,7 @@ class BackfillPlan:
         Return the number of tasks for each node.
         """
         eq_class = queued.eq_class
-        if len(self.free_nodes) < eq_class.nodes:
+        if len(self.free_nodes) < eq_class.nodes or eq_class.is_deferred:
             return {}
         self.usable = self._usable_capacity(queued, now, now + eq_class.estimate_s)
         if len(self.usable) < max(1, eq_class.nodes):
@@ -400,4 +403,4 @@ def _is_relaxed(old: NodeReservation, new: NodeReservation) -> bool:
 
 def _overlapping_holds(queued: QueuedJob, held: list[NodeReservation], end_s: float) -> list[NodeReservation]:
     """Return the holds of better-ranked jobs that start before `end_s`."""
-    return [hold for hold in held if end_s > hold.shadow_s and hold.rank < queued.rank and hold.job != queued.job]
+    return [hold for hold in held if end_s > hold.shadow_s and hold.restricts(queued)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import repeat
+from math import inf
 from typing import NamedTuple
 
 from scheduler.model.job import Constraint
@@ -27,6 +28,19 @@ class EquivalenceClass(NamedTuple):
     estimate_s: float
     victims: tuple[str, ...] = ()
     """The QOS whose lower-tier tasks the jobs may preempt, or `ANY_QOS`."""
+    not_before_s: float = -inf
+    """For deferred jobs, the end of the operator's reservation that they wait for."""
+    in_reservation: bool = False
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether the jobs are only planned. Their homes report them again when they may start."""
+        return self.not_before_s > -inf
+
+    @property
+    def overtakes_deferred(self) -> bool:
+        """Whether the jobs ignore deferred jobs, which would block them for a whole reservation."""
+        return self.in_reservation or self.estimate_s == inf
 
     @property
     def members(self) -> Members:
@@ -48,7 +62,9 @@ def equivalence_class(pending: PendingJob) -> EquivalenceClass:
     victims = ANY_QOS if pending.victims is None else pending.victims
     if pending.tier <= 0:
         victims = ()
-    return EquivalenceClass(amount, pending.constraints, pending.nodes, pending.estimate_s, victims)
+    return EquivalenceClass(
+        amount, pending.constraints, pending.nodes, pending.estimate_s, victims, in_reservation=pending.in_reservation
+    )
 
 
 class QueuedJob(NamedTuple):

@@ -21,7 +21,7 @@ SKIPPED_MAX = 50
 class HeadSearch:
     """Yields the key and the scope of each possible head, in rank order.
 
-    After each job, the caller must call `protect` or `skip`, or else change the queue by placing or removing the job.
+    After each job, the caller must call `protect`, `defer` or `skip`, or else place or remove the job.
     """
 
     def __init__(self, lanes: Iterable[Lane], usable: NodeSet, *, preempts: bool) -> None:
@@ -31,6 +31,8 @@ class HeadSearch:
         self._preempts = preempts
         self.protected: NodeSet = 0
         """The nodes that have a head so far."""
+        self.contested: NodeSet = 0
+        """The nodes that have a head or a deferred job so far."""
         self._protected_by_victims: dict[tuple[str, ...], NodeSet] = {}
         self._position = 0
         """The position of the next class to visit in the current lane."""
@@ -48,8 +50,14 @@ class HeadSearch:
     def protect(self, scope: Scope, nodes: NodeSet) -> None:
         """Make the current job the head for `nodes`, which ends the search in its lane."""
         self.protected |= nodes
+        self.contested |= nodes
         if scope.victims:
             self._protected_by_victims[scope.victims] = self._protected_by_victims.get(scope.victims, 0) | nodes
+        self._position = SKIPPED_MAX
+
+    def defer(self, nodes: NodeSet) -> None:
+        """End the search in a deferred job's lane. Its `nodes` can have another head for the time until it starts."""
+        self.contested |= nodes
         self._position = SKIPPED_MAX
 
     def skip(self) -> None:

@@ -128,8 +128,11 @@ class HoldSender(Component):
 
 
 def _by_job(holds: list[NodeReservation]) -> dict[int, NodeReservation]:
-    """Return the best-ranked hold of each job. A job can hold a node through several of its partitions."""
-    return {hold.job: hold for hold in reversed(holds)}
+    """Return the best-ranked hold of each job. A job can hold a node through several of its partitions.
+
+    The holds of deferred jobs are omitted. On a node, they would keep preempted tasks frozen for a whole reservation.
+    """
+    return {hold.job: hold for hold in reversed(holds) if not hold.is_deferred}
 
 
 def _is_up_to_date(sent: NodeReservation, reservation: NodeReservation) -> bool:

@@ -38,9 +38,9 @@ class LicencePlanner:
         return key in self._jobs
 
     def add(self, queued: QueuedJob, draws: Draws) -> None:
-        """Add or update a waiting job. It is ignored if it needs no licence."""
+        """Add or update a waiting job. It is ignored if it needs no licence or is deferred."""
         self.remove(queued.key)
-        if draws and any(is_licence(name) for name, _ in draws):
+        if draws and not queued.eq_class.is_deferred and any(is_licence(name) for name, _ in draws):
             demand = draws, queued.eq_class.untimed
             self._jobs[queued.key] = demand, queued.rank
             self._groups.setdefault(demand, SortedList()).add(queued.rank)

@@ -44,6 +44,13 @@ class NodeReservation(NamedTuple):
     shadow_s: float
     amount: Resources
     end_s: float
+    is_deferred: bool = False
+
+    def restricts(self, queued: QueuedJob) -> bool:
+        """Return whether a job must not delay this hold."""
+        if self.is_deferred and queued.eq_class.overtakes_deferred:
+            return False
+        return self.rank < queued.rank and self.job != queued.job
 
 
 class BackfillReservation:
@@ -66,7 +73,7 @@ class BackfillReservation:
         self._view = view
         self._releases = releases
         self._all_holds = all_holds
-        self._run_s = queued.eq_class.estimate_s if uses_gaps else inf
+        self._uses_gaps = uses_gaps
         self.needed = max(1, queued.eq_class.nodes)
         self.holds: dict[str, NodeReservation] = {}
         self.held_window: Window | None = None
@@ -118,14 +125,13 @@ class BackfillReservation:
 
     def _free_s(self, amount: Resources, node: Node) -> float:
         """Return when the job can take `amount` on a node without delaying a better-ranked job."""
-        time_s = self._releases.earliest_free_s(node, amount)
+        time_s = max(self._releases.earliest_free_s(node, amount), self.scope.not_before_s)
         if node.name not in self._all_holds:
             return time_s
-        job, rank, *_ = self.queued
-        ahead = [hold for hold in self._all_holds[node.name] if hold.rank < rank and hold.job != job]
+        ahead = [hold for hold in self._all_holds[node.name] if hold.restricts(self.queued)]
         while ahead and time_s < inf:
             start_s = max(time_s, self._start_s)
-            overlapping = [hold for hold in ahead if hold.shadow_s - self._run_s < start_s and hold.end_s > time_s]
+            overlapping = [hold for hold in ahead if self._latest_start_s(hold) < start_s and hold.end_s > time_s]
             beside_s = self._releases.earliest_free_s(node, sum((hold.amount for hold in overlapping), amount))
             if beside_s <= time_s:
                 self._note_gaps(node.name, ahead, start_s)
@@ -133,9 +139,13 @@ class BackfillReservation:
             time_s = min(beside_s, *(hold.end_s for hold in overlapping))
         return time_s
 
+    def _latest_start_s(self, hold: NodeReservation) -> float:
+        """Return the last time at which the job can start in the gap before a hold."""
+        return hold.shadow_s - self.queued.eq_class.estimate_s if self._uses_gaps or hold.is_deferred else -inf
+
     def _note_gaps(self, name: str, ahead: list[NodeReservation], start_s: float) -> None:
         for hold in ahead:
-            if start_s <= (latest_s := hold.shadow_s - self._run_s):
+            if start_s <= (latest_s := self._latest_start_s(hold)):
                 self._gaps[name] = min(latest_s, self._gaps.get(name, inf))
 
     def _set_time(self, node: str, time_s: float) -> None:

@@ -139,7 +139,7 @@ class SchedulingPass(Component):
             if self._mark_over_quota(fx, entry):
                 continue
             if key not in former or self._plan.may_start(fx.now, entry.queued):
-                is_contested = bool(scope.nodes & search.protected)
+                is_contested = bool(scope.nodes & search.contested)
                 if is_contested:
                     self._hold_for_heads(fx, held_count)
                     held_count = len(self._heads)
@@ -155,7 +155,10 @@ class SchedulingPass(Component):
     def _add_head(self, fx: Effects, search: HeadSearch, entry: WaitlistEntry, scope: Scope) -> None:
         """Protect the nodes that a job is waiting for. A job without a start time protects none, but may preempt."""
         queued = entry.queued
-        if nodes := self._plan.awaited_nodes(fx.now, queued, scope):
+        nodes = self._plan.awaited_nodes(fx.now, queued, scope)
+        if nodes and queued.eq_class.is_deferred:
+            search.defer(nodes)
+        elif nodes:
             search.protect(scope, nodes)
         elif self._set_aside(fx, entry):
             return
@@ -171,7 +174,7 @@ class SchedulingPass(Component):
         queued = entry.queued
         eq_class = queued.eq_class
         count = min(self._budget, self._waitlist.units_left(entry))
-        if eq_class.nodes or is_contested:
+        if eq_class.nodes or is_contested or eq_class.is_deferred:
             placements = self._plan.place(queued, count, fx.now)
         else:
             placements = self._view.place(eq_class.amount, eq_class.constraints, count, queued.job, queued.images)

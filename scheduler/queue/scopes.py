@@ -12,6 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
+from math import inf
 from operator import or_
 from typing import NamedTuple
 
@@ -43,6 +44,8 @@ class Scope(NamedTuple):
     """See `EquivalenceClass.victims`."""
     is_exact: bool = True
     """False if affinity or topology rules, or the components of a gang, may exclude some of the nodes."""
+    not_before_s: float = -inf
+    """See `EquivalenceClass.not_before_s`."""
 
 
 class _Profile(NamedTuple):
@@ -113,7 +116,9 @@ class NodeScopes:
         is_exact = all(rule.soft or rule in static for rule in constraints)
         if eq_class.nodes and (eq_class.members or rule_in(constraints).is_mandatory):
             is_exact = False
-        return Scope(attainable.fitting(eq_class, matching), by_preemption, eq_class.victims, is_exact)
+        return Scope(
+            attainable.fitting(eq_class, matching), by_preemption, eq_class.victims, is_exact, eq_class.not_before_s
+        )
 
     def refresh(self, name: str) -> NodeSet:
         """Read a node's current state from the cluster view, and return the node's bit."""

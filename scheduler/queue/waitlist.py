@@ -188,7 +188,12 @@ class Waitlist(Component):
         return acknowledged
 
     def _queued(self, pending: PendingJob, since_s: float, key: int) -> QueuedJob:
-        return QueuedJob(pending.job, self._rank(pending, since_s, key), equivalence_class(pending), pending.images)
+        eq_class = equivalence_class(pending)
+        if pending.not_before_unix_s:
+            # Rounding keeps equal jobs in one class while the offset of the wall clock varies.
+            not_before_s = round(self._wall.to_monotonic(pending.not_before_unix_s), 1)
+            eq_class = eq_class._replace(not_before_s=not_before_s, victims=())
+        return QueuedJob(pending.job, self._rank(pending, since_s, key), eq_class, pending.images)
 
     def _enter_other_partitions(self, first: WaitlistEntry, since_s: float) -> None:
         job_id = first.pending.job

@@ -125,7 +125,8 @@ class YieldPlanner(Component):
     def _waiting_jobs(self) -> list[WaitlistEntry]:
         waitlist = self._waitlist
         keys = [*waitlist.queue.first(JOBS_SCANNED_MAX), *islice(waitlist.over_quota, JOBS_SCANNED_MAX)]
-        return sorted(map(waitlist.entry, keys), key=lambda entry: entry.queued.rank)
+        entries = (entry for entry in map(waitlist.entry, keys) if not entry.queued.eq_class.is_deferred)
+        return sorted(entries, key=lambda entry: entry.queued.rank)
 
     def _behind(
         self, now: float, entry: WaitlistEntry, workers: Workers, exempt: Collection[tuple[str, str]]
