@@ -53,7 +53,7 @@ class BackfillPlan:
 
     def __init__(self, view: ClusterView, releases: ReleaseEstimates, *, is_conservative: bool = False) -> None:
         self._view = view
-        self._releases = releases
+        self.releases = releases
         self._is_conservative = is_conservative
         self.scopes = NodeScopes(view)
         self.free_nodes: dict[str, Node] = {}
@@ -271,7 +271,7 @@ class BackfillPlan:
     def _new_reservation(self, queued: QueuedJob) -> BackfillReservation:
         scope = self.scopes.scope(queued.eq_class)
         kind = reservation_type(queued.eq_class)
-        return kind(queued, scope, self._view, self._releases, self.holds, uses_gaps=not self._is_conservative)
+        return kind(queued, scope, self._view, self.releases, self.holds, uses_gaps=not self._is_conservative)
 
     def _estimate(self, now: float, eq_class: EquivalenceClass) -> BackfillReservation:
         self._used_estimates.add(eq_class)
@@ -381,7 +381,7 @@ class BackfillPlan:
                 if better.end_s > hold.shadow_s:
                     left -= better.amount
             if not hold.amount.get(WHOLE_NODE):  # An exclusive job also needs the capacity that it did not request.
-                left += self._releases.released_by(node, now, hold.shadow_s)
+                left += self.releases.released_by(node, now, hold.shadow_s)
             yield left - WHOLE if left.get(WHOLE_NODE) > 0 else left  # No exclusive job fits beside a hold.
 
     def _free_eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Iterable[Node]:

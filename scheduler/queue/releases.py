@@ -65,16 +65,17 @@ class ReleaseEstimates:
         """Return the capacity that a node will release by `until_s`. Overdue tasks may never exit, and do not count."""
         return sum((amount for time_s, amount in self.releases(node) if now < time_s <= until_s), NOTHING)
 
-    def earliest_free_s(self, node: Node, amount: Resources) -> float:
+    def earliest_free_s(self, node: Node, amount: Resources, free: Resources | None = None) -> float:
         """Return when a node is expected to have `amount` free: -inf for now, and inf for never.
 
-        The cost is linear in the number of the node's releases.
+        `free` replaces the node's current free capacity. The cost is linear in the number of the node's releases.
         """
-        if fits(amount, node.free):
+        if free is None:
+            free = node.free
+        if fits(amount, free):
             return -inf
         if not fits(amount, node.largest):
             return inf
-        free = node.free
         for time_s, released in self.releases(node):
             free = free + released
             if fits(amount, free):

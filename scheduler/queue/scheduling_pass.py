@@ -23,6 +23,7 @@ from scheduler.queue.heads import HeadSearch
 from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
+from scheduler.queue.preemptive_backfill import PreemptiveBackfill
 from scheduler.queue.scopes import Scope
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.queue.yielding import YieldPlanner
@@ -58,6 +59,7 @@ class SchedulingPass(Component):
         self._holds = holds
         self._preemption = preemption
         self._yields = yields
+        self._preemptive_backfill = PreemptiveBackfill(shared, waitlist, plan, preemption)
         self._send_status = send_status
         self._heads: dict[int, QueuedJob] = {}
         """The heads that must wait, by queue key and in rank order."""
@@ -209,7 +211,7 @@ class SchedulingPass(Component):
     # --- Reservations
 
     def _reserve(self, fx: Effects) -> None:
-        """Plan the reservations, and preempt lower-tier tasks for each head or follower that needs it."""
+        """Plan the reservations, and preempt lower-tier tasks for the jobs that need it and may do so."""
         self._refresh(fx)  # The placements may have moved the reservations.
         preemptors = self._heads | self._followers()
         jobs = self._to_reserve(preemptors)
@@ -220,6 +222,9 @@ class SchedulingPass(Component):
                 if self._preemption.try_preempt(fx, queued, entry.remaining, self._plan.reservations[key].due_s):
                     self._send_status(fx, entry)
                     self._plan.reserve(fx.now, jobs)
+        if (overtaking := self._preemptive_backfill.try_preempt(fx, preemptors)) is not None:
+            self._send_status(fx, overtaking)
+            self._plan.reserve(fx.now, self._to_reserve(preemptors))
 
     def _followers(self) -> dict[int, QueuedJob]:
         awaiting = self._preemption.awaiting_victims()
@@ -231,7 +236,7 @@ class SchedulingPass(Component):
     def _to_reserve(self, preemptors: Iterable[int]) -> list[QueuedJob]:
         queue = self._waitlist.queue
         # Without a hold, a worker's replacement would take the capacity that it has freed.
-        keys = {*preemptors, *self._yields.pinned}
+        keys = {*preemptors, *self._yields.pinned, *self._preemptive_backfill.keys_to_reserve()}
         if self._config.queue_policy != "easy":
             keys.update(queue.first(self._config.reservations_max))
         return sorted((self._waitlist.entry(key).queued for key in keys if key in queue), key=attrgetter("rank"))
