@@ -31,7 +31,7 @@ class ListedReasons:
         if summary.waits_for not in ("resources", "priority"):
             return summary
         if reason := self._unschedulable_reason(job):
-            summary = replace(summary, unschedulable=reason)
+            summary = replace(summary, waits_for="resources", unschedulable=reason)
         if names := self._blocking_reservations(job):
             why = f"its nodes are {RESERVED_AS} {', '.join(names)}"
             summary = replace(summary, waits_for="reservation", why=why, why_code="")

@@ -41,7 +41,7 @@ from scheduler.placement.diagnosis import (
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
-from scheduler.settings.quotas import UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
+from scheduler.settings.quotas import HELD, UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
 TASKS_SHOWN = 100
@@ -188,6 +188,8 @@ def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
         return []
     if job.queue_status.quota_dimension == UNKNOWN_USAGE:
         return [f"the usage of {quota.replace('/', ' ', 1)} is unknown until an unreachable node returns or fails over"]
+    if job.queue_status.quota_dimension == HELD:
+        return [f"the free units of {quota.replace('/', ' ', 1)} are held for a job that is ahead in the queue"]
     limit = describe_limit(settings, quota, job.queue_status.quota_dimension) if settings is not None else ""
     return [describe_quota(quota) + (f" (limit: {limit})" if limit else "")]
 

@@ -17,7 +17,7 @@ from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.settings import TASKS
 from scheduler.queue.rank import Rank, job_of
-from scheduler.settings.quotas import UNBOUNDED, UNKNOWN_USAGE, quota_limits, units_within
+from scheduler.settings.quotas import HELD, UNBOUNDED, UNKNOWN_USAGE, quota_limits, units_within
 from scheduler.settings.store import ClusterSettings
 
 
@@ -126,6 +126,8 @@ class QuotaTracker:
         if self.holds and rank is not None:
             used = {name: self.totals.get(name, NOTHING) + self._held(name, rank, run_s) for name, _ in draws}
         limit = units_within(self._settings, used, draws)
+        if not limit[0] and used is not self.totals and units_within(self._settings, self.totals, draws)[0]:
+            return 0, limit[1], HELD
         return limit if self.is_complete or not (draws and limit[0]) else (0, draws[0][0], UNKNOWN_USAGE)
 
     # --- Licences

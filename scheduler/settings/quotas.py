@@ -55,6 +55,8 @@ RUN = "-run"
 JOB_TIME = "job-time"
 UNKNOWN_USAGE = "?"
 """Stands for the dimension that blocks a job while the queue leader lacks the report of a home."""
+HELD = "held"
+"""Stands for the dimension that blocks a job if a licence has free units, but they are held for another job."""
 AMOUNT_MAX = UNBOUNDED = 1 << 60
 UNTIMED_S = 60
 """The run time that a task without a time limit reserves from a budget."""
