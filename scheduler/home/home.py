@@ -46,6 +46,7 @@ from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.meters import Meters
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.notices import notify_job
+from scheduler.home.partition_choice import fit_time_limit
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.requeue import Requeues
@@ -389,6 +390,8 @@ class Home(Component):
                 event, spec=self._job_policy.change_partition(job.record.owner, event.spec, former)
             )
         if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
+            if not event.tasks:
+                event = msgspec.structs.replace(event, spec=fit_time_limit(self._job_policy, job, event.spec))
             self._job_policy.check_time_limit(event.spec)
         if not event.operator:
             spec = self._job_policy.bound_time_limit(job.record.owner, job.spec, event.spec)

@@ -6,10 +6,15 @@ moves only while none of them is placed.
 
 from __future__ import annotations
 
+from math import inf
+
+from msgspec.structs import replace
+
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
 from scheduler.home.jobs import Job
 from scheduler.model.job import FORMER_TERMS_MAX, JobSpec
+from scheduler.model.settings import Partition
 from scheduler.settings.job_policy import JobPolicy
 
 
@@ -32,6 +37,17 @@ def move(fx: Effects, policy: JobPolicy, job: Job, spec: JobSpec) -> None:
     job.exclusive_demand = policy.exclusive_demand(job.record.owner, spec)
     put_job(fx, job.record)
     fx.job_changed(job.id)
+
+
+def fit_time_limit(policy: JobPolicy, job: Job, spec: JobSpec) -> JobSpec:
+    """Return an updated spec in another of the job's partitions, if only that one allows its new time limit."""
+    partition = policy.settings.get(Partition, spec.queueing.partition)
+    if partition is None or spec.time_limit_s is None or not can_move(job):
+        return spec
+    if spec.time_limit_s <= (partition.time_limit_max_s or inf):
+        return spec
+    explicit = replace(spec, queueing=replace(spec.queueing, has_default_time=False))
+    return next(iter(policy.in_other_partitions(job.record.owner, explicit).values()), spec)
 
 
 def leave_blocked_partition(fx: Effects, policy: JobPolicy, job: Job) -> None:

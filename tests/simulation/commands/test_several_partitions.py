@@ -89,3 +89,14 @@ def test_job_of_a_failed_node_and_leader_chooses_again(shell: Shell) -> None:
     shell.cluster.hosts["n1"].power_cut()
     shell.advance(120)
     assert status(ana, job) == "RUNNING long 10:00:00 n2"
+
+
+@with_shell
+def test_new_time_limit_needs_only_one_partition_that_allows_it(shell: Shell) -> None:
+    ana = start_site(shell)
+    job = submit(ana, "-p short,long -t 30 --hold")
+    assert ana.run(f"scontrol update JobId={job} TimeLimit=6000").code == 1
+    ana.output(f"scontrol update JobId={job} TimeLimit=120")
+    ana.output(f"scontrol release {job}")
+    shell.advance(3)
+    assert status(ana, job) == "RUNNING long 2:00:00 n2"
