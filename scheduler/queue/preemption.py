@@ -143,6 +143,15 @@ class PreemptionPlanner(Component):
             self._requests.send(node, queued.job)
         return True
 
+    def first_chance_s(self, queued: QueuedJob, now: float) -> float:
+        """Return a lower bound for the time at which a job can start by preemption."""
+        if now < queued.rank.since_s + self._settings.preemption.run_min_s:
+            return now  # Nodes do not report the tasks that are still too young to be preempted.
+        nodes = self._plan.eligible_nodes(queued.eq_class.constraints).values()
+        times_s = sorted(self._first_chance_on_s(queued, node) for node in nodes)
+        needed = max(1, queued.eq_class.nodes)
+        return times_s[needed - 1] if len(times_s) >= needed else inf
+
     def on_nodes_changed(self, now: float, names: Collection[str]) -> None:
         """End the backoff of the jobs that could now use one of these nodes, before backfill gives it to others."""
         for key, search in list(self._failed_searches.items()):
@@ -210,6 +219,12 @@ class PreemptionPlanner(Component):
         self._failed_searches = {key: search for key, search in self._failed_searches.items() if search.until_s > now}
 
     # --- Helpers
+
+    def _first_chance_on_s(self, queued: QueuedJob, node: Node) -> float:
+        """Return `first_chance_s` for one node. Victims also count as releases, so the result can be too early."""
+        tiers = (capacity for capacity in self._tiers(node) if may_preempt(queued, capacity.tier, capacity.qos))
+        amounts = (node.free, *(capacity.free - node.claimed for capacity in tiers))
+        return min(self._plan.releases.earliest_free_s(node, queued.eq_class.amount, free) for free in amounts)
 
     def _drop_node(self, preemption: _Preemption, node: str) -> None:
         del preemption.nodes[node]

@@ -12,11 +12,10 @@ from math import inf
 
 from scheduler.core.effects import Effects
 from scheduler.model.resources import NOTHING
-from scheduler.placement.node import Node
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import EquivalenceClass, QueuedJob
 from scheduler.queue.followers import JOBS_SCANNED_MAX
-from scheduler.queue.preemption import PreemptionPlanner, may_preempt
+from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.rank import job_of
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.settings.quotas import units_within
@@ -49,7 +48,7 @@ class PreemptiveBackfill(Component):
         """Start a preemption for the best-ranked job behind `heads` that delays none of them, and return that job."""
         if not self._preemption.is_on or fx.now < self._next_search_s:
             return None
-        first_chance_s = cache(self._first_chance_s)
+        first_chance_s = cache(self._preemption.first_chance_s)
         for entry in self._candidates(heads):
             queued = entry.queued
             ahead = self._planned_ahead(queued)
@@ -98,20 +97,3 @@ class PreemptiveBackfill(Component):
             for planned in self._plan.reservations.values()
             if planned.queued.rank < queued.rank and nodes & (planned.scope.nodes | planned.scope.by_preemption)
         ]
-
-    def _first_chance_s(self, head: QueuedJob, now: float) -> float:
-        """Return a lower bound for the time at which a head can start by preemption."""
-        if now < head.rank.since_s + self._settings.preemption.run_min_s:
-            return now  # Nodes do not report the tasks that are still too young to be preempted.
-        nodes = self._plan.eligible_nodes(head.eq_class.constraints).values()
-        times_s = sorted(self._first_chance_on_s(head, node) for node in nodes)
-        needed = max(1, head.eq_class.nodes)
-        return times_s[needed - 1] if len(times_s) >= needed else inf
-
-    def _first_chance_on_s(self, head: QueuedJob, node: Node) -> float:
-        """Reports do not show which releases belong to victims. These count twice, so the result can be too early."""
-        tiers = node.report.tiers if node.report is not None else ()
-        freed = (capacity.free for capacity in tiers if may_preempt(head, capacity.tier, capacity.qos))
-        return min(
-            self._plan.releases.earliest_free_s(node, head.eq_class.amount, free) for free in (node.free, *freed)
-        )

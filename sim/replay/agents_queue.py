@@ -16,8 +16,11 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
+from scheduler.home.deferral import deferred_until_unix_s, just_after_s
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job_id import make_job_id, split_job_id
@@ -25,6 +28,7 @@ from scheduler.model.messages import Draws, PendingJob, QuotaUsage
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.settings import DEFAULT_QOS, Reservation
+from scheduler.model.spec.gang import Gang
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
@@ -144,8 +148,12 @@ class AgentsQueue(JobResolver):
 
     def woken(self, now_s: float) -> Sequence[int]:
         """Handle a timer: a node fails or recovers, a reservation starts or ends, or a job becomes preemptible."""
+        capacity_version = self._view.capacity_version
         while self._changes and self._changes[-1].time_s <= now_s:
             self._apply_outage_change(now_s)
+        if self._reservation_change_s < inf and capacity_version != self._view.capacity_version:
+            for id_ in list(self._waitlist.entries):  # Other jobs may depend on the reserved nodes now.
+                self._enqueue(now_s, _job_of(id_))
         while self._lost and self._lost[0][0] <= now_s:
             self._enqueue(now_s, self._lost.popleft()[1])
         if self._reservation_change_s <= now_s:
@@ -161,6 +169,8 @@ class AgentsQueue(JobResolver):
         resolved, since_s = self._jobs[job]
         self._versions += 1
         spec = resolved.spec
+        not_before_unix_s = self._deferred_until_unix_s(now_s, resolved)
+        start_s = just_after_s(self.policy, not_before_unix_s) if not_before_unix_s else now_s
         pending = PendingJob(
             job=_id_of(job),
             boot_epoch=1,
@@ -172,7 +182,7 @@ class AgentsQueue(JobResolver):
             since_s=since_s,
             clock_s=now_s,
             request=spec.request,
-            constraints=self.policy.constraints(spec, now_s) if self._has_reservations else resolved.constraints,
+            constraints=self.policy.constraints(spec, start_s) if self._has_reservations else resolved.constraints,
             estimate_s=spec.time_limit_s or 0.0,
             nodes=resolved.nodes if resolved.nodes > 1 else 0,
             draws=resolved.draws,
@@ -180,8 +190,15 @@ class AgentsQueue(JobResolver):
             account=resolved.account,
             tier=resolved.tier,
             victims=self.policy.victims(spec),
+            not_before_unix_s=not_before_unix_s,
         )
         self._waitlist.enter(now_s, HOME, pending, 1)
+
+    def _deferred_until_unix_s(self, now_s: float, resolved: ResolvedJob) -> float:
+        if not self._has_reservations or self.config.queue_policy == "fcfs":
+            return 0.0
+        spec = replace(resolved.spec, gang=Gang(nodes=resolved.nodes)) if resolved.nodes > 1 else resolved.spec
+        return deferred_until_unix_s(spec, self.policy, self._view, now_s)
 
     def _place_now(self, now_s: float, job: int, resolved: ResolvedJob) -> bool:
         """Try to start a job immediately, as a home does while the queue is empty (`scheduler.home.fast_path`)."""

@@ -91,6 +91,10 @@ class InstantPreemption(PreemptionPlanner):
                 self.next_s = min(self.next_s, retry_s)
         return begun
 
+    def first_chance_s(self, queued: QueuedJob, now: float) -> float:
+        self._find_ready(queued, now)
+        return super().first_chance_s(queued, now)
+
     def take_victims(self) -> Iterable[int]:
         """Return the jobs to stop for the preemptions that have been initiated.
 
@@ -125,11 +129,14 @@ class InstantPreemption(PreemptionPlanner):
         return minimal_subset([job for job in jobs if job not in selected], is_enough)
 
     def _suitable_nodes(self, queued: QueuedJob, now: float, names: Collection[str] | None = None) -> set[str]:
+        self._find_ready(queued, now)
+        return super()._suitable_nodes(queued, now, names)
+
+    def _find_ready(self, queued: QueuedJob, now: float) -> None:
         self._ready = {}
         for victim, nodes in self._preemptible(queued, now):
             for name in nodes:
                 self._ready.setdefault(name, []).append(victim)
-        return super()._suitable_nodes(queued, now, names)
 
     def _preemptible(self, queued: QueuedJob, now_s: float) -> Iterator[tuple[_Victim, tuple[str, ...]]]:
         """Yield the lower-tier jobs that have run for the minimum time and have not reached the preemption limit."""

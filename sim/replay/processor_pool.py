@@ -55,8 +55,9 @@ class PoolReleases(ReleaseEstimates):
         super().__init__(view)
         self._sorted = releases
 
-    def earliest_free_s(self, node: Node, amount: Resources) -> float:
-        time_s, _ = self.after(node, amount.cpu_milli)
+    def earliest_free_s(self, node: Node, amount: Resources, free: Resources | None = None) -> float:
+        gained_milli = 0 if free is None else free.cpu_milli - node.free.cpu_milli
+        time_s, _ = self.after(node, amount.cpu_milli - gained_milli)
         return time_s
 
     def after(self, node: Node, cpu_milli: int) -> tuple[float, int]:

@@ -117,6 +117,13 @@ def test_reserved_nodes_are_vacated_in_time_and_reused() -> None:
     assert starts_s == [0, 200, 90]
 
 
+def test_wide_job_is_planned_for_the_end_of_a_reservation() -> None:
+    begin = 1_800_000_000.0
+    reservation = Reservation(nodes=("n1",), start_unix_s=begin, end_unix_s=begin + 60, users=("root",))
+    work = workload([(1, 100, 8), (2, 3600, 1), (3, 10, 1)])
+    assert starts(work, [Details("ana")] * 3, ("reservation/repair", reservation), begin_unix_s=begin) == [60, 160, 3]
+
+
 def shares(charges: Mapping[tuple[str, str], float]) -> dict[tuple[str, str], float]:
     total = sum(charges.values())
     return {owner: charge / total for owner, charge in charges.items()}
