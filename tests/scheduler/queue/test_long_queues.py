@@ -4,8 +4,8 @@ queue is long.
 
 from __future__ import annotations
 
+import cProfile
 import random
-import time
 
 import pytest
 
@@ -242,12 +242,11 @@ def test_pass_over_100_000_pending_jobs_keeps_agent_responsive():
     half = Resources(32_000, 1 << 37)
     fresh = Report(old.node, old.number, 1, 2, old.capacity, old.allocatable, half)
     message = b"".join(encode([ReportUpdate(fresh)], 1 << 20))
-    began = time.process_time()
-    outcome = leader.handle(2.0, MessagesReceived(old.node, message))
-    took_s = time.process_time() - began
+    with cProfile.Profile() as profile:
+        outcome = leader.handle(2.0, MessagesReceived(old.node, message))
     assert any(isinstance(action, Send) for action in outcome.actions)
-    # The pass takes 20 to 40 ms. The limit is much higher to allow for slow or busy machines.
-    assert took_s < 0.25, f"{took_s * 1000:.0f} ms"
+    calls = sum(entry.callcount for entry in profile.getstats())
+    assert calls < 300_000  # The bounded search makes about 135,000 calls. Visiting every job would add several each.
 
 
 def test_reranking_is_done_in_slices_with_one_final_pass():
