@@ -247,10 +247,10 @@ class Home(Component):
         lost.
         """
         reason = "part of the job's record was lost from the ledger"
-        if job.waiting and job.has_finished_task:
-            self._cancel(fx, job, reason)
-        elif job.waiting and job.live:
+        if job.waiting and job.live and not job.has_finished_task:
             self.gangs.lost(fx, job, next(iter(job.live)), reason, may_restart(job, ()))
+        if job.waiting and job.has_finished_task:  # A task that was just lost counts too.
+            self._cancel(fx, job, reason)
 
     # --- User requests
 
