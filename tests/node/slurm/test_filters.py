@@ -126,7 +126,7 @@ def test_suspending_array_freezes_all_running_elements(monkeypatch: pytest.Monke
     states = ("running", "running", "pending")
     listed = [{"index": index, "state": state, "job_id": 2001 + 1000 * index} for index, state in enumerate(states)]
     paths: list[str] = []
-    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [{"id": 1001, "listed": listed}])
+    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [{"id": 1001, "asked": {}, "listed": listed}])
     monkeypatch.setattr(AgentClient, "request", lambda self, method, path, body=None: paths.append(path))
     for words, tasks in (("1001", [0, 1]), ("1001_1", [1]), ("2001", [0]), ("3001", [1])):
         paths.clear()
