@@ -108,7 +108,8 @@ def _candidates(jobs: JobTable, job_filter: JobFilter) -> list[Job]:
     if job_filter.ids:
         selected = {job.id: job for job, _ in filter(None, map(jobs.resolve, job_filter.ids))}
         if job_filter.reruns:
-            selected |= {rerun.id: rerun for job_id in job_filter.ids for rerun in jobs.continuations_of(job_id)}
+            originals = {*job_filter.ids, *selected}
+            selected |= {rerun.id: rerun for job_id in originals for rerun in jobs.continuations_of(job_id)}
     else:
         selected = jobs if job_filter.owner is None else jobs.by_owner.get(job_filter.owner, {})
     # Concurrent submissions and clock changes give the table another order, in which pages would skip jobs.

@@ -88,6 +88,8 @@ def _cancel_reruns(agent: AgentClient, parsed: ParsedOptions, named: Sequence[tu
         return 0
     ids = ",".join(str(job) for job, _ in named)
     jobs = agent.jobs(ids=ids, reruns=1, state="pending,running", tasks="live")
+    if any(job["asked"].get("original_job") for job in jobs):  # Only the first run has the IDs of its elements.
+        named = resolve_element_ids(agent.jobs(ids=ids, tasks="all"), named)
     return max((_cancel(agent, parsed, *rerun) for rerun in unfinished_reruns(jobs, named)), default=0)
 
 

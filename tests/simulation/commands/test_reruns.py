@@ -179,3 +179,17 @@ def test_first_id_controls_a_held_rerun_and_repeats_its_failure(shell, element):
     assert listed() == []
     ana.ok("job", "rerun", job, "--failed")
     assert listed() == [f"{index},R,10:00" for index in indices]
+
+
+@with_shell
+def test_elements_own_id_cancels_its_rerun(shell):
+    shell.start_cluster([HostSpec()] * 2)
+    ana = shell.login("ana")
+    job = int(ana.output("sbatch --parsable --mem=100M -a 2-4 --wrap true"))
+    element = variables(latest(shell))["SLURM_JOB_ID"]
+    shell.finish(job)
+    ana.ok("wait", job)
+    ana.output(f"scontrol requeuehold {job}")
+    ana.at("n2").output(f"scancel {element}")
+    shell.advance(5)
+    assert ana.output("squeue -h -r -o %K").split() == ["2", "4"]
