@@ -50,6 +50,10 @@ class Requeues(HomeComponent):
         self._handovers.finish_all(job)
         reason = "requeued by its owner" if event.by in ("", job.record.owner) else "requeued by an operator"
         for index in indices:
+            record = job.tasks[index]
+            if record.leaving:  # During the notice of a preemption, the script is not stopped and can exit with 0.
+                job.put(index, msgspec.structs.replace(record, again=True, requeued_attempt=record.attempt))
+                put_task(fx, job.id, index, job.tasks[index])
             self.requeue(fx, job, index, reason, again=True)
 
     def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool) -> None:

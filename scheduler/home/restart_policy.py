@@ -77,7 +77,7 @@ RESTART_RULES = {
 
 def classify_exit(record: TaskRecord, on_lost: OnLost, result: Result) -> AttemptOutcome:
     # A program that shuts down cleanly on request also exits with 0, although its work is not done.
-    if record.leaving and (result.stopped or not result.success):
+    if record.leaving and (result.stopped or not result.success or record.requeued_attempt == record.attempt):
         return AttemptOutcome.LEFT
     if result.unfit and not (result.started_unix_s and on_lost is OnLost.FAIL):
         return AttemptOutcome.UNFIT

@@ -248,3 +248,5 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """How many of `tries` were failed commands that used one of the job's `retries`."""
     preempted_unix_s: float = 0.0
     """The time at which the latest attempt was preempted, or 0."""
+    requeued_attempt: int | None = None
+    """An attempt that a user requeued while it was already leaving. Not even its success finishes the task."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from scheduler.model.actions import SignalContainer, StopContainer
-from scheduler.model.events import CancelJob
+from scheduler.model.events import CancelJob, RequeueJob
 from scheduler.model.settings import Partition, PreemptMode, Qos
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.life import Life
@@ -60,6 +60,17 @@ def test_script_that_exits_during_the_notice_runs_again_only_if_it_failed(exit_c
     assert states(cluster, guest, owner) == [state, "running"]
     cluster.run(NOTICE_S)
     assert not cluster.actions(StopContainer)
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_script_that_requeues_itself_during_the_notice_runs_again_despite_exit_code_0(nodes):
+    cluster = GuestCluster(nodes)
+    guest, owner = cluster.preempt(**SCRIPT, gang=Gang(nodes) if nodes > 1 else None)
+    cluster.host.request(RequeueJob(guest), lambda _: None)
+    cluster.run(1)
+    cluster.host._end_container(AllocationId(guest, 0, 1), Result(exit_code=0))
+    cluster.run(5)
+    assert states(cluster, guest, owner) == ["pending", "running"]
 
 
 def test_cancellation_ends_the_notice():
