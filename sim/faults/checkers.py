@@ -410,9 +410,15 @@ class Checkers:
                 "only lower tiers are preempted", f"{id_} is frozen for job {job}, which is not in a higher tier"
             )
         is_freezable = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
+        if spec.time_limit_s is not None and not self._may_freeze_timed():
+            is_freezable = False
         if job != SUSPENDED and not is_freezable:
             self.report_violation("freezing loses no work", f"{id_} is frozen although it is not eligible for freezing")
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
+
+    def _may_freeze_timed(self) -> bool:
+        """Return the setting `freeze_timed`. This class does not observe settings, so it assumes the default."""
+        return False
 
     def asleep(self, node: str, allocation: Allocation) -> None:
         """Record that a site's container is asleep, which releases its CPU and memory."""

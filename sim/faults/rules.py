@@ -9,7 +9,7 @@ import msgspec
 
 from scheduler.core.records import JOBS, SETTINGS
 from scheduler.model.actions import Change, Put
-from scheduler.model.settings import AnySetting, SettingEntry
+from scheduler.model.settings import AnySetting, Preemption, SettingEntry
 from scheduler.model.task import Allocation, AllocationId, Result
 from sim.checks.policy import Draw, conflicting_reservations, draws, limit_errors, total
 from sim.faults.checkers import Checkers
@@ -46,6 +46,10 @@ class RuleCheckers(Checkers):
             self._changed_s = self._world.kernel.now
         elif change.table == JOBS:
             self._submitted_s.setdefault(int(change.key), self._world.kernel.now)
+
+    def _may_freeze_timed(self) -> bool:
+        preemption = self._settings.get("preemption/default")
+        return isinstance(preemption, Preemption) and preemption.freeze_timed
 
     def container_ended(self, node: str, id_: AllocationId, result: Result | None) -> None:
         super().container_ended(node, id_, result)

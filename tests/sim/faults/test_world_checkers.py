@@ -202,7 +202,9 @@ def test_detects_node_that_freezes_without_persisting(monkeypatch: pytest.Monkey
 
 
 def test_detects_node_that_freezes_unfreezable_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    can_freeze = freezing.PreemptionFreezer.can_freeze
     monkeypatch.setattr(freezing, "_may_freeze", lambda _: True)
+    monkeypatch.setattr(freezing.PreemptionFreezer, "can_freeze", lambda *args, **_: can_freeze(*args, timed=True))
     assert is_violated("freezing loses no work", replace(FREEZING, time_limits=True, gangs=True))
 
 
