@@ -162,14 +162,19 @@ class Members:
         """
         await self.wait_for_peer(seeds)
         claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=0)
+        claimed_s = trio.current_time()
         while True:
             former = [*self.homes.numbers(self._me), *([excluded] if excluded else [])]
             number = choose_number(claim, self._claims(), former)
-            if number == claim.number:
+            if number != claim.number:
+                claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=number)
+                claimed_s = trio.current_time()
+                self.publish(number, boot_epoch, settled=False)
+            settled_s = claimed_s + self._settle_s(probe_interval_s)
+            if trio.current_time() >= settled_s:
                 return number
-            claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=number)
-            self.publish(number, boot_epoch, settled=False)
-            await trio.sleep(self._settle_s(probe_interval_s))
+            # A lost claim is replaced early, because the wait starts again with the next one.
+            await trio.sleep_until(min(settled_s, trio.current_time() + probe_interval_s))
 
     async def wait_for_peer(self, seeds: bool) -> None:
         """If `seeds` is true, wait without a timeout until another member has been discovered."""

@@ -2,7 +2,7 @@
 
 When a node first joins, it claims the smallest unused number, gossips the claim and keeps the number permanently. If
 two nodes claim the same number concurrently, the node with the earlier boot epoch wins. The conflict is resolved before
-either node accepts jobs.
+either node accepts jobs. The losers share out the free numbers in the same order, so that they do not collide again.
 """
 
 from __future__ import annotations
@@ -37,18 +37,26 @@ def choose_number(
     former: Sequence[int] = (),
     highest: int = NODE_NUMBER_MAX,
 ) -> int:
-    """Return this node's claimed number if it wins against all known claims, or else the smallest free number.
+    """Return this node's claimed number if it wins against all known claims, or else a free number.
 
     `former` lists the numbers of unreachable nodes, longest silent first. These nodes may return, so their numbers are
     reused only if no other number is free. `highest` is the highest number that all nodes support.
 
     Raises NumbersExhausted if all numbers up to `highest` are in use.
     """
-    other_claims = [claim for name, claim in others.items() if name != local_claim.node]
-    if local_claim.number and all(local_claim < claim for claim in other_claims if claim.number == local_claim.number):
+    claims = {**others, local_claim.node: local_claim}
+    winners: dict[int, NumberClaim] = {}
+    losers = []
+    for claim in sorted(claims.values()):
+        if claim.number and claim.number not in winners:
+            winners[claim.number] = claim
+        elif claim.unsettled or claim is local_claim:
+            losers.append(claim)
+    if winners.get(local_claim.number) is local_claim:
         return local_claim.number
-    taken = {claim.number for claim in other_claims}
-    for number in (*sorted(set(range(1, highest + 1)).difference(former)), *former):
-        if number not in taken and number <= highest:
-            return number
-    raise NumbersExhausted(f"All {highest} node numbers are in use.")
+    free = sorted(set(range(1, highest + 1)).difference(former, winners))
+    if not free:
+        free = [number for number in former if number not in winners and number <= highest]
+    if not free:
+        raise NumbersExhausted(f"All {highest} node numbers are in use.")
+    return free[losers.index(local_claim) % len(free)]

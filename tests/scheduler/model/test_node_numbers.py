@@ -48,6 +48,13 @@ def test_concurrently_starting_nodes_converge_to_distinct_numbers(seed: int) -> 
     assert sorted(numbers) == list(range(1, 9)), f"seed {seed}: {numbers}"
 
 
+def test_nodes_that_claimed_one_number_resolve_the_conflict_in_one_round() -> None:
+    claims = {f"n{index}": claim(f"n{index}", 2, boot_epoch=index % 7) for index in range(100)}
+    claims["first"] = claim("first", 1, unsettled=False)
+    numbers = [choose_number(own, claims) for own in claims.values()]
+    assert sorted(numbers) == list(range(1, 102))
+
+
 def test_numbers_of_absent_nodes_are_reused_last_and_oldest_first() -> None:
     assert choose_number(claim("c", 0), {"a": claim("a", 1)}, former=[2, 3]) == 4
     all_claims = {f"n{number}": claim(f"n{number}", number) for number in range(4, 1000)}
