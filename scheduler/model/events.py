@@ -337,6 +337,10 @@ class ResourcesMeasured(Event, frozen=True, gc=False):
     """Pressure stall information, in the format of `Outlook.pressure`."""
     tasks: tuple[TaskUse, ...] | None = None
     """The usage of each running task, or None if this sample does not include it."""
+    free_memory_bytes: int | None = None
+    """The memory that tasks can still take, as in `MemoryMeasured.free_bytes`, or None if it was not measured."""
+    tasks_total: Resources | None = None
+    """The usage of all tasks together in the period of `tasks`, including tasks that were too short to be listed."""
 
 
 class MemoryMeasured(Event, frozen=True, gc=False):
