@@ -539,6 +539,7 @@ class JobSummaryDocument(TypedDict):
     nodes: NotRequired[list[str]]
     operator_holds: NotRequired[str]
     imposed_constraints: NotRequired[list[int]]
+    steps: NotRequired[list[TaskStepsDocument]]
 
 class KeysDocument(TypedDict):
     id: str

@@ -8,22 +8,17 @@ from __future__ import annotations
 import enum
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from itertools import chain, islice
-from operator import attrgetter
+from itertools import accumulate, islice
 
 import msgspec
 
-from scheduler.home.job_table import JobTable
+from scheduler.home.job_table import JobTable, list_position
 from scheduler.home.jobs import Job
 from scheduler.model.job import State
 
 TASKS_LISTED_MAX = 10_000
 """The maximum number of tasks that a job list shows for one job."""
 SCAN_BATCH_SIZE = 200
-BATCH_TASKS = 1_000
-"""A batch of jobs ends once it has this many tasks to describe."""
-
-_position = attrgetter("record.submitted_unix_s", "record.id")
 
 
 class ShownTasks(enum.StrEnum):
@@ -83,24 +78,27 @@ EVERY_JOB = JobFilter()
 
 def select(jobs: JobTable, job_filter: JobFilter) -> Iterator[Job]:
     """Yield the matching jobs in submission order, or in reverse with `newest_first`."""
-    return chain.from_iterable(select_in_batches(jobs, job_filter))
+    return islice(filter(job_filter.matches, _candidates(jobs, job_filter)), job_filter.limit)
 
 
-def select_in_batches(jobs: JobTable, job_filter: JobFilter) -> Iterator[list[Job]]:
+def select_in_batches(jobs: JobTable, job_filter: JobFilter, tasks_max: int) -> Iterator[list[Job]]:
     """Yield the matching jobs in batches, examining a bounded number of jobs per batch.
 
-    A home can have 100,000 jobs, so the caller must be able to do other work between batches.
+    A home can have 100,000 jobs, so the caller must be able to do other work between batches. A batch has at most
+    `tasks_max` tasks to describe, or only one job.
     """
     candidates = _candidates(jobs, job_filter)
     remaining = len(candidates) if job_filter.limit is None else job_filter.limit
-    for first in range(0, len(candidates), SCAN_BATCH_SIZE):
-        if remaining <= 0:
-            return
-        batch = list(
-            islice((job for job in candidates[first : first + SCAN_BATCH_SIZE] if job_filter.matches(job)), remaining)
-        )
+    first = 0
+    while first < len(candidates) and remaining > 0:
+        examined = candidates[first : first + SCAN_BATCH_SIZE]
+        if job_filter.tasks is not ShownTasks.NONE:
+            totals = list(accumulate([len(job.tasks) for job in examined]))
+            examined = examined[: max(1, bisect_right(totals, tasks_max))]
+        first += len(examined)
+        batch = list(islice(filter(job_filter.matches, examined), remaining))
         remaining -= len(batch)
-        yield from [batch] if job_filter.tasks is ShownTasks.NONE else _split_by_tasks(batch)
+        yield batch
 
 
 def _candidates(jobs: JobTable, job_filter: JobFilter) -> list[Job]:
@@ -110,24 +108,13 @@ def _candidates(jobs: JobTable, job_filter: JobFilter) -> list[Job]:
         if job_filter.reruns:
             originals = {*job_filter.ids, *selected}
             selected |= {rerun.id: rerun for job_id in originals for rerun in jobs.continuations_of(job_id)}
+        ordered = sorted(selected.values(), key=list_position)
+    elif job_filter.owner is None:
+        ordered = jobs.in_list_order()
     else:
-        selected = jobs if job_filter.owner is None else jobs.by_owner.get(job_filter.owner, {})
-    # Concurrent submissions and clock changes give the table another order, in which pages would skip jobs.
-    ordered = sorted(selected.values(), key=_position)
+        ordered = sorted(jobs.by_owner.get(job_filter.owner, {}).values(), key=list_position)
     after = job_filter.after
     if job_filter.newest_first:
-        end = len(ordered) if after is None else bisect_left(ordered, after, key=_position)
+        end = len(ordered) if after is None else bisect_left(ordered, after, key=list_position)
         return ordered[:end][::-1]
-    return ordered if after is None else ordered[bisect_right(ordered, after, key=_position) :]
-
-
-def _split_by_tasks(jobs: list[Job]) -> Iterator[list[Job]]:
-    batch: list[Job] = []
-    tasks = 0
-    for job in jobs:
-        if tasks >= BATCH_TASKS:
-            yield batch
-            batch, tasks = [], 0
-        batch.append(job)
-        tasks += len(job.tasks)
-    yield batch
+    return ordered if after is None else ordered[bisect_right(ordered, after, key=list_position) :]

@@ -1,61 +1,96 @@
-"""Add the reasons that need a scan of the nodes to the rows of a job list."""
+"""Find the reasons that need a scan of the nodes for the rows of a job list."""
 
 from __future__ import annotations
+
+from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
 from scheduler.home.explain import main_unschedulable_reason, unschedulable_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
+from scheduler.model.settings import Reservation
 from scheduler.placement.diagnosis import DiagnosisCache
 from scheduler.placement.requirements import requirements
 from scheduler.settings.job_policy import RESERVED_AS, JobPolicy
-from scheduler.views import (
-    JobSummary,
-)
+from scheduler.views import JobSummary
 
 DIAGNOSED_SHAPES_MAX = 32
 """The number of different requests that one batch of a job list checks against all nodes."""
 
 
-class ListedReasons:
-    """The reasons for one batch of a list. One scan serves all jobs with equal requirements."""
+class Shape:
+    """The identity that jobs with equal requirements share. It is much faster to look up than the requirements."""
 
-    def __init__(self, policy: JobPolicy, diagnoses: DiagnosisCache) -> None:
-        self._policy = policy
-        self._diagnoses = diagnoses
-        self._unschedulable: dict[object, str] = {}
-        self._is_blocked: dict[object, bool] = {}
+    __slots__ = ("__weakref__",)
 
-    def add_to(self, summary: JobSummary, job: Job) -> JobSummary:
-        if summary.waits_for not in ("resources", "priority"):
-            return summary
-        if reason := self._unschedulable_reason(job):
-            summary = replace(summary, waits_for="resources", unschedulable=reason)
-        if names := self._blocking_reservations(job):
-            why = f"its nodes are {RESERVED_AS} {', '.join(names)}"
+
+Shapes = WeakValueDictionary[object, Shape]
+
+
+class NodeReasons(NamedTuple):
+    """The reasons why a job could not start on idle nodes."""
+
+    unschedulable: str = ""
+    reservations: tuple[str, ...] = ()
+    """The names of other users' reservations, if nothing else blocks the job."""
+
+    def add_to(self, summary: JobSummary) -> JobSummary:
+        if self.unschedulable:
+            summary = replace(summary, waits_for="resources", unschedulable=self.unschedulable)
+        if self.reservations:
+            why = f"its nodes are {RESERVED_AS} {', '.join(self.reservations)}"
             summary = replace(summary, waits_for="reservation", why=why, why_code="")
         return summary
 
-    def _unschedulable_reason(self, job: Job) -> str:
-        if exclude_unfit_nodes(job):
-            return ""
-        spec = job.spec
-        shape = (spec.request, requirements(spec), spec.gang, spec.placement.depends_on_siblings and job.id)
-        if shape not in self._unschedulable and len(self._unschedulable) < DIAGNOSED_SHAPES_MAX:
-            self._unschedulable[shape] = main_unschedulable_reason(job, self._diagnoses)
-        return self._unschedulable.get(shape, "")
 
-    def _blocking_reservations(self, job: Job) -> tuple[str, ...]:
-        """Return the names of other users' reservations, if nothing else blocks the job."""
+NO_NODE_REASONS = NodeReasons()
+
+
+class ListedReasons:
+    """The reasons for one list. One scan serves all jobs of a shape."""
+
+    def __init__(self, policy: JobPolicy, diagnoses: DiagnosisCache, shapes: Shapes) -> None:
+        self._policy = policy
+        self._diagnoses = diagnoses
+        self._shapes = shapes
+        self._has_reservations = any(policy.settings.of_kind(Reservation))
+        self._unschedulable: dict[Shape, NodeReasons] = {}
+        self._is_blocked: dict[object, bool] = {}
+        self._scans = 0
+
+    def begin_batch(self) -> None:
+        self._scans = 0
+
+    def shape_of(self, job: Job) -> Shape:
         spec = job.spec
+        siblings = spec.placement.depends_on_siblings and job.id
+        key = (spec.request, requirements(spec), spec.gang, siblings, exclude_unfit_nodes(job))
+        return self._shapes.setdefault(key, Shape())
+
+    def find(self, shape: Shape, job: Job) -> NodeReasons:
+        """Return the reasons for a job of this shape."""
+        reasons = self._unschedulable.get(shape) or self._scan(shape, job)
+        if self._has_reservations and (names := self._blocking_reservations(shape, job)):
+            return NodeReasons(reasons.unschedulable, names)
+        return reasons
+
+    def _scan(self, shape: Shape, job: Job) -> NodeReasons:
+        if self._scans >= DIAGNOSED_SHAPES_MAX or exclude_unfit_nodes(job):
+            return NO_NODE_REASONS
+        self._scans += 1
+        self._unschedulable[shape] = NodeReasons(main_unschedulable_reason(job, self._diagnoses))
+        return self._unschedulable[shape]
+
+    def _blocking_reservations(self, shape: Shape, job: Job) -> tuple[str, ...]:
         now = self._policy.wall.now
-        names = self._policy.conflicting_reservations(spec, now)
+        names = self._policy.conflicting_reservations(job.spec, now)
         if not names:
             return ()
-        key = (names, spec.request, requirements(spec), spec.gang)
+        key = (names, shape)
         if key not in self._is_blocked:
-            reserved = self._policy.reserved_nodes(spec, now)
+            reserved = self._policy.reserved_nodes(job.spec, now)
             is_unschedulable = bool(unschedulable_reasons(job, self._diagnoses, reserved))
             self._is_blocked[key] = is_unschedulable and not unschedulable_reasons(job, self._diagnoses)
         return names if self._is_blocked[key] else ()

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection
 from functools import partial
 from math import inf
 
-from msgspec.structs import replace
-
-from scheduler.components import UNEXPLAINED, Components
+from scheduler.components import Components
 from scheduler.executor.learning import TaskNeed
 from scheduler.executor.orphans import ORPHANED_REASON
 from scheduler.forecast import Forecast, QuotaHeadroom, earliest_start, find_stranded, places_now
@@ -19,9 +17,9 @@ from scheduler.home.explain import explain, unschedulable_reasons
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.usage import JobUsage
-from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
+from scheduler.job_list import EVERY_JOB, JobFilter, select
+from scheduler.job_rows import JobRows
 from scheduler.ledger_queries import LedgerQueries
-from scheduler.listed_reasons import ListedReasons
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
@@ -39,8 +37,6 @@ from scheduler.model.validate import validate
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.settings.associations import has_qos
-from scheduler.settings.billing import billing_weights
-from scheduler.settings.imposed_constraints import imposed_constraints
 from scheduler.settings.quotas import (
     describe_exceeded_quotas,
     describe_whole_budget,
@@ -62,7 +58,6 @@ from scheduler.views import (
     WaitingView,
     chosen_tasks,
     held_task,
-    job_summary,
     job_view,
     queue_view,
     startable_wait_s,
@@ -83,6 +78,10 @@ class Queries(LedgerQueries, WorkloadQueries):
         WorkloadQueries.__init__(self, parts)
         self._seed = seed
         self._stored_usage = StoredUsage(parts)
+        rows = JobRows(parts)
+        self.summaries = rows.summaries
+        self.job_rows = rows.in_batches
+        self.archived_job_rows = rows.of_archived
         self.config = parts.config
         self.object_tables = tuple(parts.object_tables)
         self.usage = parts.home.usage.rows
@@ -165,34 +164,6 @@ class Queries(LedgerQueries, WorkloadQueries):
     def jobs(self, job_filter: JobFilter = EVERY_JOB) -> list[JobSummary]:
         """Return a summary of each matching job of this home, oldest first by default."""
         return list(self.summaries(select(self._parts.home.jobs, job_filter), job_filter))
-
-    def jobs_in_batches(self, job_filter: JobFilter) -> Iterator[list[JobSummary]]:
-        """Yield the summaries of `jobs` in batches of bounded cost. Jobs may be added or removed between batches."""
-        for batch in select_in_batches(self._parts.home.jobs, job_filter):
-            yield list(self.summaries(batch, job_filter))
-
-    def summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
-        policy = self._parts.job_policy
-        reasons = ListedReasons(policy, self._parts.diagnoses)
-        for job in jobs:
-            summary, spec = job_summary(job, self._parts.node, job_filter.tasks), job.spec
-            summary = with_running(summary, self._parts.home.batch_grace.presumed_running(job))
-            if not policy.settings.empty:
-                qos_priority = policy.priority(spec) - spec.priority
-                weights = billing_weights(policy.settings, spec.queueing.partition)
-                if qos_priority or weights:
-                    summary = replace(summary, qos_priority=qos_priority, billing_weights=dict(weights))
-                if imposed := imposed_constraints(policy.settings, spec):
-                    summary = replace(summary, imposed_constraints=imposed)
-                if former := {each.partition for each in job.record.former_terms} - {spec.queueing.partition}:
-                    by_partition = {each: dict(billing_weights(policy.settings, each)) for each in former}
-                    summary = replace(summary, former_billing_weights=by_partition)
-            try:
-                summary = reasons.add_to(summary, job)
-            except Exception as bug:  # noqa: BLE001 (one job must not fail the list)
-                self._parts.on_unexplained(job.id, bug)
-                summary = replace(summary, why=UNEXPLAINED)
-            yield summary
 
     def job_state(self, job_id: int) -> State:
         """Return a job's state in constant time. Raises UnknownJob."""

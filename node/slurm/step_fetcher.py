@@ -12,7 +12,7 @@ from node.slurm.jobs import ListedJob
 
 
 class StepFetcher:
-    """Returns the steps of a job. Consecutive calls for the rows of one array share a request."""
+    """Returns the steps of a job. It sends one request for each job that was listed without them."""
 
     def __init__(self, agent: AgentClient) -> None:
         self._agent = agent
@@ -26,7 +26,9 @@ class StepFetcher:
             return ()
         if job["id"] != self._job_id:
             self._job_id = job["id"]
-            self._reports = self._fetch(job)
+            self._reports = job["steps"] if "steps" in job else self._fetch(job)
+            if any(map(_lacks_steps, self._reports)):
+                warn(f"job {job['id']} had more steps than are stored: its steps and DerivedExitCode omit the earliest")
         return self._reports
 
     def _fetch(self, job: ListedJob) -> Sequence[TaskStepsDocument]:
@@ -47,8 +49,6 @@ class StepFetcher:
         if missing := self._agent.missing:
             self._unresponsive.update(missing.split(","))
             _warn_missing(missing, job)
-        if any(map(_lacks_steps, reports)):
-            warn(f"job {job['id']} had more steps than are stored: its steps and DerivedExitCode omit the earliest")
         return reports
 
 

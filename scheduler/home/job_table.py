@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from bisect import bisect_right, insort
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from operator import attrgetter
 
 from scheduler.home.archived import JobsRecalled, Spans
 from scheduler.home.jobs import Job
 from scheduler.model.job_id import home_number, sequence_distance
+
+list_position = attrgetter("record.submitted_unix_s", "record.id")
+"""The sort key of job lists. Concurrent submissions and clock changes give the table itself another order."""
 
 
 class JobTable(dict[int, Job]):
@@ -29,8 +33,14 @@ class JobTable(dict[int, Job]):
         self._recalled: JobTable | None = None
         """The archived jobs that dependencies or inputs refer to. Only `find` and `reruns_of` return them."""
         self._searched: set[int] = set()
+        self._ordered: list[Job] | None = None
+        self.on_removed: Callable[[int], None] = lambda _job_id: None
 
     def add(self, job: Job) -> None:
+        if self._ordered and list_position(self._ordered[-1]) < list_position(job):
+            self._ordered.append(job)
+        else:
+            self._ordered = None
         if job.spec.original_job:
             self._continuations.setdefault(job.spec.original_job, {})[job.id] = job
         if job.record.rerun_of:
@@ -41,6 +51,8 @@ class JobTable(dict[int, Job]):
 
     def remove(self, job_id: int) -> Job:
         job = self.pop(job_id)
+        self._ordered = None
+        self.on_removed(job_id)
         del (owned := self.by_owner[job.record.owner])[job_id]
         if not owned:
             del self.by_owner[job.record.owner]
@@ -56,6 +68,12 @@ class JobTable(dict[int, Job]):
             if not self._continuations[original]:
                 del self._continuations[original]
         return job
+
+    def in_list_order(self) -> list[Job]:
+        """Return a new list of all jobs, sorted by `list_position`."""
+        if self._ordered is None:
+            self._ordered = sorted(self.values(), key=list_position)
+        return self._ordered.copy()
 
     def continuations_of(self, job_id: int) -> Iterable[Job]:
         """Return the reruns in the table that have a job's ID in Slurm's variables."""

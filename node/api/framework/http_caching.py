@@ -16,10 +16,15 @@ from starlette.responses import Response
 
 COMPRESS_BYTES_MIN = 1_400
 IN_THREAD_BYTES_MIN = 128 << 10
+HASH_IN_THREAD_BYTES_MIN = 1 << 20
 GZIP_LEVEL = 1
 """For JSON, level 1 compresses almost as well as higher levels in a third of the time."""
 _HEADERS_IN_304 = re.compile(r"x-|vary|cache-control|etag")
 _GZIP = re.compile(r"(?:^|,)\s*(?:gzip|\*)\s*(?:;\s*q=(?!0(?:\.0*)?\s*(?:,|$))[^,]*)?(?:,|$)", re.IGNORECASE)
+
+
+def _etag(body: bytes) -> str:
+    return f'W/"{hashlib.blake2b(body, digest_size=9).hexdigest()}"'
 
 
 async def apply_etag_and_gzip(request: Request, response: Response) -> Response:
@@ -27,7 +32,7 @@ async def apply_etag_and_gzip(request: Request, response: Response) -> Response:
     body = getattr(response, "body", None)  # streaming responses have no body attribute
     if not isinstance(body, bytes) or not response.headers.get("content-type", "").startswith("application/json"):
         return response
-    tag = f'W/"{hashlib.blake2b(body, digest_size=9).hexdigest()}"'
+    tag = await trio.to_thread.run_sync(_etag, body) if len(body) >= HASH_IN_THREAD_BYTES_MIN else _etag(body)
     response.headers.update({"etag": tag, "cache-control": "private, no-cache", "vary": "accept-encoding"})
     if tag in [each.strip() for each in request.headers.get("if-none-match", "").split(",")]:
         headers = {name: value for name, value in response.headers.items() if _HEADERS_IN_304.match(name)}

@@ -6,6 +6,7 @@ if they own that job and this node is its home, because an ID would reveal that 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
@@ -18,7 +19,13 @@ from scheduler.model.released_reasons import hide_jobs
 
 _TEXT_FIELDS = ("reason", "why", "summary", "text")
 _NESTED_FIELDS = ("tasks", "listed", "previous", "last_failure", "reasons")
+_FROZEN_FOR_JOB = re.compile(rb'"frozen_for":(?!null)')
 _Document = TypeVar("_Document", bound=msgspec.Struct)
+
+
+def may_name_jobs(encoded: bytes) -> bool:
+    """Return False if `redact_for_caller` cannot change the document with this JSON. This avoids decoding it."""
+    return b" job " in encoded or _FROZEN_FOR_JOB.search(encoded) is not None
 
 
 def redact_for_caller(context: RequestContext, document: _Document) -> _Document:

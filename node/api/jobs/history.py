@@ -15,11 +15,9 @@ from node.api.framework import node_documents
 from node.api.framework.archived_jobs import add_note, note_expiry, note_unavailable, note_unread_ledgers, unknown_job
 from node.api.framework.forward import at_node
 from node.api.framework.parameters import OWNER, Parameter
-from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, LocalHandler, route
-from node.api.schema import render
-from node.api.schema.documents import JobSummaryDocument
+from node.api.jobs.list_rows import collect, encode_summary, for_caller
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
 from node.history.archive import JobArchive, Match
 from node.history.segment_file import Order, Query
@@ -27,6 +25,7 @@ from scheduler.home.archived import FinishedJob
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage, EndedTask, ended_tasks
 from scheduler.home.jobs import Job
 from scheduler.job_list import JobFilter
+from scheduler.job_rows import Row
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
 UNPAGED_JOBS = 20_000
@@ -36,34 +35,57 @@ EXPORTED_JOBS = 2_000
 """The number of archived jobs per page of an export. Decoding them must not time out a forwarded request."""
 
 
-async def archived_summaries(
-    context: RequestContext, job_filter: JobFilter, recent: Sequence[JobSummaryDocument], unpaged_max: int
-) -> list[JobSummaryDocument]:
+async def archived_rows(
+    context: RequestContext, job_filter: JobFilter, recent: Sequence[Row], unpaged_max: int
+) -> list[Row]:
     """Return the archived jobs that belong in a list. `recent` has the jobs from the ledgers, in the list's order."""
     archive = context.services.jobs.archive
     if archive is None or (job_filter.states and not any(state.final for state in job_filter.states)):
         return []
-    known = {job.id for job in recent}
+    known = {job_id for _, job_id, _ in recent}
     if job_filter.ids:
         if job_filter.ids <= known:
             return []
         job_filter = replace(job_filter, ids=job_filter.ids - known)
     elif job_filter.limit is not None and len(recent) >= job_filter.limit:
-        last_unix_s = recent[job_filter.limit - 1].submitted_unix_s
+        last_unix_s, _, _ = recent[job_filter.limit - 1]
         if job_filter.newest_first:
             job_filter = replace(job_filter, since_unix_s=last_unix_s)
         else:
             job_filter = replace(job_filter, until_unix_s=last_unix_s)
-    machine = context.services.jobs.machine
-    summaries = []
+    rows: list[Row] = []
+    first_runs: dict[int, int] = {}
     for batch in _batches(await _search(context, archive, job_filter, known, unpaged_max)):
         loaded = await archive.load(batch)
-        for finished, summary in zip(loaded, machine.summaries((item.job for item in loaded), job_filter), strict=True):
-            summaries.append(redact_for_caller(context, render.summary(replace(summary, home=finished.home))))
-    absent = job_filter.ids - {job.id for job in summaries}
+        first_runs |= {finished.job.id: finished.job.record.first_run for finished in loaded}
+        rows += await _rows_of(context, loaded, job_filter)
+    if job_filter.ids and job_filter.reruns and first_runs:
+        rows += await _archived_reruns(context, archive, job_filter, first_runs, known)
+    absent = job_filter.ids - first_runs.keys()
     if expired := [id_ for id_ in absent if archive.catalogue.expiry_of(id_)]:
         add_note(context, str(unknown_job(context.services, max(expired))))
-    return summaries
+    return rows
+
+
+async def _archived_reruns(
+    context: RequestContext, archive: JobArchive, job_filter: JobFilter, first_runs: dict[int, int], known: set[int]
+) -> list[Row]:
+    """Return the archived reruns that continue some jobs. `first_runs` maps each of those jobs to its first run."""
+    query = Query(replace(job_filter, ids=frozenset()), from_id=min(first_runs), first_runs=tuple(first_runs.values()))
+    unavailable: list[Segment] = []
+    matches = await archive.search(query, unavailable)
+    note_unavailable(context, unavailable)
+    listed = known | first_runs.keys()
+    rows: list[Row] = []
+    for batch in _batches([match for match in matches if match.entry.id not in listed]):
+        reruns = [finished for finished in await archive.load(batch) if finished.job.spec.original_job in first_runs]
+        rows += await _rows_of(context, reruns, job_filter)
+    return rows
+
+
+async def _rows_of(context: RequestContext, jobs: Sequence[FinishedJob], job_filter: JobFilter) -> list[Row]:
+    batches = context.services.jobs.machine.archived_job_rows(jobs, job_filter.tasks, encode_summary)
+    return await collect(for_caller(context, batches), context.services.job_list_cache.building)
 
 
 async def newest_archived(context: RequestContext, known: Collection[int | None]) -> AsyncIterator[FinishedJob]:

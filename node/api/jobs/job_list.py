@@ -7,13 +7,11 @@ cursor for the next page.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from itertools import chain
 from urllib.parse import urlencode
 
 import msgspec
-import trio
 from starlette.responses import Response
 
 from cluster.host_status import REACHABLE_STATES
@@ -25,12 +23,24 @@ from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, ResponseType, route
-from node.api.jobs.history import UNPAGED_JOBS, archived_summaries
+from node.api.jobs import listed_steps
+from node.api.jobs.history import UNPAGED_JOBS, archived_rows
 from node.api.jobs.home_lists import PAGE_BYTES, HomeLists, Pages
+from node.api.jobs.list_rows import (
+    collect,
+    encode_summary,
+    for_caller,
+    join_rows,
+    read_fields,
+    row_of,
+    select_fields,
+    split_page,
+)
 from node.api.schema import render
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import HomeUnreachable, InvalidValue, PeerUnreachable
 from scheduler.job_list import JobFilter, ShownTasks
+from scheduler.job_rows import Row
 from scheduler.model.job import State
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
@@ -38,10 +48,14 @@ NEXT_HEADER = "x-next-after"
 UNFINISHED_STATES = ("pending", "running")
 LIMIT_MAX = 100_000
 IDS_MAX = 1_000
-ENCODE_BATCH_SIZE = 2_000
 
-Batches = Iterator[list[JobSummaryDocument]]
 
+class _Times(msgspec.Struct, frozen=True, gc=False):
+    submitted_unix_s: float
+    ended_unix_s: float = 0.0
+
+
+_decode_times = msgspec.json.Decoder(list[_Times]).decode
 _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
 
 
@@ -85,6 +99,12 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
         "string",
         "instead list the jobs of these home nodes that have tasks on this node, from this node's data",
     ),
+    Parameter(
+        "fields",
+        "string",
+        "omit all fields except these, `id`, `submitted_unix_s` and `ended_unix_s`, such as `state,asked.partition`",
+    ),
+    Parameter("steps", YES, "add the `steps` of the listed tasks of scripts, where they are readily available"),
     Parameter("page_bytes", "integer", "only between nodes: end the list once it has this size", PAGE_BYTES),
     CACHE,
     responses=(ResponseType(list[JobSummaryDocument]),),
@@ -96,37 +116,56 @@ async def list_jobs(context: RequestContext) -> Response:
     job_filter = _filter(context, owner or None)
     if context.flag("whole") and context.text("cache") != "off":
         context.refuse("cache", because="a list with `whole` must be current")
+    fields = read_fields(context)
+    if context.flag("steps"):
+        _check_steps(job_filter, fields)
     if owner is None:
-        return await _response([])
-    services = context.services
-    redact = partial(redact_for_caller, context)
+        return await _response(context, [])
     if homes := context.text("held"):
-        held = services.jobs.machine.held_jobs(homes.split(","), job_filter)
-        return await _response([redact(render.summary(job)) for job in held])
-    batches = (
-        [redact(render.summary(job)) for job in batch] for batch in services.jobs.machine.jobs_in_batches(job_filter)
-    )
+        held = context.services.jobs.machine.held_jobs(homes.split(","), job_filter)
+        rows = [row_of(redact_for_caller(context, render.summary(job))) for job in held]
+        return await _response(context, select_fields(rows, fields))
     if context.forwarded:
-        page = await encode_page(batches, services.job_list_cache.building, context.integer("page_bytes"))
-        return Response(page, media_type="application/json")
+        return await _response(context, await _local_rows(context, job_filter, context.integer("page_bytes")))
     context.refuse("page_bytes", because="clients select pages with `limit`")
     if context.flag("whole") and (job_filter.limit is not None or job_filter.after is not None):
         raise InvalidValue("whole", "1", "Do not combine `whole` with `limit` or `after`.")
-    summaries: list[JobSummaryDocument] = []
-    while (documents := await _next_batch(batches, services.job_list_cache.building)) is not None:
-        summaries += documents
+    rows = await _all_rows(context, job_filter)
+    if job_filter.limit is not None and len(rows) >= job_filter.limit:
+        del rows[job_filter.limit :]
+        submitted_unix_s, job_id, _ = rows[-1]
+        context.headers[NEXT_HEADER] = f"{submitted_unix_s!r}:{job_id}"
+    if context.flag("steps"):
+        await listed_steps.add_steps(context, rows)
+    return await _response(context, rows)
+
+
+def _check_steps(job_filter: JobFilter, fields: frozenset[str]) -> None:
+    if job_filter.tasks is ShownTasks.NONE:
+        raise InvalidValue("steps", "1", "Select the tasks with `tasks=live` or `tasks=all`.")
+    if fields and (absent := listed_steps.NEEDED_FIELDS - fields):
+        raise InvalidValue("steps", "1", f"Add {', '.join(sorted(absent))} to `fields`.")
+
+
+async def _local_rows(context: RequestContext, job_filter: JobFilter, page_bytes: int = 0) -> list[Row]:
+    batches = context.services.jobs.machine.job_rows(job_filter, encode_summary)
+    return await collect(for_caller(context, batches), context.services.job_list_cache.building, page_bytes)
+
+
+async def _all_rows(context: RequestContext, job_filter: JobFilter) -> list[Row]:
+    """Return the sorted rows of all home nodes and of the archive."""
+    turn = context.services.job_list_cache.building
+    rows = await _local_rows(context, job_filter)
     lists, unresponsive = await _other_lists(context, job_filter)
-    for page in chain.from_iterable(lists.values()):
-        summaries += (job for job in _decode_summaries(page) if _matches(job, job_filter))
-        await trio.lowlevel.checkpoint()
-    jobs = sorted(summaries, key=_sort_key, reverse=job_filter.newest_first)
-    jobs += await archived_summaries(context, job_filter, jobs, context.integer("archived"))
-    jobs.sort(key=_sort_key, reverse=job_filter.newest_first)
-    response = await _response(jobs[: job_filter.limit])
-    if job_filter.limit is not None and len(jobs) >= job_filter.limit:
-        context.headers[NEXT_HEADER] = "{!r}:{}".format(*_sort_key(jobs[job_filter.limit - 1]))
+    rows += await collect(map(split_page, chain.from_iterable(lists.values())), turn)
+    async with turn:
+        rows.sort(reverse=job_filter.newest_first)
+    if archived := await archived_rows(context, job_filter, rows, context.integer("archived")):
+        async with turn:
+            rows += archived
+            rows.sort(reverse=job_filter.newest_first)
     context.missing += unresponsive
-    return response
+    return rows
 
 
 async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[dict[str, Pages], list[str]]:
@@ -150,36 +189,9 @@ async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[
     return lists, [] if job_filter.ids else unresponsive
 
 
-async def _next_batch(batches: Batches, building: trio.Lock) -> list[JobSummaryDocument] | None:
-    """Build the next batch. Other trio tasks run before any reader builds another."""
-    async with building:
-        return next(batches, None)
-
-
-async def encode_page(batches: Batches, building: trio.Lock, page_bytes: int) -> bytes:
-    """Encode jobs as a JSON array until it has at least `page_bytes`. With 0, encode all of them."""
-    rows: list[bytes] = []
-    size_bytes = 0
-    while (batch := await _next_batch(batches, building)) is not None:
-        for job in batch:
-            rows.append(msgspec.json.encode(job))
-            size_bytes += len(rows[-1])
-            if 0 < page_bytes <= size_bytes:
-                return _json_array(rows)
-    return _json_array(rows)
-
-
-def _json_array(items: Sequence[bytes]) -> bytes:
-    return b"[" + b",".join(items) + b"]"
-
-
-async def _response(jobs: Sequence[JobSummaryDocument]) -> Response:
-    """Encode a job list of any length, yielding to other trio tasks between batches."""
-    parts: list[bytes] = []
-    for first in range(0, len(jobs), ENCODE_BATCH_SIZE):
-        parts.append(msgspec.json.encode(jobs[first : first + ENCODE_BATCH_SIZE])[1:-1])
-        await trio.lowlevel.checkpoint()
-    return Response(_json_array(parts), media_type="application/json")
+async def _response(context: RequestContext, rows: Sequence[Row]) -> Response:
+    async with context.services.job_list_cache.building:
+        return Response(join_rows(rows), media_type="application/json")
 
 
 async def _fallback_lists(
@@ -194,21 +206,36 @@ async def _fallback_lists(
     failed, because it may still be accepting jobs.
     """
     user = "" if context.principal.operator else context.principal.name
-    cache_key = msgspec.structs.replace(job_filter, since_unix_s=0.0, active_since_unix_s=0.0)
+    fields = read_fields(context)
+    query = msgspec.structs.replace(job_filter, since_unix_s=0.0, active_since_unix_s=0.0)
     cache = context.services.job_list_cache
     for name, pages in lists.items():
-        cache.store(name, cache_key, msgspec.msgpack.encode(pages), user)
+        cache.store(name, (query, fields), msgspec.msgpack.encode(pages), user)
     fallbacks: dict[str, Pages] = {}
     for name in unresponsive:
         if not job_filter.ids and context.services.homes.status(name).is_reachable:
             raise PeerUnreachable(name, "it did not list its jobs in time")
-        if (cached := cache.lookup(name, cache_key, user)) is not None:
-            fallbacks[name] = msgspec.msgpack.decode(cached, type=Pages)
+        if cached := cache.lookup(name, (query, fields), user) or cache.lookup(name, (query, frozenset()), user):
+            fallbacks[name] = []
+            for page in msgspec.msgpack.decode(cached, type=Pages):
+                async with cache.building:
+                    fallbacks[name].append(join_rows(select_fields(_within_period(page, job_filter), fields)))
     if unknown := [name for name in unresponsive if name not in fallbacks]:
         seen = await jobs_from_executors(context, unknown, job_filter)
         await _check_complete(context, job_filter, unknown, seen)
-        fallbacks[""] = [msgspec.json.encode(seen)]
+        rows = [row_of(job) for job in seen if _matches(job, job_filter)]
+        fallbacks[""] = [join_rows(select_fields(rows, fields))]
     return fallbacks
+
+
+def _within_period(page: bytes, job_filter: JobFilter) -> list[Row]:
+    """Apply the filter's lower bounds on time, which are not part of a cached page's key."""
+    return [
+        row
+        for row, job in zip(split_page(page), _decode_times(page), strict=True)
+        if job.submitted_unix_s >= job_filter.since_unix_s
+        and not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s
+    ]
 
 
 async def _check_complete(
@@ -271,7 +298,8 @@ async def fetch_summaries(context: RequestContext, homes: Mapping[int, str]) -> 
     summaries: list[JobSummaryDocument] = []
     for first in range(0, len(all_ids), IDS_MAX):
         ids = all_ids[first : first + IDS_MAX]
-        summaries += map(render.summary, services.jobs.machine.jobs(JobFilter(ids=frozenset(ids))))
+        rows = await _local_rows(context, JobFilter(ids=frozenset(ids)))
+        summaries += _decode_summaries(join_rows(rows))
         others = sorted({homes[job_id] for job_id in ids} - skipped)
         responses, missing = await fan_out(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
         skipped.update(missing)
@@ -280,19 +308,8 @@ async def fetch_summaries(context: RequestContext, homes: Mapping[int, str]) -> 
     return {job.id: job for job in summaries}
 
 
-def _sort_key(job: JobSummaryDocument) -> tuple[float, int]:
-    return job.submitted_unix_s, job.id
-
-
 def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
-    """Return whether another home node's job matches the filter.
-
-    Lists from a ledger or from executing nodes are not filtered yet.
-    """
-    if job_filter.after is not None and not (
-        _sort_key(job) < job_filter.after if job_filter.newest_first else _sort_key(job) > job_filter.after
-    ):
-        return False
+    """Return whether a job that was reconstructed from its executing nodes matches the filter."""
     return (
         job_filter.name in (None, job.name)
         and (not job_filter.states or job.state in job_filter.states)

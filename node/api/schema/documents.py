@@ -381,6 +381,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `cancelled_by` names the user who cancelled the job, unless that was its owner.
     `operator_holds` lists the array tasks that an operator has held individually, such as `0-24,30`.
     `imposed_constraints` has the positions in `asked.constraints` that the partition or reservation has added.
+    `steps` is the response of GET /v1/jobs/ID/steps. It may be present if the request has `steps=1`.
     """
 
     id: int
@@ -413,6 +414,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     operator_holds: str | msgspec.UnsetType = msgspec.UNSET
     imposed_constraints: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    steps: list[TaskStepsDocument] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import trio
 
@@ -17,12 +19,27 @@ from node.base.errors import Busy, PeerError
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.steps import JobStep, TaskSteps
 from node.peers.method import Method, msgpack
-from scheduler.model.ranges import ranges_contain
+from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.task import AllocationId
 
 METHOD = Method("steps.read", msgpack(tuple[AllocationId, ...]), msgpack(list[TaskSteps]))
 TASKS_PER_CALL = 500
 NO_STEPS = TaskSteps()
+
+
+class JobAttempts(NamedTuple):
+    """The attempts of one job that can have steps, each with its node."""
+
+    attempts: list[tuple[str, AllocationId]]
+    gang_nodes: list[str]
+
+    @classmethod
+    def of(cls, latest: list[tuple[str, AllocationId]], tasks: Ranges = (), *, is_gang: bool) -> JobAttempts:
+        """Select from the latest attempts of a job's tasks. A gang's script runs in its first task."""
+        selected = [(node, id_) for node, id_ in latest if not tasks or ranges_contain(tasks, id_.index)]
+        if is_gang:
+            return cls(selected[:1], list(dict.fromkeys(node for node, _ in latest)))
+        return cls(selected, [])
 
 
 @route("GET /v1/jobs/{id}/steps", TASKS, at=at_home, headers=MISSING)
@@ -31,40 +48,48 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
 
     The X-Fofoca-Missing header lists the nodes that did not respond.
     """
-    tasks, job_id, in_gang = context.tasks, context.job.id, context.job.spec.gang is not None
-    attempts = context.services.jobs.machine.latest_attempts(job_id)
-    tried = [(node, id_) for node, id_ in attempts if not tasks or ranges_contain(tasks, id_.index)]
-    nodes = list(dict.fromkeys(node for node, _ in attempts)) if in_gang else []
-    documents: list[TaskStepsDocument] = []
+    attempts = context.services.jobs.machine.latest_attempts(context.job.id)
+    job = JobAttempts.of(attempts, context.tasks, is_gang=context.job.spec.gang is not None)
+    unresponsive: set[str] = set()
+    (documents,) = await read_steps(context.services, [job], unresponsive)
+    context.missing += sorted(unresponsive)
+    return documents
+
+
+async def read_steps(
+    services: Services, jobs: Sequence[JobAttempts], unresponsive: set[str]
+) -> list[list[TaskStepsDocument]]:
+    """Return the steps of each job. `unresponsive` has the nodes to skip, and receives those that do not respond."""
+    found: dict[AllocationId, TaskSteps] = {}
 
     async def fetch_steps(node: str, ids: list[AllocationId]) -> None:
-        lists: list[TaskSteps] = []
         try:
             for first in range(0, len(ids), TASKS_PER_CALL):
                 page = tuple(ids[first : first + TASKS_PER_CALL])
-                received = await context.services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
-                lists += received
+                received = await services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
+                found.update(zip(page, received, strict=False))
         except (PeerError, Busy):
-            context.missing.append(node)
-        for id_, task_steps in zip(ids, lists, strict=False):
-            if task_steps != NO_STEPS:
-                steps = [_step(step, nodes or [node]) for step in task_steps.steps]
-                documents.append(
-                    TaskStepsDocument(
-                        task=id_.index, steps=steps, cpu_s=task_steps.cpu_s, memory_bytes=task_steps.memory_bytes
-                    )
-                )
+            unresponsive.add(node)
 
     by_node: dict[str, list[AllocationId]] = defaultdict(list)
-    for node, id_ in tried[:1] if in_gang else tried:  # a gang's script runs in its first task
-        by_node[node].append(id_)
+    for job in jobs:
+        for node, id_ in job.attempts:
+            by_node[node].append(id_)
+    # Old jobs have often run on hosts that were replaced.
+    skipped = {*unresponsive, *services.hosts.records.removed()}
     async with trio.open_nursery() as nursery:
-        for node, node_tasks in by_node.items():
-            if (
-                node not in context.services.hosts.records.removed()
-            ):  # Old jobs have often run on hosts that were replaced.
-                nursery.start_soon(fetch_steps, node, node_tasks)
-    return sorted(documents, key=lambda each: each.task)
+        for node, ids in by_node.items():
+            if node not in skipped:
+                nursery.start_soon(fetch_steps, node, ids)
+    return [list(_documents(job, found)) for job in jobs]
+
+
+def _documents(job: JobAttempts, found: Mapping[AllocationId, TaskSteps]) -> Iterator[TaskStepsDocument]:
+    for node, id_ in job.attempts:
+        report = found.get(id_, NO_STEPS)
+        if report != NO_STEPS:
+            steps = [_step(step, job.gang_nodes or [node]) for step in report.steps]
+            yield TaskStepsDocument(task=id_.index, steps=steps, cpu_s=report.cpu_s, memory_bytes=report.memory_bytes)
 
 
 def _step(step: JobStep, nodes: list[str]) -> StepDocument:

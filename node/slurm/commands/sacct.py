@@ -113,6 +113,8 @@ def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
     agent = AgentClient()
     needs_steps = "allocations" not in parsed or "derived" in ",".join(parsed.lists.get("format", ())).lower()
     steps_of = StepFetcher(agent) if needs_steps else None
+    if needs_steps:
+        query["steps"] = 1
     if 0 < until_s < now_s:
         query["until"] = int(until_s) + 1
     given = filters(parsed)

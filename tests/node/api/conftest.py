@@ -68,6 +68,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
 from scheduler.job_list import EVERY_JOB, JobFilter
+from scheduler.job_rows import Encode, Row
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
@@ -326,8 +327,8 @@ class FakeJobs:
             JobSummary(v.id, v.name, v.home, v.state, v.owner, v.submitted_unix_s, v.counts, spec=v.spec) for v in views
         ]
 
-    def jobs_in_batches(self, job_filter: JobFilter) -> Iterable[Sequence[JobSummary]]:
-        return [self.jobs(job_filter)]
+    def job_rows(self, job_filter: JobFilter, encode: Encode) -> Iterable[list[Row]]:
+        return [[(job.submitted_unix_s, job.id, encode(job)) for job in self.jobs(job_filter)]]
 
     def explain(self, job_id: int) -> Explanation:
         short = ExhaustedDimension("memory", 64 << 20, 0, 1, 1)

@@ -4,7 +4,7 @@ from collections import Counter
 
 import trio
 
-from node.api.jobs.job_list import encode_page
+from node.api.jobs.list_rows import collect
 
 
 async def test_concurrent_readers_share_one_batch_per_turn_of_the_event_loop():
@@ -19,7 +19,7 @@ async def test_concurrent_readers_share_one_batch_per_turn_of_the_event_loop():
     building = trio.Lock()
     async with trio.open_nursery() as readers:
         for _ in range(10):
-            readers.start_soon(encode_page, batches(), building, 0)
+            readers.start_soon(collect, batches(), building, 0)
         while readers.child_tasks:
             turn += 1
             await trio.lowlevel.checkpoint()

@@ -98,6 +98,6 @@ def test_long_list_is_returned_in_bounded_chunks(monkeypatch: pytest.MonkeyPatch
         (JobFilter(name="odd", limit=4), jobs[1:8:2]),
         (JobFilter(limit=0), []),
     ):
-        parts = [[job.id for job in part] for part in agent.jobs_in_batches(wanted)]
+        parts = [[job_id for _, job_id, _ in part] for part in agent.job_rows(wanted, lambda _: b"")]
         assert all(len(part) <= 3 for part in parts)
         assert [job for part in parts for job in part] == expected == [job.id for job in agent.jobs(wanted)]

@@ -26,7 +26,7 @@ THRESHOLDS = {
     "node.api.framework.http_caching.COMPRESS_BYTES_MIN": (100,),
     "node.api.framework.rolling_cache.CALLS_MAX": (2,),
     "node.api.jobs.history.EXPORTED_JOBS": (2,),
-    "node.api.jobs.job_list.ENCODE_BATCH_SIZE": (1, 3),
+    "scheduler.job_rows.PART_TASKS": (1, 3),
     "node.driver.driver.OUTCOMES_PER_COMMIT_MAX": (2, 8),
     "node.driver.outbox.LOCAL_BATCH_MAX": (1,),
     "node.driver.task_history.STEPS_MAX": (4,),
