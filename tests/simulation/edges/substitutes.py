@@ -19,7 +19,7 @@ import trio
 
 from node.base.host.agent_limits import AgentLimits
 from node.base.version import RELEASE
-from tests.simulation.edges import etcd, etcd_server, programs, runtime
+from tests.simulation.edges import etcd, etcd_server, firewall, programs, runtime
 from tests.simulation.edges.clock import Clock
 from tests.simulation.edges.disk import Database
 from tests.simulation.edges.network import FIRST_DESCRIPTOR, Network
@@ -169,7 +169,7 @@ HOST = {
     "node.ledger.managed_etcd.etcd_program:installed_version": returning(etcd.VERSION),
 }
 CONTAINER_NETWORK = {
-    "node.network.nftables:Nftables": returning(SimpleNamespace(run=nothing)),
+    **firewall.SUBSTITUTES,
     "node.network.bridges:run_ip": returning("[]"),
     "node.network.bridges:ensure_bridge": returning(True),
     "node.network.bridges:enable_forwarding": nothing,

@@ -1,0 +1,7 @@
+"""The firewall of a simulated host."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+SUBSTITUTES = {"node.network.nftables:Nftables": lambda: SimpleNamespace(run=lambda _: None)}
