@@ -8,7 +8,7 @@ demand, which needs no reference counts that a crash could leave wrong.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from scheduler.components import Components
@@ -44,10 +44,13 @@ class Workload(NamedTuple):
         return f"{self.kind} {self.name}"
 
 
-def workloads(parts: Components, *, finished: bool = False) -> Iterator[Workload]:
+def workloads(
+    parts: Components, *, finished: bool = False, is_relevant: Callable[[JobSpec], bool] | None = None
+) -> Iterator[Workload]:
     """Yield this node's jobs, tasks and sites, and the cluster's schedules and stored versions of services.
 
-    Finished jobs, which can be rerun, are included only if `finished` is true.
+    Finished jobs, which can be rerun, are included only if `finished` is true. `is_relevant` selects the jobs by
+    their specs, which is several times faster for a long queue than filtering the result.
     """
     for service in parts.services.definitions.all():
         for version in service.versions:
@@ -58,6 +61,8 @@ def workloads(parts: Components, *, finished: bool = False) -> Iterator[Workload
     for site in map(parts.sites.site, parts.sites.site_keys()):
         yield Workload("site", site.key, site.owner, site.spec)
     for job in parts.home.jobs.values():
+        if is_relevant is not None and not is_relevant(job.spec):
+            continue
         if finished or not job.finished:
             yield Workload("job", str(job.id), job.record.owner, job.spec, is_finished=job.finished)
     for local in parts.executor.allocations().values():

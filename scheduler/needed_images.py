@@ -14,5 +14,8 @@ def images_of(spec: JobSpec) -> list[str]:
 
 def needed_images(parts: Components) -> set[str]:
     """Return the images of the workloads that this node controls, including the versions that a rollback needs."""
-    one_spec_per_stack = {each.spec.image_digest: each.spec for each in workloads(parts) if each.is_controlled_here}
+    one_spec_per_stack: dict[str, JobSpec] = {}
+    for workload in workloads(parts, is_relevant=lambda spec: spec.image_digest not in one_spec_per_stack):
+        if workload.is_controlled_here:
+            one_spec_per_stack[workload.spec.image_digest] = workload.spec
     return {digest for spec in one_spec_per_stack.values() for digest in images_of(spec)}

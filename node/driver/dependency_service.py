@@ -33,6 +33,7 @@ from node.store.maintenance import referenced
 from node.store.store import Store
 from scheduler.dependencies import DataKind, Workload, dependents
 from scheduler.model.errors import SchedulerError
+from scheduler.model.spec.files import Files
 from scheduler.reencryption import ReencryptSecrets, encrypted_files
 
 REENCRYPT_INTERVAL_S = 60.0
@@ -88,7 +89,9 @@ class DependencyService:
 
     async def needed_archives(self) -> dict[str, list[str]]:
         """Return the digests of the uploads and inputs of cluster objects and this node's workloads, by owner."""
-        controlled = [each for each in self._machine.workloads() if each.is_controlled_here]
+        no_files = Files()
+        with_files = self._machine.workloads(is_relevant=lambda spec: spec.files != no_files)
+        controlled = [workload for workload in with_files if workload.is_controlled_here]
         inputs = await self._dependents.artifacts(self._labels(controlled, DataKind.INPUT))
         needed: dict[str, list[str]] = {}
         for archive in sorted(set(self._labels(controlled, DataKind.UPLOAD)).union(*inputs.values())):
