@@ -41,7 +41,7 @@ SET_UP_STEPS = re.compile(
     r"sysctls: net/(ipv4/ip_forward|ipv[46]/conf/[^/]+/(force_)?forwarding|ipv4/conf/all/accept_redirects) "
     r"|sysctls: net/ipv6/conf/[^/]+/accept_ra |controllers: .*\(added\)$"
 )
-"""The changes that docs/reference/network.md documents, with their side effects in the kernel."""
+"""The changes that docs/operations/network.md documents, with their side effects in the kernel."""
 
 
 def snapshot() -> Snapshot:

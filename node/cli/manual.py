@@ -55,7 +55,7 @@ JSON document, or one per line for `events`. Write CPU as `250m` or `1.5` (cores
 | 0 | Success. For `wait`, every task succeeded. |
 | 1 | For `wait`, a task did not succeed. For other commands, the request was valid but failed. |
 | 2 | Refused: unknown ID or option, invalid value, permission denied, or no agent or quorum. |
-| 3 | For `agent`, a [name or data directory conflict](recovery.md#name-and-number-conflicts), or a final removal. |
+| 3 | For `agent`, a [name conflict](../operations/maintenance.md#name-and-number-conflicts), or a final removal. |
 | 70 | Internal error. Set `FOFOCA_DEBUG=1` for a traceback. |
 | 74 | Some task output is missing (`logs`, `run`), or output cannot be written. The reason is on stderr. |
 | 75 | The agent, or the only node that has the information, did not respond. Retry later. |

@@ -1,1 +1,1 @@
-"""The archive of finished jobs. docs/internals/job-archive.md describes its design."""
+"""The archive of finished jobs. docs/internals/store.md describes its design."""

@@ -26,7 +26,7 @@ def capture_cluster(directory: Path, nodes: int) -> None:
 
 
 def capture_for_manual() -> None:
-    """Take the screenshots that docs/operations/console.md shows."""
+    """Take the screenshots that docs/operations/monitoring.md shows."""
     with CannedCluster(200) as cluster, Browser() as browser:
         browser.resize(*MANUAL_SIZE)
         for name, view in MANUAL.items():
@@ -55,7 +55,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="tools/screenshots", description=__doc__)
     parser.add_argument("directory", type=Path, nargs="?", help="where NODES-VIEW-WIDTH-SHADE.png are written")
     parser.add_argument(
-        "--manual", action="store_true", help="regenerate the screenshots in docs/operations/console.md"
+        "--manual", action="store_true", help="regenerate the screenshots in docs/operations/monitoring.md"
     )
     options = parser.parse_args()
     if options.manual:

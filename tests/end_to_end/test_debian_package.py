@@ -15,6 +15,7 @@ import pytest
 from node.base.version import version
 from tests.end_to_end.booted_copy import SYSTEMD, BootedCopy
 from tests.end_to_end.debian_package import built_package
+from tests.style.test_released_links import released_installed_pages
 from tests.upgrade import released
 
 ROOT = released.REPOSITORY
@@ -197,6 +198,7 @@ def test_packaged_documentation_has_no_broken_links(tree: Path) -> None:
     ]
     assert len(links) > 100
     assert [str(link) for link in links if not link.exists()] == []
+    assert [page for page in released_installed_pages() if not (pages / page).exists()] == []
 
 
 def test_installed_package_runs_job_and_can_be_upgraded(host: BootedCopy, packages: Packages) -> None:

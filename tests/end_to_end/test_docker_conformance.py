@@ -19,7 +19,7 @@ from tests.end_to_end.docker.lab import LabEngine
 from tests.references import read_reference, rows_of
 
 pytestmark = [pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())), pytest.mark.slow]
-DOCS = Path(__file__).parents[2] / "docs/reference/images.md"
+DOCS = Path(__file__).parents[2] / "docs/guides/images.md"
 KNOWN_DIFFERENCES = {
     "`sudo` and set-user-ID programs": ["plain: grep NoNewPrivs: /proc/self/status"],
     "Raw sockets and device files": [

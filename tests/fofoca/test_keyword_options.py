@@ -140,7 +140,7 @@ def test_client_has_same_secret_limit_as_nodes() -> None:
 
 
 def test_public_names_exist_and_are_documented() -> None:
-    reference = (python_options.MODULE.parents[1] / "docs/reference/python-client.md").read_text()
+    reference = (python_options.MODULE.parents[1] / "docs/guides/python.md").read_text()
     for name in fofoca.__all__:
         assert getattr(fofoca, name).__doc__
         assert f"`{name}" in reference

@@ -20,7 +20,7 @@ from tests.end_to_end.transcript import run_example
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "reference/simulator.md").read_text()
-EXAMPLES = re.findall(r"```python\n(.*?)```", (DOCS / "reference/python-api.md").read_text(), re.DOTALL)
+EXAMPLES = re.findall(r"```python\n(.*?)```", (DOCS / "reference/simulator-api.md").read_text(), re.DOTALL)
 
 
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
@@ -61,8 +61,8 @@ def test_public_names_are_importable_and_documented() -> None:
 
 def test_python_guide_passes_as_doctest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    page = DOCS / "reference/simulator-examples.md"
-    text = re.sub(r"```(pycon)?\n", "\n", page.read_text())
+    page = DOCS / "reference/simulator-api.md"
+    text = "\n".join(re.findall(r"```pycon\n(.*?)```", page.read_text(), re.DOTALL))
     tour = doctest.DocTestParser().get_doctest(text, {}, "the tour", str(page), 0)
     output: list[str] = []
     assert doctest.DocTestRunner().run(tour, out=output.append).failed == 0, "".join(output)

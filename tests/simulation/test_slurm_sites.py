@@ -16,7 +16,7 @@ KNOWN_SHORTFALLS = {
     "owners": {"lost jobs of no requeue"},
     "limits": {"utilization", "overtaking of wide short"},
 }
-"""docs/internals/slurm-comparison.md describes these."""
+"""slurm_sites/README.md describes these."""
 
 
 @pytest.mark.long

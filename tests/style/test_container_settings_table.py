@@ -1,4 +1,4 @@
-"""docs/internals/kernel-settings.md lists every container setting of a job, and refers only to tests and options
+"""node/containers/README.md lists every container setting of a job, and refers only to tests and options
 that exist."""
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from scheduler.model.spec.networking import Networking
 from scheduler.model.spec.security import Security
 
 ROOT = Path(__file__).parents[2]
-TABLES = (ROOT / "docs/internals/kernel-settings.md").read_text()
+TABLES = (ROOT / "node/containers/README.md").read_text()
 ROWS = [
     line for line in TABLES.splitlines() if line.startswith("|") and "---" not in line and "| setting |" not in line
 ]

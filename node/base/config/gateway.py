@@ -25,7 +25,7 @@ class GatewaySection(
     )
     catalogue: str | None = setting(
         None,
-        "File that defines the applications that sites can run. docs/reference/sites.md describes its format.",
+        "File that defines the applications that sites can run. docs/guides/sites.md describes its format.",
         unset="only the built-in application `demo`",
         **PATH,
     )

@@ -1,6 +1,6 @@
 """Read ledgers from etcd, with or without holding their lock.
 
-`ledger.py` writes them, and docs/reference/etcd.md describes the key layout.
+`ledger.py` writes them, and docs/internals/store.md describes the key layout.
 """
 
 from __future__ import annotations

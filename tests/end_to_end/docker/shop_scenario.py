@@ -4,7 +4,7 @@
 
 Run it as root against a new lab of two or more nodes. It needs `podman` and `docker-compose`. Without `--base`, it
 builds the images' base with mmdebstrap. It fails if an acknowledged order is lost, or if the engines differ in a way
-that `DIFFERENCES` and docs/reference/compose.md do not list.
+that `DIFFERENCES` and docs/guides/compose.md do not list.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from tests.node.slurm.conformance import ANSWERS, CLIENT_RESULTS, CLIENTS, SOURC
 from tests.references import read_reference, rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
-DOCS = Path(__file__).parents[3] / "docs/reference/slurm.md"
+DOCS = Path(__file__).parents[3] / "docs/guides/slurm.md"
 OWN_WARNING = re.compile(r"(sbatch|srun|salloc): (--\S+ is ignored|the working directory is \S+, but each job has)")
 KNOWN_DIFFERENCES = {
     "Node whose memory is fully allocated": ["sinfo -h -n n3 -o '%t %C'"],

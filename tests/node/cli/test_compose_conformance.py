@@ -15,7 +15,7 @@ from tests.end_to_end.docker.compose_files import FILES, REFUSED, UNDERSTOOD, of
 from tests.node.cli.test_service_commands import service
 from tests.references import read_parts, read_reference, rows_of
 
-DOCS = Path(__file__).parents[3] / "docs/reference/compose.md"
+DOCS = Path(__file__).parents[3] / "docs/guides/compose.md"
 DIFFERS = {
     "values that are no texts": "Numbers in `environment`",
     "a volume that is not declared": "An undeclared volume",

@@ -100,6 +100,6 @@ def test_transition_table_covers_every_exit_and_workload() -> None:
 
 
 def test_manual_contains_restart_transition_table() -> None:
-    page = (Path(__file__).parents[3] / "docs/reference/failures.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/workflows.md").read_text()
     for ended in AttemptOutcome:
         assert f"| {ended.capitalize()} | {' | '.join(RESTART_RULES[ended, work] for work in WorkloadKind)} |" in page
