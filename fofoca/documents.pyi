@@ -488,6 +488,11 @@ class IssuedTokenBody(TypedDict):
 
 JobAction: TypeAlias = Literal["exec", "freeze", "hold", "release", "requeue", "rerun", "signal", "suspend", "thaw"]
 
+class JobActionBody(TypedDict):
+    action: Literal["cancel", "hold", "release"]
+    jobs: Sequence[str]
+    reruns: NotRequired[bool]
+
 class JobDocument(TypedDict):
     id: int
     name: str
@@ -503,6 +508,11 @@ class JobDocument(TypedDict):
     schedule: str
     full_command: NotRequired[list[str]]
     warnings: NotRequired[list[str]]
+
+class JobResultDocument(TypedDict):
+    job: str
+    state: NotRequired[str]
+    problem: NotRequired[ProblemDocument]
 
 class JobStateDocument(TypedDict):
     id: int
@@ -815,6 +825,23 @@ class PreviousAttemptDocument(TypedDict):
     result: ResultDocument | None
     preempted_unix_s: NotRequired[float]
     unconfirmed: NotRequired[bool]
+
+class ProblemDocument(TypedDict):
+    type: str
+    code: str
+    title: str
+    status: int
+    detail: str
+    field: NotRequired[str]
+    value: NotRequired[Any]
+    expected: NotRequired[str]
+    limit: NotRequired[list[str]]
+    node: NotRequired[str]
+    warning_subjects: NotRequired[list[str]]
+    needs_host: NotRequired[bool]
+    service: NotRequired[str]
+    warnings: NotRequired[list[str]]
+    warning_codes: NotRequired[list[str]]
 
 ProjectAction: TypeAlias = Literal["remove", "rollback", "start", "stop"]
 

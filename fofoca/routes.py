@@ -152,6 +152,9 @@ class _Routes(BaseApi):
     def update_ingress(self, body, /, **query):
         return self.patch("/v1/ingress", body, **query)
 
+    def change_jobs(self, body, /, **query):
+        return self.post("/v1/job-actions", body, **query)
+
     def list_jobs(self, /, **query):
         return self.get("/v1/jobs", **query)
 

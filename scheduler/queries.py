@@ -12,6 +12,7 @@ from scheduler.executor.learning import TaskNeed
 from scheduler.executor.orphans import ORPHANED_REASON
 from scheduler.forecast import Forecast, QuotaHeadroom, earliest_start, find_stranded, places_now
 from scheduler.held_jobs import held_jobs
+from scheduler.home.bulk_changes import unfinished_reruns
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import explain, unschedulable_reasons
 from scheduler.home.job_constraints import next_task_constraints
@@ -82,6 +83,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.summaries = rows.summaries
         self.job_rows = rows.in_batches
         self.archived_job_rows = rows.of_archived
+        self.unfinished_reruns = partial(unfinished_reruns, parts.home.jobs)
         self.config = parts.config
         self.object_tables = tuple(parts.object_tables)
         self.usage = parts.home.usage.rows

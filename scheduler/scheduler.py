@@ -26,6 +26,7 @@ from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import SCHEDULES, SERVICES, SETTINGS, Rows, get_meta_number
 from scheduler.home.archived import FinishedJob, JobsArchived, JobsRecalled
+from scheduler.home.bulk_changes import ChangeJobs, on_change_jobs
 from scheduler.model import codec, events, messages
 from scheduler.model.actions import Outcome, StoredObject
 from scheduler.model.cluster_version import CURRENT
@@ -181,6 +182,7 @@ class Scheduler(Queries):
             events.CancelJob: home.on_cancel_job,
             events.HoldJob: home.on_hold_job,
             events.ReleaseJob: home.on_release_job,
+            ChangeJobs: lambda fx, event: on_change_jobs(home, fx, event),
             events.RequeueJob: lambda fx, event: home.requeues.on_requeue_job(fx, home.job(event.job_id), event),
             events.UpdateJob: home.on_update_job,
             events.WithdrawJobs: home.on_withdraw_jobs,

@@ -229,6 +229,11 @@ class HomeUnreachable(PeerUnreachable):
         super().__init__(node, f"{text} ({task_summary})" if task_summary else text)
         self._arguments = node, job, reason
 
+    def for_job(self, job: int) -> HomeUnreachable:
+        """Return the same error for another job of that node."""
+        node, _, reason = self._arguments
+        return HomeUnreachable(node, job, reason)
+
     def with_task_summary(self, task_summary: str) -> HomeUnreachable:
         """Return a copy of the error that includes other nodes' reports on the job. Pass "" if there are none."""
         return HomeUnreachable(*self._arguments, task_summary or "none of its tasks is running on another node")

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
 
 import click
 
+from fofoca.api import Request
+from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
+from node.cli.arguments import JobTasks
 from node.command_support.exit_codes import TASK_FAILED
+from node.command_support.job_actions import Action, JobResult, change_jobs
 
 UNAUTHORIZED, CONFLICT = 401, 409
 T = TypeVar("T")
@@ -40,3 +44,20 @@ def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
         raise first_problem
     if failed:
         raise click.exceptions.Exit(TASK_FAILED)
+
+
+def change_each(
+    agents: Agents, action: Action, jobs: Sequence[JobTasks], on_result: Callable[[JobTasks, JobResult], object]
+) -> None:
+    """Cancel, hold or release jobs in bulk. `on_result` reports a failure like the action of `for_each`."""
+
+    def send(request: Request[Any]) -> Any:
+        return agents.request(request.method, request.target, request.body).json()
+
+    results = change_jobs(send, action, [str(job.selector) for job in jobs])
+    for_each(zip(jobs, results, strict=True), lambda pair: on_result(*pair))
+
+
+def raise_if_failed(_job: JobTasks, result: JobResult) -> None:
+    if isinstance(result, ApiProblem):
+        raise result

@@ -11,7 +11,7 @@ import json
 import os
 import sys
 from _socket import AF_UNIX, SOCK_STREAM, socket  # importing `socket` takes longer than a request
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from time import monotonic, sleep, time
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -26,6 +26,7 @@ from node.command_support.task_pages import TASKS_PER_PAGE, tasks_from
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import ApiResponse as HttpAnswer
+    from node.command_support.job_actions import Action, JobResult
     from node.slurm.jobs import ListedJob
 
 Result = TypeVar("Result")
@@ -43,7 +44,10 @@ JOBS_PER_PAGE = 2_000
 EVENTS_PER_PAGE = 1_000
 QUEUED_PER_PAGE = 10_000
 REPEATABLE = ("GET", "DELETE")
+REPEATABLE_POST = "/v1/job-actions"
 RESPONSE_BYTES_MAX = 256 << 20
+LARGE_RESPONSE_BYTES = 2 << 20
+"""From this size on, a faster JSON decoder saves more time than its import takes."""
 IDS_PER_REQUEST = 300
 """The number of job IDs, with up to 19 digits each, that fits in the 8 KiB of a request line."""
 UNFINISHED = ("pending", "running")
@@ -72,7 +76,7 @@ class ClusterUnreachable(NodeError):
     """The agent or the job's home node is unreachable. The requested object may still exist."""
 
 
-def with_retries(send: Callable[[], Result], method: str) -> Result:
+def with_retries(send: Callable[[], Result], method: str, path: str = "") -> Result:
     """Call `send`, retrying while the agent or home node is unreachable if the request is safe to repeat.
 
     Raises ClusterUnreachable when the retries are exhausted.
@@ -84,7 +88,7 @@ def with_retries(send: Callable[[], Result], method: str) -> Result:
         except (AgentUnreachable, ApiProblem) as error:
             if isinstance(error, ApiProblem) and error.type != HOME_UNREACHABLE:
                 raise
-            can_retry = method in REPEATABLE or isinstance(error, NoAgent)
+            can_retry = method in REPEATABLE or path == REPEATABLE_POST or isinstance(error, NoAgent)
             if not can_retry and isinstance(error, AgentUnreachable):
                 raise
             if not can_retry or monotonic() > until_s:
@@ -160,6 +164,32 @@ class AgentClient(DocumentApi):
             yield sorted([*older, *due], key=_position)
             if not query["after"]:
                 return
+
+    def change_each(self, action: Action, selectors: Sequence[str], *, reruns: bool) -> Iterator[tuple[str, JobResult]]:
+        """Cancel, hold or release jobs, and yield each selector with its result.
+
+        Raises ClusterUnreachable if a home node stays unreachable, after all other results.
+        """
+        from node.command_support.job_actions import change_jobs
+
+        until_s = monotonic() + RETRY_FOR_S
+        while selectors:
+            unreachable: dict[str, ApiProblem] = {}
+            results = change_jobs(self._send_request, action, selectors, reruns=reruns)
+            for selector, result in zip(selectors, results, strict=True):
+                if isinstance(result, ApiProblem) and result.type == HOME_UNREACHABLE:
+                    unreachable[selector] = result
+                else:
+                    yield selector, result
+            selectors = list(unreachable)
+            if selectors and monotonic() > until_s:
+                others = f" This affects {len(selectors):,} jobs." if len(selectors) > 1 else ""
+                raise ClusterUnreachable(f"{unreachable[selectors[0]]}{others}")
+            if selectors:
+                sleep(PAUSE_S)
+
+    def _send_request(self, request: Request[Any]) -> Any:
+        return self.request(request.method, request.target, request.body)
 
     def events(self, kind: str) -> list[EventDocument]:
         """Return all stored events of a kind, oldest first."""
@@ -285,10 +315,12 @@ class AgentClient(DocumentApi):
         response.
         """
         response = self._request_bytes(method, path, body)
+        if len(response) >= LARGE_RESPONSE_BYTES:
+            return _decode_large(response)
         return json.loads(response) if response else None
 
     def _request_bytes(self, method: str, path: str, body: Any) -> bytes:
-        return with_retries(lambda: self._request_once(method, path, body), method)
+        return with_retries(lambda: self._request_once(method, path, body), method, path)
 
     def _request_once(self, method: str, path: str, body: Any) -> bytes:
         self._choose_socket()
@@ -325,6 +357,12 @@ class AgentClient(DocumentApi):
             raise AgentUnreachable(self._socket, getattr(error, "strerror", None) or str(error)) from None
         finally:
             connection.close()
+
+
+def _decode_large(response: bytes) -> Any:
+    import msgspec
+
+    return msgspec.json.decode(response)
 
 
 def _by_cli(method: str, path: str, body: Any) -> HttpAnswer:

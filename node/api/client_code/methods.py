@@ -22,6 +22,7 @@ NAMES = {
     "GET /v1/volume-backups": "list_backup_policies",
     "POST /v1/drains": "drain_nodes",
     "POST /v1/files/missing": "find_missing_files",
+    "POST /v1/job-actions": "change_jobs",
     "POST /v1/jobs": "submit_job",
     "POST /v1/projects/{name}/versions": "record_project_version",
     "POST /v1/services/{name}/rollback": "roll_back_service",

@@ -95,11 +95,17 @@ def chosen_tasks(context: RequestContext) -> Ranges:
     text = listed or context.text("tasks")
     if listed and not context.forwarded and context.text("tasks") != listed:  # Forwarding copies them into the path.
         context.refuse("tasks", because="the job's id already selects tasks")
-    element = context.services.jobs.machine.element(job_id(word))
+    return select_tasks(context.services, job_id(word), text)
+
+
+def select_tasks(services: Services, requested_id: int, text: str) -> Ranges:
+    """Return the tasks in a list such as `0-24,30`, or the local array element that has this ID."""
+    element = services.jobs.machine.element(requested_id)
     if element is None:
         return parse_ranges(text, "tasks") if text else ()
     if text:
-        raise UnknownJob(f"Job {word}.{text} not found.")  # ownership is not checked yet, so reveal nothing more
+        # Ownership is not checked yet, so reveal nothing more.
+        raise UnknownJob(f"Job {requested_id}.{text} not found.")
     return ((element[1], element[1]),)
 
 
@@ -165,10 +171,16 @@ async def _forward_to_home(context: RequestContext, requested_id: int, wait_s: f
     The task selection is forwarded in the path, so that a home node running an older release rejects the request
     instead of applying it to all tasks.
     """
-    services, text, path = context.services, context.path("id"), str(context.request.scope["path"])
+    text, path = context.path("id"), str(context.request.scope["path"])
     wait_s = context.wait_s() if context.declares("wait_s") else wait_s
     if context.declares("tasks") and (tasks := chosen_tasks(context)):
         path = f"{PREFIX}jobs/{requested_id}.{format_ranges(tasks)}{path.removeprefix(f'{PREFIX}jobs/{text}')}"
+    return await send_to_home(context, requested_id, path, wait_s)
+
+
+async def send_to_home(context: RequestContext, requested_id: int, path: str = "", wait_s: float = 0.0) -> Response:
+    """Forward a request to the home node of a job, optionally with another path."""
+    services = context.services
     home = home_of(services, requested_id)
     if context.forwarded:
         raise ForeignJob(f"Node {services.node} is not the home node of job {requested_id}.")

@@ -6,7 +6,6 @@ is indistinguishable from a missing one, so that IDs reveal nothing.
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 
 from msgspec.structs import replace
@@ -21,6 +20,7 @@ from node.api.framework.services import Services
 from node.api.jobs import queue
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.held_tasks import at_home_with_task_details
+from node.api.jobs.job_actions import job_change
 from node.api.jobs.job_list import read_states
 from node.api.jobs.plain_processes import ignored_image
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
@@ -36,7 +36,7 @@ from node.api.schema.documents import (
 from node.api.schema.job_schema import JobBody, read_submission
 from node.base.errors import InvalidValue, NotFound
 from node.containers.allocations.resources.host_grants import SCRIPT_CALL
-from scheduler.model.events import CancelJob, Event, HoldJob, ReleaseJob, RequeueJob
+from scheduler.model.events import Event, RequeueJob
 from scheduler.model.job import MAX_TASKS_PER_JOB, JobSpec
 from scheduler.model.job_warning import warning_fields
 from scheduler.settings.change import repetition
@@ -120,23 +120,19 @@ async def show(context: RequestContext) -> JobDocument:
 @route("DELETE /v1/jobs/{id}", TASKS, at=at_home, status=202)
 async def cancel(context: RequestContext) -> JobStateDocument:
     """Cancel the running and pending tasks of a job, or the selected tasks."""
-    return await _apply_event(context, CancelJob(context.job.id, time.time(), context.tasks, context.principal.name))
+    return await _apply_event(context, job_change("cancel", context.principal, context.job, context.tasks))
 
 
 @route("POST /v1/jobs/{id}/hold", TASKS, at=at_home, status=202)
 async def hold(context: RequestContext) -> JobStateDocument:
     """Prevent a job's pending tasks from starting."""
-    return await _apply_event(
-        context, HoldJob(context.job.id, _as_operator(context), context.tasks, context.principal.name)
-    )
+    return await _apply_event(context, job_change("hold", context.principal, context.job, context.tasks))
 
 
 @route("POST /v1/jobs/{id}/release", TASKS, at=at_home, status=202)
 async def release(context: RequestContext) -> JobStateDocument:
     """Release a hold. Only an operator can release an operator's hold."""
-    return await _apply_event(
-        context, ReleaseJob(context.job.id, _as_operator(context), context.tasks, context.principal.name)
-    )
+    return await _apply_event(context, job_change("release", context.principal, context.job, context.tasks))
 
 
 @route("POST /v1/jobs/{id}/requeue", TASKS, at=at_home, status=202)
@@ -146,10 +142,6 @@ async def requeue(context: RequestContext) -> JobStateDocument:
     change = repetition(context.job.spec, grows=False)
     document, _ = await admit(context, Work.JOB, change, lambda _: _apply_event(context, event))
     return document
-
-
-def _as_operator(context: RequestContext) -> bool:
-    return context.principal.operator and context.job.owner != context.principal.name
 
 
 async def _apply_event(context: RequestContext, event: Event) -> JobStateDocument:

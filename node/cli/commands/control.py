@@ -16,15 +16,18 @@ from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
 from node.cli.arguments import JOB_TASKS, JobTasks, parse_task, with_job_id
-from node.cli.bulk import for_each
+from node.cli.bulk import change_each, for_each, raise_if_failed
 from node.cli.names import NODE, TASK
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.job_actions import JobResult
 
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
 NODES = click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
 POLL_INTERVAL_S = 1.0
+IDS_PER_LIST = 300
+"""The number of job IDs that fits in a request line."""
 TASKS_PER_PAGE = 10_000
 
 
@@ -36,7 +39,7 @@ def hold(ids: tuple[JobTasks, ...]) -> None:
 
     Only an operator can release a job that an operator has held.
     """
-    _send_job_action("hold", ids)
+    change_each(connect.agents(), "hold", ids, raise_if_failed)
 
 
 @click.command(short_help="Allow held jobs to start.")
@@ -48,16 +51,22 @@ def release(ids: tuple[JobTasks, ...]) -> None:
     If a job is not held but is pending for another reason, the command prints that reason.
     """
     agents = connect.agents()
+    not_held: set[int] = set()
+    for first in range(0, len(ids), IDS_PER_LIST):
+        listed = ",".join(str(job.id) for job in ids[first : first + IDS_PER_LIST])
+        for summary in agents.list_jobs(ids=listed, tasks="live").json():
+            if summary["waits_for"] and not _is_held(summary):
+                not_held.add(summary["id"])
+                not_held.update(task["job_id"] for task in summary["listed"] if "job_id" in task)
 
-    def release_one(each: JobTasks) -> None:
-        job = next(iter(agents.list_jobs(ids=each.id, tasks="live").json()), None)
-        agents.control_job(each.selector, "release")
-        if job is not None and job["waits_for"] and not _is_held(job):
-            explanation = agents.explain_job(each.selector).json()
+    def report(job: JobTasks, result: JobResult) -> None:
+        raise_if_failed(job, result)
+        if job.id in not_held:
+            explanation = agents.explain_job(job.selector).json()
             if explanation["pending_tasks"]:
-                print(f"fofoca: Job {each.id} is not held: {printable(explanation['summary'])}", file=sys.stderr)
+                print(f"fofoca: Job {job.id} is not held: {printable(explanation['summary'])}", file=sys.stderr)
 
-    for_each(ids, release_one)
+    change_each(agents, "release", ids, report)
 
 
 def _is_held(job: JobSummaryDocument) -> bool:

@@ -16,7 +16,7 @@ from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
 from node.base.terminal.streams import print_file, verbatim
 from node.slurm.agent_client import AgentClient, current_user
-from node.slurm.jobs import JobRow, read_states
+from node.slurm.jobs import JobRow, ListedJob, read_states
 from node.slurm.options.job_selection import (
     by_job,
     filters,
@@ -49,6 +49,9 @@ IGNORED = frozenset({"flags", "file", "completion", "env-vars"})
 NOT_ELIGIBLE = ("JobHeld", "BeginTime", "Dependency")
 """The reasons for which a pending job is not eligible to start."""
 _STEP = re.compile(r"(.*?)(?:\.(\w+))?")
+
+StepSelector = tuple[int, Ranges, str]
+"""A job, its selected elements, and a step or ""."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -103,6 +106,7 @@ def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
     query: dict[str, QueryValue] = {"tasks": "all"}
     if wanted:
         query["ids"] = ",".join(str(job) for job, _, _ in wanted)
+        query["reruns"] = 1
     now_s = time.time()
     today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
     since_s = _timestamp_option(parsed, "starttime", 0.0 if wanted else now_s if "state" in parsed else today)
@@ -123,9 +127,9 @@ def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
     query |= only_owner(given.get("user uid", ()))
     pages = agent.job_pages(**query)
     jobs = next(pages)  # Jobs that are selected by ID are all on this page.
-    named = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
-    selectors = by_job((*each, step) for each, (_, _, step) in zip(named, wanted, strict=True))
-    elements = by_job(named)
+    named = _with_all_runs(jobs, wanted) if wanted else []
+    selectors = by_job(named)
+    elements = by_job((job, ranges) for job, ranges, _ in named)
     for record in records(chain(jobs, chain.from_iterable(pages)), steps_of, duplicates="duplicates" in parsed):
         if "allocations" in parsed and record.step:
             continue
@@ -144,6 +148,17 @@ def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
                 record._replace(line=each) for each in (one_row_per_element(line) if "array" in parsed else [line])
             )
     agent.warn_about_history()
+
+
+def _with_all_runs(jobs: Sequence[ListedJob], wanted: Sequence[StepSelector]) -> list[StepSelector]:
+    """Resolve the IDs of elements, and also select the reruns of the wanted jobs, which are the same jobs in Slurm."""
+    resolved = resolve_element_ids(jobs, [(job, ranges) for job, ranges, _ in wanted])
+    named = [(job, ranges, step) for (job, ranges), (_, _, step) in zip(resolved, wanted, strict=True)]
+    selectors = by_job(named)
+    for rerun in jobs:
+        of_original = selectors.get(rerun["asked"].get("original_job", 0), ())
+        named += [(rerun["id"], ranges, step) for _, ranges, step in of_original]
+    return named
 
 
 def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: float) -> bool:
@@ -176,7 +191,7 @@ def _timestamp_option(parsed: ParsedOptions, option: str, default: float) -> flo
     return parse_timestamp(parsed.get(option), option, time.time(), past=True)
 
 
-def _parse_selector(word: str) -> tuple[int, Ranges, str]:
+def _parse_selector(word: str) -> StepSelector:
     """Parse `7`, `7_3`, `7_3.batch` or `7.0` into the job, its elements and the step."""
     match = _STEP.fullmatch(word)
     job, step = (match[1], match[2] or "") if match else (word, "")
@@ -220,6 +235,6 @@ def _has_group(groups: Sequence[str], gid: int) -> bool:
     return not groups or str(gid) in groups or group_name(gid) in groups
 
 
-def _matches_selector(wanted: tuple[int, Ranges, str], record: AccountingRecord) -> bool:
+def _matches_selector(wanted: StepSelector, record: AccountingRecord) -> bool:
     job, ranges, step = wanted
     return step in ("", record.step) and matches_selector(record.line, job, ranges)

@@ -6,21 +6,21 @@ import os
 import re
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from fofoca.documents import SignalBody
 from fofoca.job_syntax import normalize_signal
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.task_ranges import format_ranges
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.jobs import UNFINISHED, lines, read_states
 from node.slurm.options.job_selection import (
+    JobSelector,
+    api_selector,
     by_job,
     filters,
     is_selected,
     only_owner,
-    resolve_element_ids,
-    unfinished_reruns,
+    with_reruns,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.options.steps import PROGRAM
@@ -48,13 +48,23 @@ def main(arguments: Sequence[str]) -> int:
     if not parsed.words and not filtered:
         print("scancel: error: No job identification provided", file=sys.stderr)
         return 1
-    code, agent = 0, AgentClient()
-    if not filtered:
-        for word in parsed.words:
-            step = _STEP.fullmatch(word)
-            code |= _cancel_step(parsed, step) if step is not None else _cancel(agent, parsed, *_job(word))
-        wanted = [_job(word) for word in parsed.words if not _STEP.fullmatch(word)]
-        return code or _cancel_reruns(agent, parsed, wanted)
+    agent = AgentClient()
+    return _cancel_filtered(agent, parsed) if filtered else _cancel_named(agent, parsed)
+
+
+def _cancel_named(agent: AgentClient, parsed: ParsedOptions) -> int:
+    """Cancel or signal the named steps and jobs. A job includes its reruns, which are the same job in Slurm."""
+    named = [_job(word) for word in parsed.words if not _STEP.fullmatch(word)]
+    code = 0
+    for step in filter(None, map(_STEP.fullmatch, parsed.words)):
+        code |= _cancel_step(parsed, step)
+    if named and _signal_name(parsed):
+        jobs = agent.jobs(ids=",".join(str(job) for job, _ in named), reruns=1, state="pending,running", tasks="live")
+        named += with_reruns(agent, jobs, named)[len(named) :]
+    return code | _cancel(agent, parsed, named, reruns=True)
+
+
+def _cancel_filtered(agent: AgentClient, parsed: ParsedOptions) -> int:
     ids = [_job(word) for word in parsed.words]
     query = {"state": "pending,running", "tasks": "live"}
     if ids:
@@ -65,32 +75,20 @@ def main(arguments: Sequence[str]) -> int:
     code = int(bool(agent.missing))  # jobs on unreachable nodes were not cancelled
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
-    ids = resolve_element_ids(jobs, ids)
-    selectors = by_job([*ids, *unfinished_reruns(jobs, ids)])
+    selectors = by_job(with_reruns(agent, jobs, ids))
     given, in_states = filters(parsed, empty_counts=True), _states(parsed)
     if "me" in parsed:
         given["user uid"] = [current_user()]
-    for job in jobs:
-        chosen_lines = [line for line in lines(job) if line.state in in_states and is_selected(line, given, selectors)]
-        if chosen_lines:
-            whole = len(chosen_lines) == len(list(lines(job)))
-            chosen = () if whole else union_ranges(*(line.elements for line in chosen_lines))
+    selected: list[JobSelector] = []
+    # Pending jobs come first, so that they do not start on the capacity that the running ones release.
+    for job in sorted(jobs, key=lambda job: job["state"] != "pending"):
+        rows = list(lines(job))
+        chosen_rows = [line for line in rows if line.state in in_states and is_selected(line, given, selectors)]
+        if chosen_rows:
+            chosen = () if len(chosen_rows) == len(rows) else union_ranges(*(line.elements for line in chosen_rows))
             named = union_ranges(*(ranges for _, ranges in selectors.get(job["id"], ())))
-            code |= _cancel(
-                agent, parsed, job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named
-            )
-    return code
-
-
-def _cancel_reruns(agent: AgentClient, parsed: ParsedOptions, named: Sequence[tuple[int, Ranges]]) -> int:
-    """Cancel or signal the reruns of the named jobs, which are the same jobs in Slurm."""
-    if not named:
-        return 0
-    ids = ",".join(str(job) for job, _ in named)
-    jobs = agent.jobs(ids=ids, reruns=1, state="pending,running", tasks="live")
-    if any(job["asked"].get("original_job") for job in jobs):  # Only the first run has the IDs of its elements.
-        named = resolve_element_ids(agent.jobs(ids=ids, tasks="all"), named)
-    return max((_cancel(agent, parsed, *rerun) for rerun in unfinished_reruns(jobs, named)), default=0)
+            selected.append((job["id"], intersect_ranges(chosen, named) if chosen and named else chosen or named))
+    return code | _cancel(agent, parsed, selected, reruns=False)
 
 
 def _is_signal(name: str) -> bool:
@@ -134,26 +132,42 @@ def _states(parsed: ParsedOptions) -> frozenset[str]:
         raise OptionError(f"error: Invalid job state specified: {error}") from None
 
 
-def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges = ()) -> int:
-    """Cancel or signal a job or some of its tasks, and return the exit code."""
-    if "interactive" in parsed and not _confirmed(job):
-        return 0
+def _signal_name(parsed: ParsedOptions) -> str:
+    """Return the signal to send, or "" to cancel."""
     name = parsed.get("signal") or os.environ.get("SCANCEL_SIGNAL", "")
-    selector = str(job) + (f".{format_ranges(tasks)}" if tasks else "")
-    try:
-        if name and normalize_signal(name) != "KILL":
-            body: SignalBody = {
-                "signal": name,
-                "whom": "all" if "full" in parsed else "script" if "batch" in parsed else "steps",
-            }
+    return name if name and normalize_signal(name) != "KILL" else ""
+
+
+def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelector], *, reruns: bool) -> int:
+    """Cancel or signal jobs or some of their tasks, and return the exit code."""
+    name = _signal_name(parsed)
+    code = 0
+    for batch in ([job] for job in jobs if _confirmed(job[0])) if "interactive" in parsed else [jobs]:
+        ids = {api_selector(job, tasks): job for job, tasks in batch}
+        results = _signal_each(agent, parsed, ids) if name else agent.change_each("cancel", list(ids), reruns=reruns)
+        for selector, result in results:
+            if isinstance(result, ApiProblem):
+                code |= _failed(parsed, ids[selector], result)
+            elif "verbose" in parsed:
+                verb = f"Signal {name} to" if name else "Terminating"
+                print(f"scancel: {verb} job {ids[selector]}", file=sys.stderr)
+    return code
+
+
+def _signal_each(
+    agent: AgentClient, parsed: ParsedOptions, ids: Mapping[str, int]
+) -> Iterator[tuple[str, ApiProblem | None]]:
+    body: SignalBody = {
+        "signal": _signal_name(parsed),
+        "whom": "all" if "full" in parsed else "script" if "batch" in parsed else "steps",
+    }
+    for selector, job in ids.items():
+        try:
             _signal(agent, job, selector, body)
+        except ApiProblem as problem:
+            yield selector, problem
         else:
-            agent.cancel_job(selector)
-    except ApiProblem as problem:
-        return _failed(parsed, job, problem)
-    if "verbose" in parsed:
-        print(f"scancel: {'Signal ' + name + ' to' if name else 'Terminating'} job {job}", file=sys.stderr)
-    return 0
+            yield selector, None
 
 
 def _signal(agent: AgentClient, job: int, selector: str, body: SignalBody) -> None:

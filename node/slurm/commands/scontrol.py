@@ -6,6 +6,7 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from typing import Literal
 
 from fofoca.documents import JobAction, NamedJobsDocument, NodeAction
 from node.base.errors import ApiProblem, InvalidValue
@@ -18,7 +19,14 @@ from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
 from node.slurm.jobs import UNFINISHED, lines
 from node.slurm.options import job_changes
-from node.slurm.options.job_selection import matches_selector, resolve_element_ids, unfinished_reruns
+from node.slurm.options.job_selection import (
+    JobSelector,
+    api_selector,
+    matches_selector,
+    resolve_element_ids,
+    unfinished_reruns,
+    with_reruns,
+)
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.own_job import parse_current_job
 from node.slurm.syntax import parse_time
@@ -64,9 +72,9 @@ def main(arguments: Sequence[str]) -> int:
         "show": lambda words: show(
             words, one_line="oneliner" in parsed, as_json="json" in parsed, details="details" in parsed
         ),
-        "hold": lambda words: _each_job(words, "hold"),
-        "uhold": lambda words: _each_job(words, "hold"),
-        "release": lambda words: _each_job(words, "release"),
+        "hold": lambda words: _change_jobs(words, "hold"),
+        "uhold": lambda words: _change_jobs(words, "hold"),
+        "release": lambda words: _change_jobs(words, "release"),
         "requeue": lambda words: _each_job(words, "requeue"),
         "requeuehold": lambda words: _each_job(words, "requeue", hold=True),
         "suspend": lambda words: _each_job(words, "suspend"),
@@ -101,31 +109,55 @@ def _split_job_list(words: Sequence[str]) -> list[str]:
     return re.findall(r"(?:[^, \[]|\[[^\]]*\]?)+", " ".join(words))
 
 
-def _each_job(words: Sequence[str], action: JobAction, *, hold: bool = False) -> int:
-    """Apply an action to each named job. `requeue` returns before the job stops, because a job may requeue itself."""
-    code = 0
+def _parse_jobs(words: Sequence[str]) -> dict[str, JobSelector] | None:
+    """Return the job for each word of a job list. Print an error and return None if a word is invalid."""
+    jobs = {}
     for word in _split_job_list(words):
         try:
-            job, ranges = parse_current_job(word.partition("=")[2] or word)
+            jobs[word] = parse_current_job(word.partition("=")[2] or word)
         except InvalidValue:
             print(f"{INVALID_JOB} for job {word}", file=sys.stderr)
-            return 1
-        if action == "requeue":  # a job that requeues itself is signalled during this call
-            for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
-                signal.signal(each, signal.SIG_IGN)
+            return None
+    return jobs
+
+
+def _change_jobs(words: Sequence[str], action: Literal["hold", "release"]) -> int:
+    """Hold or release jobs and their unfinished reruns, which are the same jobs in Slurm."""
+    if (jobs := _parse_jobs(words)) is None:
+        return 1
+    names = {api_selector(*job): word for word, job in jobs.items()}
+    code = 0
+    for selector, result in AgentClient().change_each(action, list(names), reruns=True):
+        if isinstance(result, ApiProblem):
+            _print_failure(names[selector], result)
+            code = 1
+    return code
+
+
+def _each_job(words: Sequence[str], action: JobAction, *, hold: bool = False) -> int:
+    """Apply an action to each named job. `requeue` returns before the job stops, because a job may requeue itself."""
+    if (jobs := _parse_jobs(words)) is None:
+        return 1
+    if action == "requeue":  # a job that requeues itself is signalled during this call
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+            signal.signal(number, signal.SIG_IGN)
+    code = 0
+    for word, (job, ranges) in jobs.items():
         try:
             if action == "requeue":
                 _requeue(AgentClient(), word, job, ranges, hold=hold)
             else:
                 _control_latest_run(AgentClient(), job, ranges, action)
         except ApiProblem as problem:
-            text = INVALID_JOB if problem.status == 404 else str(problem)
-            # Slurm's texts are fragments that take a suffix. The agent's messages are complete sentences.
-            print(
-                f"scontrol: error: {word}: {text}" if text.endswith(".") else f"{text} for job {word}", file=sys.stderr
-            )
+            _print_failure(word, problem)
             code = 1
     return code
+
+
+def _print_failure(word: str, problem: ApiProblem) -> None:
+    text = INVALID_JOB if problem.status == 404 else str(problem)
+    # Slurm's texts are fragments that take a suffix. The agent's messages are complete sentences.
+    print(f"scontrol: error: {word}: {text}" if text.endswith(".") else f"{text} for job {word}", file=sys.stderr)
 
 
 def _control(agent: AgentClient, job: int, ranges: Ranges, *actions: JobAction) -> None:
@@ -133,13 +165,13 @@ def _control(agent: AgentClient, job: int, ranges: Ranges, *actions: JobAction) 
         if action in ("suspend", "thaw"):
             _set_frozen(agent, job, ranges, action)
         else:
-            agent.control_job(f"{job}.{format_ranges(ranges)}" if ranges else job, action)
+            agent.control_job(api_selector(job, ranges), action)
 
 
 def _control_latest_run(agent: AgentClient, job: int, ranges: Ranges, action: JobAction) -> None:
     """Apply an action to a job and to its unfinished reruns, which are the same job in Slurm."""
     jobs = agent.jobs(ids=job, tasks="live", reruns=1)
-    reruns = unfinished_reruns(jobs, resolve_element_ids(jobs, [(job, ranges)]))
+    _, *reruns = with_reruns(agent, jobs, [(job, ranges)])
     for rerun, elements in reruns:
         _control(agent, rerun, elements, action)
     try:
@@ -210,9 +242,7 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction)
 
 
 def _selector(word: str) -> str:
-    """Return a job or array elements in the API's notation."""
-    job, ranges = parse_current_job(word)
-    return str(job) + (f".{format_ranges(ranges)}" if ranges else "")
+    return api_selector(*parse_current_job(word))
 
 
 def _wait(words: Sequence[str]) -> int:
@@ -265,7 +295,7 @@ def _update_jobs(jobs: str, given: dict[str, str]) -> int:
     codes = []
     if fields.get("Priority") == "0":
         del fields["Priority"]
-        codes.append(_each_job([jobs], "hold"))
+        codes.append(_change_jobs([jobs], "hold"))
     if fields:
         codes += [_update_job(AgentClient(), job, fields) for job in _split_job_list([jobs]) or [jobs]]
     return max(codes)
@@ -276,9 +306,8 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     if not listed:
         print(f"{INVALID_JOB} for job {job}", file=sys.stderr)
         return 1
-    (named,) = resolve_element_ids(listed, [parse_current_job(job)])
+    named, *reruns = with_reruns(agent, listed, [parse_current_job(job)])
     selected = [line for line in lines(listed[0]) if matches_selector(line, *named)]
-    reruns = unfinished_reruns(listed, [named])
     for rerun, elements in reruns:
         if code := _update_job(agent, f"{rerun}_[{format_ranges(elements)}]" if named[1] else str(rerun), fields):
             return code

@@ -22,8 +22,7 @@ from node.slurm.options.job_selection import (
     narrowed,
     one_row_per_element,
     only_owner,
-    resolve_element_ids,
-    unfinished_reruns,
+    with_reruns,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import by_letters, by_names, sort_items, table
@@ -81,8 +80,7 @@ def _show(parsed: ParsedOptions) -> int:
         print(f"squeue: error: Invalid user: {name}\n", file=sys.stderr)
     if as_json or "S" in parsed.get("sort") or any(field.column.header in ESTIMATE_COLUMNS for field in fields):
         agent.add_expected_starts(jobs)
-    named = resolve_element_ids(jobs, wanted)
-    named += unfinished_reruns(jobs, named)
+    named = with_reruns(agent, jobs, wanted) if wanted else []
     shown = sorted(
         _select_rows(parsed, named, (line for job in jobs for line in lines(job))),
         key=_order,

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
+from node.slurm.agent_client import AgentClient
 from node.slurm.jobs import UNFINISHED, JobRow, ListedJob, lines
 from node.slurm.options.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
@@ -56,6 +57,8 @@ def by_job(named: Iterable[Selector]) -> dict[int, list[Selector]]:
 
 def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Mapping[int, list[JobSelector]]) -> bool:
     """Return whether a row passes all filters and, if any jobs were named, belongs to one of them."""
+    if not wanted and not named:
+        return True
     return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
         not named or any(matches_selector(line, *each) for each in named.get(line.job["id"], ()))
     )
@@ -63,8 +66,10 @@ def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Mapp
 
 def narrowed(line: JobRow, named: Mapping[int, list[JobSelector]]) -> JobRow:
     """Return a row of elements that have never run with only those that were named."""
+    if not line.waiting:
+        return line
     selections = [elements for _, elements in named.get(line.job["id"], ())]
-    if not (line.waiting and selections and all(selections)):
+    if not (selections and all(selections)):
         return line
     chosen = intersect_ranges(line.elements, union_ranges(each for elements in selections for each in elements))
     if len(chosen) == 1 and chosen[0][0] == chosen[0][1]:
@@ -100,6 +105,25 @@ def unfinished_reruns(jobs: Iterable[ListedJob], named: Sequence[JobSelector]) -
             if rows and (elements or not wanted):
                 reruns.append((job["id"], elements))
     return reruns
+
+
+def with_reruns(agent: AgentClient, jobs: Sequence[ListedJob], named: Sequence[JobSelector]) -> list[JobSelector]:
+    """Return the named jobs and elements, followed by the unfinished parts of their reruns.
+
+    `jobs` is a list that was requested with their IDs and `reruns`.
+    """
+    named = resolve_element_ids(jobs, named)
+    originals = {job["asked"].get("original_job", 0) for job in jobs} - {0}
+    known = originals | {job["id"] for job in jobs}
+    if originals and any(job not in known for job, _ in named):
+        # A finished element's own ID is only in the complete list of its first run.
+        named = resolve_element_ids(agent.jobs(ids=",".join(map(str, sorted(originals))), tasks="all"), named)
+    return [*named, *unfinished_reruns(jobs, named)]
+
+
+def api_selector(job: int, elements: Ranges) -> str:
+    """Return a job or array elements in the API's notation."""
+    return f"{job}.{format_ranges(elements)}" if elements else str(job)
 
 
 def only_owner(users: Sequence[str]) -> dict[str, str]:

@@ -109,7 +109,7 @@ def test_signal_is_retried_for_starting_job(waits_for: str, asked: int, monkeypa
 
     monkeypatch.setattr(AgentClient, "request", fake_request)
     monkeypatch.setattr(
-        AgentClient, "jobs", lambda self, **query: [{"state": "pending", "asked": {}, "waits_for": waits_for}]
+        AgentClient, "jobs", lambda self, **query: [{"id": 7, "state": "pending", "asked": {}, "waits_for": waits_for}]
     )
     monkeypatch.setattr(scancel, "POLL_S", 0.0)
     assert scancel.main(["--signal=USR1", "7"]) == 0

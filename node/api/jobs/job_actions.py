@@ -1,0 +1,171 @@
+"""Cancel, hold or release many jobs with one request. Each home node receives its own jobs."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Annotated, Literal, NamedTuple, cast
+
+import msgspec
+import trio
+
+from node.api.framework import problems
+from node.api.framework.archived_jobs import use_archived_job
+from node.api.framework.forward import get_visible_job, home_of, job_id, select_tasks, send_to_home
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.api.schema.documents import ProblemDocument
+from node.base.errors import Conflict, HomeUnreachable, NodeError
+from node.base.security.tokens import Principal
+from scheduler.home.bulk_changes import ChangeJobs, JobChange
+from scheduler.model.errors import SchedulerError, UnknownJob
+from scheduler.model.events import CancelJob, HoldJob, ReleaseJob
+from scheduler.model.job import State
+from scheduler.model.job_id import home_number
+from scheduler.model.ranges import Ranges
+from scheduler.views import JobView
+
+JOBS_MAX = 1_000
+JOBS_PER_EVENT = 100
+"""The number of jobs that a home node changes before it runs other work."""
+EXTRA_WAIT_S = 20.0
+"""The additional time for a home node that needs several commits."""
+
+Action = Literal["cancel", "hold", "release"]
+Outcome = State | Exception
+
+
+class JobActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An action on jobs. `jobs` has IDs with optional tasks, such as `12001` or `12001.0-24`.
+
+    With `reruns`, the action also applies to the unfinished reruns whose `asked.original_job` is such a job.
+    """
+
+    action: Action
+    jobs: Annotated[list[str], msgspec.Meta(max_length=JOBS_MAX)]
+    reruns: bool = False
+
+
+class JobResultDocument(msgspec.Struct, frozen=True):
+    """The result for one entry of `jobs`. It has either the job's new `state`, or the `problem` that occurred."""
+
+    job: str
+    state: str | msgspec.UnsetType = msgspec.UNSET
+    problem: ProblemDocument | msgspec.UnsetType = msgspec.UNSET
+
+
+class _Plan(NamedTuple):
+    """The changes for one entry of `jobs`. `outcome` is set if no job in the ledger is affected."""
+
+    changes: Sequence[JobChange] = ()
+    outcome: Outcome | None = None
+
+
+_decode_results = msgspec.json.Decoder(list[JobResultDocument]).decode
+_decode_problem = msgspec.json.Decoder(ProblemDocument).decode
+
+
+@route("POST /v1/job-actions")
+async def change_jobs(context: RequestContext, body: JobActionBody) -> list[JobResultDocument]:
+    """Cancel, hold or release jobs, and return their results in order. One job's failure does not affect the others."""
+    services = context.services
+    services.jobs.machine.version.require(7, "an action on several jobs")
+    by_home: dict[int, list[str]] = defaultdict(list)
+    for selector in dict.fromkeys(body.jobs):
+        by_home[home_number(_id_of(selector))].append(selector)
+    results: dict[str, JobResultDocument] = {}
+
+    async def change_at_home(selectors: list[str]) -> None:
+        change = _change_here if home_of(services, _id_of(selectors[0])) == services.node else _change_elsewhere
+        for result in await change(context, msgspec.structs.replace(body, jobs=selectors)):
+            results[result.job] = result
+
+    async with trio.open_nursery() as nursery:
+        for selectors in by_home.values():
+            nursery.start_soon(change_at_home, selectors)
+    return [results[selector] for selector in body.jobs]
+
+
+def job_change(action: Action, caller: Principal, job: JobView, tasks: Ranges) -> JobChange:
+    """Return the event for an action on a job that the caller may change."""
+    if action == "cancel":
+        return CancelJob(job.id, time.time(), tasks, caller.name)
+    event = HoldJob if action == "hold" else ReleaseJob
+    return event(job.id, caller.operator and job.owner != caller.name, tasks, caller.name)
+
+
+def _id_of(selector: str) -> int:
+    return job_id(selector.partition(".")[0])
+
+
+def _result(selector: str, outcome: Outcome) -> JobResultDocument:
+    if isinstance(outcome, Exception):
+        return JobResultDocument(selector, problem=_decode_problem(problems.from_error(outcome).body))
+    return JobResultDocument(selector, outcome)
+
+
+async def _change_elsewhere(context: RequestContext, body: JobActionBody) -> list[JobResultDocument]:
+    wait_s = EXTRA_WAIT_S if len(body.jobs) > JOBS_PER_EVENT else 0.0
+    part = replace(context, content=msgspec.json.encode(body))
+    try:
+        response = await send_to_home(part, _id_of(body.jobs[0]), wait_s=wait_s)
+    except HomeUnreachable as error:
+        return [_result(job, error.for_job(_id_of(job))) for job in body.jobs]
+    except (NodeError, SchedulerError) as error:
+        if len(body.jobs) == 1 or not isinstance(error, UnknownJob | Conflict):
+            return [_result(job, error) for job in body.jobs]
+        results = []
+        for job in body.jobs:  # The home node does not exist, and each message must name its own job.
+            results += await _change_elsewhere(context, msgspec.structs.replace(body, jobs=[job]))
+            await trio.lowlevel.checkpoint()
+        return results
+    if response.status_code != 200:
+        problem = _decode_problem(response.body)
+        return [JobResultDocument(job, problem=problem) for job in body.jobs]
+    return _decode_results(response.body)
+
+
+async def _change_here(context: RequestContext, body: JobActionBody) -> list[JobResultDocument]:
+    results = []
+    for first in range(0, len(body.jobs), JOBS_PER_EVENT):
+        selectors = body.jobs[first : first + JOBS_PER_EVENT]
+        plans = [await _plan(context, body, selector) for selector in selectors]
+        outcomes = iter(await _commit(context, [change for plan in plans for change in plan.changes]))
+        for selector, plan in zip(selectors, plans, strict=True):
+            of_runs = [next(outcomes) for _ in plan.changes]
+            errors = (outcome for outcome in of_runs if isinstance(outcome, Exception))
+            results.append(_result(selector, plan.outcome or next(errors, of_runs[-1])))
+    return results
+
+
+async def _commit(context: RequestContext, changes: Sequence[JobChange]) -> list[Outcome]:
+    try:
+        return cast("list[Outcome]", await context.services.jobs.request(ChangeJobs(tuple(changes), time.time())))
+    except NodeError as error:
+        return [error] * len(changes)
+
+
+async def _plan(context: RequestContext, body: JobActionBody, selector: str) -> _Plan:
+    """Check that the caller may change a job, and find its reruns."""
+    caller = context.principal
+    machine = context.services.jobs.machine
+    requested_id = _id_of(selector)
+    of_job = context
+    try:
+        if machine.is_archived(requested_id):
+            of_job = replace(context)
+            await use_archived_job(of_job, requested_id)
+        tasks = select_tasks(of_job.services, requested_id, selector.partition(".")[2])
+        job = get_visible_job(of_job.services, caller, requested_id)
+        rerun_ids = machine.unfinished_reruns(job.id, tasks) if body.reruns else []
+        reruns = [get_visible_job(context.services, caller, rerun_id) for rerun_id in rerun_ids]
+    except (NodeError, SchedulerError) as error:
+        return _Plan(outcome=error)
+    runs = reruns if reruns and job.state.final else [job, *reruns]
+    changes = [job_change(body.action, caller, run, tasks) for run in runs]
+    if of_job is context or reruns:
+        return _Plan(changes)
+    (outcome,) = await _commit(of_job, changes)
+    return _Plan(outcome=outcome)

@@ -1,0 +1,61 @@
+"""A reused row of a job list always equals a new one."""
+
+from collections import Counter
+
+import msgspec
+import pytest
+
+from scheduler import job_rows
+from scheduler.job_list import JobFilter, ShownTasks
+from sim.faults.host import Host
+from sim.faults.world import run_world
+from tests.scheduler.home.test_job_list import submit
+from tests.scheduler.test_whole_cluster import Cluster
+
+
+class CountingEncoder:
+    calls = 0
+
+    def __call__(self, summary):
+        self.calls += 1
+        return encoded(summary)
+
+
+def encoded(summary):
+    return msgspec.msgpack.encode(summary, enc_hook=repr)
+
+
+def rows(agent, encode, tasks=ShownTasks.ALL):
+    return [row for batch in agent.job_rows(JobFilter(tasks=tasks), encode) for _, _, row in batch]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_rows_are_current_after_every_event_of_a_fault_simulation(seed, monkeypatch):
+    handle = Host._handle
+    encode = CountingEncoder()
+    counts = Counter()
+    tasks = list(ShownTasks)[seed % len(ShownTasks)]
+
+    def handle_and_compare(host, agent, now, event):
+        outcome = handle(host, agent, now, event)
+        expected = [encoded(summary) for summary in agent.jobs(JobFilter(tasks=tasks))]
+        counts["rows"] += len(expected)
+        counts["stale"] += rows(agent, encode, tasks) != expected
+        return outcome
+
+    monkeypatch.setattr(Host, "_handle", handle_and_compare)
+    assert run_world(seed=seed, nodes=3, homes=2, jobs=10).passed
+    assert counts["stale"] == 0
+    assert 0 < encode.calls < counts["rows"] / 2
+
+
+def test_rows_beyond_the_memory_limit_are_built_again(monkeypatch):
+    cluster = Cluster(nodes=1)
+    for _ in range(3):
+        submit(cluster)
+    agent = cluster.agent("n1")
+    expected = rows(agent, encoded)
+    monkeypatch.setattr(job_rows, "CACHED_BYTES_MAX", sum(map(len, expected)) - 1)
+    encode = CountingEncoder()
+    assert rows(agent, encode) == rows(agent, encode) == expected
+    assert encode.calls == 4
