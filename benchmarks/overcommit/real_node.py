@@ -28,10 +28,10 @@ from statistics import fmean
 from typing import Any
 
 import trio
+from node.driver.demand import INTERVAL_S
 
 from node.api.framework.auth import LOCAL_ADMIN
-from node.base.host.cgroups import Cgroups, read_demand, remove_tree
-from node.driver.demand import INTERVAL_S
+from node.base.host.cgroups import PAYLOAD, Cgroups, remove_tree
 from node.images.busybox import build_busybox_rootfs
 from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.core.records import LEARNED
@@ -177,10 +177,12 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
                 before = now
                 print(f"step {step + 1} of {steps}: {node['containers']} containers, {cores[-1]}", file=sys.stderr)
             groups = Cgroups(GROUP)
+            counters = groups.counters
             names, begun_s = groups.names(), time.process_time()
             for container in names:
                 with suppress(OSError):  # The container is starting or exiting.
-                    read_demand(groups, container)
+                    for read in (counters.pids, counters.memory, counters.cpu_ns, counters.waited_ns):
+                        read(f"{container}/{PAYLOAD}")
             sample_s = (time.process_time() - begun_s) / len(names)
             subprocess.run([*FOFOCA, "cancel", *AT, str(id_)], check=True, stdout=sys.stderr)
             while call("/v1/nodes")[0]["containers"]:

@@ -63,7 +63,6 @@ from node.driver.members import Members
 from node.driver.outbox import Outbox
 from node.driver.run_claims import RunClaims
 from node.driver.service_control import ServiceControl
-from node.driver.task_history import TaskHistory
 from node.driver.usage_copies import UsageCopies
 from node.files.exchange import FileExchange
 from node.files.store import FileStore
@@ -386,7 +385,6 @@ class Assembly:
             self.containers.disk_watch(base),
             notifier,
             load,
-            TaskHistory(base.runtime.meter.usage),
             files,
             hooks,
             usage_copies,
@@ -400,8 +398,10 @@ class Assembly:
         self, base: BaseParts, driver: SchedulerDriver, home: HomeService, sessions: ExecSessions, nursery: trio.Nursery
     ) -> NodeSites:
         published = base.network is not None and bool(self.containers.published_host(base))
-        demand = base.runtime.meter.demand_of
-        return NodeSites(self._config, driver, home, base.peers, sessions, nursery, demand=demand, published=published)
+        usage_of = base.runtime.meter.usage_of
+        return NodeSites(
+            self._config, driver, home, base.peers, sessions, nursery, usage_of=usage_of, published=published
+        )
 
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
         seed = random.getrandbits(64)

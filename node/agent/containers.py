@@ -46,8 +46,7 @@ from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.runtime.factory import RuntimeKind, lxc_problems
 from node.containers.runtime.runtime import Runtime
-from node.driver.demand import INTERVAL_S as DEMAND_INTERVAL_S
-from node.driver.demand import DemandSampler
+from node.driver.task_sampler import PERIOD_S
 from node.driver.usage import UsageMeter
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache
@@ -273,8 +272,16 @@ class NodeContainers:
         labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}
         sampler = None if self._uses_part_of_host else UsageSampler()
         step_s = self._config.resources.overcommit_step_s
-        demand = DemandSampler(runtime.meter.demand, min(DEMAND_INTERVAL_S, step_s / SAMPLES_PER_STEP_MIN))
+        period_s = min(PERIOD_S, step_s / SAMPLES_PER_STEP_MIN)
         allowed = cache(partial(base.grants.allowances.labels, runtime.features))
         return UsageMeter(
-            base.inventory, labels, sampler, runtime.meter.usage, base.new_work.check, demand.sample,
-            lambda: allowed(has_user_volume_quota=base.volumes.are_offered()), startup_fault=startup_fault)  # fmt: skip
+            base.inventory,
+            labels,
+            sampler,
+            runtime.meter,
+            base.new_work.check,
+            period_s,
+            lambda: allowed(has_user_volume_quota=base.volumes.are_offered()),
+            startup_fault=startup_fault,
+            has_all_cores=self._config.resources.cpu_milli is None,
+        )

@@ -27,7 +27,6 @@ from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
-from node.driver.task_history import TaskHistory
 from node.driver.usage import UsageMeter
 from node.driver.usage_copies import UsageCopies
 from node.files.exchange import FileExchange
@@ -105,7 +104,6 @@ class SchedulerParts:
     disk: DiskWatch | None
     notifier: Notifier
     load: LoadHistory
-    task_history: TaskHistory
     files: FileExchange
     hooks: NodeHooks
     usage_copies: UsageCopies

@@ -9,9 +9,9 @@ import trio
 from node.base import logs
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
-from node.base.host.cgroups import Demand
 from node.base.security.tokens import Principal
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
@@ -38,12 +38,12 @@ class NodeSites:
         sessions: ExecSessions,
         nursery: trio.Nursery,
         *,
-        demand: Callable[[str], Demand | None],
+        usage_of: Callable[[str], Usage | None],
         published: bool,
     ) -> None:
         """Create the site components. Raises InvalidConfig if the application catalogue is invalid.
 
-        `demand` returns a container's current resource demand.
+        `usage_of` returns a container's current usage.
         `published` means that other nodes reach containers only through published ports, not by their addresses.
         """
         self.config = config.door
@@ -51,7 +51,13 @@ class NodeSites:
         self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
         self.local_sites = LocalSites(driver, peers, nursery)
         self.call_handlers = SiteCallHandlers(
-            driver, peers, self.local_sites, home.resolve_site_spec, sessions.set_frozen, demand, home.check_site_limits
+            driver,
+            peers,
+            self.local_sites,
+            home.resolve_site_spec,
+            sessions.set_frozen,
+            usage_of,
+            home.check_site_limits,
         )
         self.directory = SiteDirectory(
             peers,

@@ -11,14 +11,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 
 import msgspec
-import trio
 
-from node.base.aligned_sleep import aligned_sleep
 from node.containers.runtime.protocol import Usage
 
-INTERVAL_S = 2.0
-CONTAINERS_PER_INTERVAL = 100
-"""The sampling interval grows by `INTERVAL_S` for each this many containers, which limits the cost of sampling."""
 STEPS_MAX = 120
 FINISHED_MAX = 2_000
 
@@ -87,11 +82,6 @@ class TaskHistory:
         self._running: dict[str, _Series] = {}
         self._finished: OrderedDict[str, _Series] = OrderedDict()
         self._sampled_s = 0.0
-
-    async def run(self) -> None:
-        while True:
-            self.sample(trio.current_time())
-            await aligned_sleep(INTERVAL_S * (1 + len(self._running) // CONTAINERS_PER_INTERVAL))
 
     def sample(self, now_s: float) -> None:
         """Sample all containers. `now_s` is a monotonic time, so that a clock change does not distort the rates."""

@@ -1,7 +1,7 @@
 """Measure this node's capacity and usage periodically, and post them to the scheduler.
 
-If the capacity is configured, several nodes may share a machine, so `used` covers only this node's containers.
-Otherwise it covers the whole host.
+If the node has only a part of its host, `used` covers only this node's containers. Otherwise it covers the whole host.
+Both include short tasks and exclude reclaimable caches (see node/base/host/cgroups/usage.py).
 """
 
 from __future__ import annotations
@@ -14,24 +14,44 @@ import trio
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.host.inventory import Inventory, Pressure, UsageSampler, read_pressure, swap_bytes
-from node.containers.runtime.protocol import Usage
-from scheduler.model.events import Event, ResourcesMeasured, TaskUse
+from node.base.host.inventory import Inventory, Pressure, UsageSampler, available_bytes, read_pressure, swap_bytes
+from node.containers.runtime.meter import Meter
+from node.driver.task_sampler import PERIOD_S, TaskSampler
+from scheduler.model.events import Event, ResourcesMeasured
 from scheduler.model.resources import Resources
 
 INTERVAL_S = 2.0
+RATE_INTERVAL_MIN_S = 0.1
 DISK_TIMEOUT_S = 10.0
 """How long the disk check may hang before the node stops accepting new work."""
 
 log = logs.get("measuring")
 
 
+class _CpuRate:
+    """Converts readings of a CPU counter into the mean millicores between them."""
+
+    def __init__(self, now_s: float, counter_ns: int) -> None:
+        self._read_s = now_s
+        self._counter_ns = counter_ns
+        self._milli = 0
+
+    def update(self, now_s: float, counter_ns: int) -> int:
+        elapsed_s = now_s - self._read_s
+        if elapsed_s >= RATE_INTERVAL_MIN_S:
+            self._milli = round(max(0, counter_ns - self._counter_ns) / elapsed_s / 1e6)
+            self._read_s = now_s
+            self._counter_ns = counter_ns
+        return self._milli
+
+
 class UsageMeter:
     """Measures the resources of this node.
 
-    `containers` returns the usage of each running container. `check_fault` returns the reason why the node cannot take
-    new work. `demand` returns a demand sample when one is due. `dynamic_labels` returns the labels that can change
-    while the agent runs. `startup_fault` is like `check_fault`, but must not block.
+    `host` is None if the node has only a part of its host's memory. `has_all_cores` is false if it has only a part of
+    the CPU. `check_fault` returns the reason why the node cannot take new work. `period_s` is the time between samples
+    that list the tasks. `dynamic_labels` returns the labels that can change while the agent runs. `startup_fault` is
+    like `check_fault`, but must not block.
     """
 
     def __init__(
@@ -39,11 +59,13 @@ class UsageMeter:
         inventory: Inventory,
         labels: Mapping[str, str],
         host: UsageSampler | None,
-        containers: Callable[[], Mapping[str, Usage]],
+        containers: Meter,
         check_fault: Callable[[], str] = lambda: "",
-        demand: Callable[[], tuple[TaskUse, ...] | None] = lambda: None,
+        period_s: float = PERIOD_S,
         dynamic_labels: Callable[[], Mapping[str, str]] = dict,
         startup_fault: Callable[[], str] = str,
+        *,
+        has_all_cores: bool = True,
     ) -> None:
         self._inventory = inventory
         self._labels = {**dict(inventory.labels), **labels}
@@ -54,9 +76,13 @@ class UsageMeter:
         self._fault = check_fault()
         self._check_started_s = inf
         self._startup_fault = startup_fault
-        self._demand = demand
-        self._cpu_ns: dict[str, int] = {}
-        self._sampled_s = trio.current_time()
+        self._has_all_cores = has_all_cores
+        now_s = trio.current_time()
+        counter_ns = containers.total().cpu_ns
+        self._recent_cpu = _CpuRate(now_s, counter_ns)
+        self._period_cpu = _CpuRate(now_s, counter_ns)
+        self._tasks = TaskSampler(containers.usage, period_s, now_s)
+        self.history = self._tasks.history
 
     def set_inventory(self, inventory: Inventory) -> None:
         """Report this capacity from the next sample on."""
@@ -83,10 +109,22 @@ class UsageMeter:
 
     def sample(self) -> ResourcesMeasured:
         """Take one measurement. CPU usage is the mean since the previous one."""
+        now_s = trio.current_time()
+        total = self._containers.total()
+        used = Resources(self._recent_cpu.update(now_s, total.cpu_ns), total.memory_bytes)
+        free_bytes = max(0, self._inventory.allocatable.memory_bytes - total.memory_bytes)
+        if self._host is not None:
+            host = self._host.sample()
+            used = host if self._has_all_cores else Resources(used.cpu_milli, host.memory_bytes)
+            free_bytes = min(free_bytes, available_bytes())
+        tasks = self._tasks.sample(now_s)
+        tasks_total = None
+        if tasks is not None:
+            tasks_total = Resources(self._period_cpu.update(now_s, total.cpu_ns), total.memory_bytes)
         return ResourcesMeasured(
             capacity=self._inventory.capacity,
             allocatable=self._inventory.allocatable,
-            used=self._host.sample() if self._host else self._sample_containers(),
+            used=used,
             labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
             fault="its disk is not responding"
             if trio.current_time() - self._check_started_s > DISK_TIMEOUT_S
@@ -94,16 +132,10 @@ class UsageMeter:
             unix_s=time.time(),
             swap_bytes=swap_bytes() if self._host else 0,
             pressure=_percent(read_pressure()),
-            tasks=self._demand(),
+            tasks=tasks,
+            free_memory_bytes=free_bytes,
+            tasks_total=tasks_total,
         )
-
-    def _sample_containers(self) -> Resources:
-        usage = self._containers()
-        elapsed_s = max(trio.current_time() - self._sampled_s, 0.001)
-        used_ns = sum(max(0, now.cpu_ns - self._cpu_ns.get(name, 0)) for name, now in usage.items())
-        self._cpu_ns = {name: now.cpu_ns for name, now in usage.items()}
-        self._sampled_s += elapsed_s
-        return Resources(round(used_ns / elapsed_s / 1e6), sum(now.memory_bytes for now in usage.values()))
 
 
 def _percent(pressure: Pressure | None) -> tuple[int, ...]:

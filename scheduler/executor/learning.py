@@ -7,7 +7,8 @@ nodes that will run similar tasks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Hashable, Iterator, Mapping
 from typing import NamedTuple
 
 from scheduler.core.effects import Effects
@@ -16,10 +17,11 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.model.actions import Publish
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.events import ResourcesMeasured, TaskUse
+from scheduler.model.events import ResourcesMeasured
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.overcommit.cpu_peak import STEPS_PER_HOUR
+from scheduler.overcommit.demand import demands
 from scheduler.overcommit.history import (
     GOSSIP_KEY,
     PeerProfiles,
@@ -38,7 +40,7 @@ DEFAULT_STEP_S = 300.0
 
 
 class TaskNeed(NamedTuple):
-    """The peak CPU and memory use of a task, averaged over a few minutes, and how long it has been observed."""
+    """A task's highest CPU use over a few minutes, its memory peak, and how long it has been observed."""
 
     allocation: Allocation
     most: Resources
@@ -61,17 +63,19 @@ class _Step:
     def __init__(self, step_number: int) -> None:
         self.step_number = step_number
         self.samples = self.overloaded_samples = 0
-        self._sums: dict[str, tuple[float, int, int]] = {}
+        self._sums: dict[Hashable, Use] = {}
+        self._counts: Counter[Hashable] = Counter()
 
-    def add(self, tasks: Iterable[TaskUse], *, overloaded_samples: bool) -> None:
+    def add(self, uses: Mapping[Hashable, Use], *, overloaded_samples: bool) -> None:
         self.samples += 1
         self.overloaded_samples += overloaded_samples
-        for each in tasks:
-            cores, count, memory = self._sums.get(str(each.id), (0.0, 0, 0))
-            self._sums[str(each.id)] = cores + each.wanted_milli / 1000, count + 1, max(memory, each.memory_bytes)
+        self._counts.update(uses.keys())
+        for key, use in uses.items():
+            before = self._sums.get(key, Use(0.0, 0))
+            self._sums[key] = Use(before.cores + use.cores, max(before.memory_bytes, use.memory_bytes), use.peak_bytes)
 
-    def uses(self) -> dict[str, Use]:
-        return {key: Use(cores / count, memory) for key, (cores, count, memory) in self._sums.items()}
+    def uses(self) -> dict[Hashable, Use]:
+        return {key: use._replace(cores=use.cores / self._counts[key]) for key, use in self._sums.items()}
 
 
 class UsageLearning(Component):
@@ -95,14 +99,19 @@ class UsageLearning(Component):
         self.overcommit.swap_bytes = event.swap_bytes
         if event.tasks is None:
             return None
+        claims = self.overcommit.claims
+        uses = demands(claims, event.tasks, event.tasks_total, event.allocatable.cpu_milli)
+        overloaded = self._demand_milli(uses) > event.allocatable.cpu_milli
+        # The estimate for a task that is still starting is the usage of its predecessors, and must not become its own.
+        measured = {str(task.id) for task in event.tasks}
+        uses = {key: use for key, use in uses.items() if key in measured or claims[key].is_slot}
         step_number = int(event.unix_s // self._step_s)
         if self._step is not None and self._step.step_number != step_number:
-            self._learn(fx, self._step, event.allocatable)
+            self._learn(fx, self._step, uses, event.allocatable)
             self._step = None
         if self._step is None:
             self._step = _Step(step_number)
-        overloaded = self._demand_milli(event.tasks) > event.allocatable.cpu_milli
-        self._step.add(event.tasks, overloaded_samples=overloaded)
+        self._step.add(uses, overloaded_samples=overloaded)
         return overloaded
 
     def needs(self, allocations: Mapping[AllocationId, LocalAllocation]) -> Iterator[TaskNeed]:
@@ -117,15 +126,20 @@ class UsageLearning(Component):
         """Merge another node's usage digest into the model. Raises BadMessage if it is malformed."""
         self._peer_digests.merge(self.overcommit, decode_digest(value))
 
-    def _demand_milli(self, tasks: Iterable[TaskUse]) -> float:
+    def _demand_milli(self, uses: Mapping[Hashable, Use]) -> float:
         """Return the tasks' CPU demand, capped at their requests. Use beyond a request is never guaranteed."""
         requested = self.overcommit.requested_milli
-        return sum(min(requested(str(each.id)), each.wanted_milli) for each in tasks)
+        return sum(min(requested(key), use.cores * 1000) for key, use in uses.items())
 
-    def _learn(self, fx: Effects, step: _Step, allocatable: Resources) -> None:
+    def _learn(self, fx: Effects, step: _Step, latest: Mapping[Hashable, Use], allocatable: Resources) -> None:
+        """Update the model with a finished step.
+
+        The model learns only from live tasks. Short tasks of the step have exited, so `latest` adds their successors.
+        """
         uses = step.uses()
         if not uses:
             return
+        uses = {**latest, **uses}
         self.overcommit.learn(step.step_number, uses, allocatable, step.overloaded_samples / step.samples)
         self._capacity.changed = True
         fx.put(LEARNED, ROW, encode_history(self.overcommit))

@@ -175,7 +175,7 @@ class NodeRanges(NodePart):
         request, slots = bind.request, 0
         work = TaskRange(bind.id, home, request.owner, request.spec, bind.positions, 0, request.timeline, bind.extended)
         claim, end_s = (
-            claim_of(request.owner, request.spec),
+            claim_of(request.owner, request.spec)._replace(is_slot=True),
             fx.now + occupancy_s(request.spec, self._config),
         )
         refusal = self._overlap(work)

@@ -306,8 +306,11 @@ class TaskUse(msgspec.Struct, frozen=True, gc=False):
 
     id: AllocationId
     cpu_milli: float
-    waited_milli: float
+    waited_milli: float | None
+    """None if the kernel does not report wait times."""
     memory_bytes: int
+    peak_bytes: int = 0
+    """The highest memory usage since the task started, or 0 if it is unknown."""
 
     @property
     def wanted_milli(self) -> float:
@@ -316,7 +319,7 @@ class TaskUse(msgspec.Struct, frozen=True, gc=False):
         Wait time counts only for a CPU-bound task. A task that is sometimes idle received all the CPU that it needed,
         only later.
         """
-        total = self.cpu_milli + self.waited_milli
+        total = self.cpu_milli + (self.waited_milli or 0.0)
         return total if total >= CPU_BOUND_MILLI else self.cpu_milli
 
 

@@ -47,6 +47,8 @@ class Claim(NamedTuple):
     memory_limit_bytes: int = 0
     relatives: Relatives = ()
     guaranteed: bool = False
+    is_slot: bool = False
+    """Whether the claim is for a series of short tasks, which are not measured individually."""
 
     @property
     def max_bytes(self) -> int:
@@ -64,6 +66,8 @@ class Use(NamedTuple):
 
     cores: float
     memory_bytes: float
+    peak_bytes: float = 0.0
+    """The highest memory usage since the task started, or 0 if it is unknown."""
 
 
 def claim_of(owner: str, spec: JobSpec) -> Claim:
@@ -127,6 +131,10 @@ class NodeOvercommit:
         if self._claims.pop(key, None) is not None:
             self._total = self._total.minus(self._parts.pop(key))
 
+    @property
+    def claims(self) -> Mapping[Hashable, Claim]:
+        return self._claims
+
     def requested_milli(self, key: Hashable) -> int:
         """Return a task's CPU request in millicores, or 0 if the task is gone."""
         claim = self._claims.get(key)
@@ -152,7 +160,10 @@ class NodeOvercommit:
         self.peak_cores = {key: max(use.cores, self.peak_cores.get(key, 0.0) * PEAK_DECAY) for key, _, use in seen}
         taken = sum(use.memory_bytes for _, _, use in seen)
         self.memory.learn(
-            [(key, claim.relatives, use.memory_bytes, claim.request.memory_bytes) for key, claim, use in seen],
+            [
+                (key, claim.relatives, max(use.memory_bytes, use.peak_bytes), claim.request.memory_bytes)
+                for key, claim, use in seen
+            ],
             overloaded=taken > allocatable.memory_bytes,
         )
         self._recompute()

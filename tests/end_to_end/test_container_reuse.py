@@ -123,7 +123,7 @@ async def test_limits_signals_and_timeouts_do_not_affect_next_task(
     stubborn = spec(busybox_image, 2, "trap '' TERM; while :; do sleep 0.1; done")
     await start_task(lxc_runtime, stubborn)
     usage = lxc_runtime.meter.usage()[stubborn.name]
-    of_all_ns = lxc_runtime._cgroups.usage(lxc_runtime._warm.container_of(stubborn.name))[1]
+    of_all_ns = lxc_runtime._cgroups.counters.cpu_ns(f"{lxc_runtime._warm.container_of(stubborn.name)}/payload")
     assert usage.pids > 0
     assert usage.cpu_ns <= of_all_ns - full.cpu_ns - late.cpu_ns
     await lxc_runtime.kill(stubborn.name)

@@ -189,6 +189,13 @@ async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it
     assert (await lxc_runtime.wait("2.1.1")).killed_for_others
 
 
+def charged_bytes(runtime: LxcRuntime) -> int:
+    """Return the kernel's memory counter of the container 1.1.1, which includes the page cache."""
+    group = runtime._cgroups.directory("memory", "1.1.1")
+    (counter,) = (*group.glob("memory.current"), *group.glob("memory.usage_in_bytes"))
+    return int(counter.read_text())
+
+
 async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
@@ -199,13 +206,13 @@ async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
     squeezer = lxc_runtime.throttler
     assert squeezer is not None
     with trio.fail_after(30 * TIMEOUT_FACTOR):
-        while lxc_runtime.meter.usage()["1.1.1"].memory_bytes < 60 << 20:
+        while charged_bytes(lxc_runtime) < 60 << 20:
             await trio.sleep(0.05)
         while squeezer.needed_bytes("1.1.1") >= 10 << 20:  # The kernel updates memory.stat later than the usage.
             await trio.sleep(0.05)
-    assert lxc_runtime.meter.usage()["1.1.1"].memory_bytes >= 50 << 20
+    assert charged_bytes(lxc_runtime) >= 50 << 20
     squeezer.cap(wanted, 32 << 20, firm=True)
-    assert lxc_runtime.meter.usage()["1.1.1"].memory_bytes <= 33 << 20
+    assert charged_bytes(lxc_runtime) <= 33 << 20
     words = [*lxc_runtime.access.attach_command("1.1.1").command, "sh", "-c", ">/go"]
     await trio.run_process(words, stdin=b"")
     with trio.fail_after(30 * TIMEOUT_FACTOR):
@@ -338,17 +345,17 @@ async def test_usage_of_running_container_comes_from_kernel_counters(
     assert 1 <= usage.pids <= 4
 
 
-async def test_demand_includes_cpu_wait_time_and_excludes_caches(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_usage_includes_cpu_wait_time_and_excludes_caches(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     line = "dd if=/dev/zero of=/file bs=1M count=16; for i in 1 2 3 4 5 6; do while :; do :; done & done; wait"
     wanted = spec(busybox_image, argv=("sh", "-c", line), memory_bytes=64 << 20, cpu_limit_milli=1000)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
-    await until(lambda: lxc_runtime.meter.usage()["1.1.1"].memory_bytes >= 16 << 20)
+    await until(lambda: charged_bytes(lxc_runtime) >= 16 << 20)
     await trio.sleep(0.7)
-    usage, demand = lxc_runtime.meter.usage()["1.1.1"], lxc_runtime.meter.demand()["1.1.1"]
-    assert 0 < demand.memory_bytes < 12 << 20
-    assert demand.cpu_ns >= usage.cpu_ns
-    assert demand.waited_ns > 1e8 or not Path("/proc/pressure/cpu").exists()
+    usage = lxc_runtime.meter.usage()["1.1.1"]
+    assert 0 < usage.memory_bytes < 12 << 20
+    assert lxc_runtime.meter.total().cpu_ns >= usage.cpu_ns
+    assert usage.waited_ns > 1e8 if Path("/proc/pressure/cpu").exists() else usage.waited_ns is None
 
 
 async def test_frozen_container_can_be_stopped(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:

@@ -15,9 +15,8 @@ from node.driver.timings import Measures, MeasureSource
 def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     wiring.nursery.start_soon(base.events.run)
     start_supervised(wiring.nursery, parts.load.run)
-    start_supervised(wiring.nursery, parts.task_history.run)
     wiring.api.add(LoadHistory, parts.load)
-    wiring.api.add(TaskHistory, parts.task_history)
+    wiring.api.add(TaskHistory, parts.meter.history)
     wiring.api.add(MeasureSource, MeasureSource(partial(_measures, base, parts)))
 
 

@@ -52,7 +52,8 @@ def lines(job: Mapping[str, Any]) -> list[str]:
     texts = [f"on {abbreviate_list(nodes, 20)}"] if nodes else []
     if usage is not None:
         ran, busy = map(format_duration, (usage.longest_s, usage.cpu_s))
-        texts.append(f"ran {ran}, used {busy} of CPU and {format_size(usage.peak_bytes)} of memory")
+        memory = f" and {format_size(usage.peak_bytes)} of memory" if usage.peak_bytes else ""
+        texts.append(f"ran {ran}, used {busy} of CPU{memory}")
         texts += advice(job["asked"], usage)
     failed = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)
     if failed is not None:

@@ -26,8 +26,9 @@ MIN_RELATIVE_CHANGE = 0.1
 def advise(apply: bool, as_json: bool) -> None:
     """Compare the resource requests of running jobs with their usage, and recommend new requests.
 
-    A task's need is its highest recorded usage over a window of a few minutes. The recommendation adds 20%. A task must
-    run for an hour before it gets a recommendation.
+    A task's CPU need is its highest usage over a window of a few minutes. Its memory need is its peak, without the page
+    cache. The recommendation adds 20%, and the busiest instance decides for a service. A task must run for an hour
+    before it gets a recommendation.
     """
     agents = connect.agents()
     response = agents.list_advice()

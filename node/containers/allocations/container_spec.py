@@ -58,6 +58,7 @@ TORCH_PORT, TORCH_PORTS = 29_500, 499
 
 ALLOCATION = "allocation"
 LEASE_EXPIRED = "its lease expired without a response from its home node"
+OVER_REQUEST = "out of memory: the task used more than it requested when its node ran out of memory"
 NO_MEMORY = "killed because its node ran out of memory, although it used no more than it requested"
 
 log = logs.get("allocations")
@@ -323,12 +324,13 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
         started_unix_s=exit_.started_unix_s or 0.0,
         ended_unix_s=exit_.ended_unix_s,
         written=exit_.written,
+        unhealthy=OVER_REQUEST if oom_victim and not innocent else "",
         not_started=exit_.launch_failed,
         unfit=innocent and not exit_.lease_expired,
     )
 
 
 def _exceeded_request(exit_: Exit, spec: JobSpec) -> bool:
-    """Return whether a task was allowed to exceed its memory request and did so. The page cache counts as usage."""
+    """Return whether a task was allowed to exceed its memory request and did so."""
     requested_bytes = spec.request.memory_bytes
     return spec.limit.memory_bytes > requested_bytes and exit_.memory_peak_bytes > requested_bytes

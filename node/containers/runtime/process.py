@@ -25,9 +25,10 @@ from node.containers.runtime.directives import (
 )
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import EnterError
-from node.containers.runtime.meter import Meter
+from node.containers.runtime.index import ContainerIndex
+from node.containers.runtime.meter import Meter, UsageSum
 from node.containers.runtime.output import ContainerOutput
-from node.containers.runtime.protocol import AttachCommand, Usage
+from node.containers.runtime.protocol import AttachCommand, TotalUsage, Usage
 from node.containers.runtime.runtime import Runtime, run_inline
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
 from node.containers.runtime.updates import LimitUpdates
@@ -83,6 +84,13 @@ class _PlainAccess(ProcessAccess):
 
 
 class _ProcessMeter(Meter):
+    def __init__(self, index: ContainerIndex) -> None:
+        super().__init__(index)
+        self._sum = UsageSum()
+
+    def total(self) -> TotalUsage:
+        return self._sum.add(self.usage())
+
     def _sample(self, name: str) -> Usage:
         supervisor_pid = self._index.directory(name).supervisor_pid()
         if supervisor_pid is None:

@@ -82,9 +82,25 @@ class Exit:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
+    """The usage counters of one container."""
+
     memory_bytes: int
+    """The used memory, without reclaimable caches and swap."""
     cpu_ns: int
     pids: int
+    waited_ns: int | None = None
+    """The time in which a process waited for a core, or None if the kernel does not report it."""
+    swapped_bytes: int = 0
+    peak_bytes: int = 0
+    """The highest `memory_bytes` that the supervisor has recorded, or 0 if it has recorded none."""
+
+
+@dataclass(frozen=True, slots=True)
+class TotalUsage:
+    """The usage of all containers together. `cpu_ns` includes containers that have exited."""
+
+    memory_bytes: int
+    cpu_ns: int
 
 
 @dataclass(frozen=True, slots=True)

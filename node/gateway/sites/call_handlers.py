@@ -14,7 +14,7 @@ import trio
 
 from node.base import logs
 from node.base.errors import NodeError, UnknownImage
-from node.base.host.cgroups import Demand
+from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.gateway.sites import calls
 from node.gateway.sites.calls import EnsureRequest, FreezeRequest, FreezeResult, SiteKeyRequest, SiteResponse, UseReport
@@ -58,11 +58,11 @@ class SiteCallHandlers:
         local_sites: LocalSites,
         complete: Callable[[str, JobSpec], Awaitable[JobSpec]],
         set_frozen: Callable[[str, bool], Awaitable[None]],
-        demand: Callable[[str], Demand | None],
+        usage_of: Callable[[str], Usage | None],
         check_limits: Callable[[str, JobSpec], Awaitable[None]],
     ) -> None:
         self._check_limits = check_limits
-        self._demand = demand
+        self._usage_of = usage_of
         self._driver = driver
         self._scheduler = driver.machine
         self._node_name = peers.name
@@ -269,10 +269,10 @@ class SiteCallHandlers:
         if not request.frozen and not await self._driver.request(WakeSiteTask(AllocationId.parse(request.container))):
             return FreezeResult(lacks_capacity=True)
         await self._set_frozen(request.container, request.frozen)
-        demand = self._demand(request.container) if request.frozen else None
-        if demand is None:
+        usage = self._usage_of(request.container) if request.frozen else None
+        if usage is None:
             return FreezeResult()
-        return FreezeResult(SiteUse(demand.memory_bytes, demand.cpu_ns))
+        return FreezeResult(SiteUse(usage.memory_bytes + usage.swapped_bytes, usage.cpu_ns))
 
     @staticmethod
     async def _translate_errors(operation: Awaitable[object]) -> None:

@@ -74,7 +74,6 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     return [
         *report,
         *_efficiency(line, use, sum(each.core_s for each in shown)),
-        *_cache_note(line, use),
         *(f"Advice: {each}" for each in advice(line.asked, use)),
     ]
 
@@ -85,7 +84,6 @@ def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
     CPU time is summed over tasks. Memory is the highest peak, since it is requested per task.
     """
     cores = max(1, line.cpus // line.node_count)
-    requested_bytes = line.asked.get("memory_bytes", 0)
     tasks = line.tasks if line.node_count > 1 else use.tasks * line.tasks  # A multi-node job has a result per node.
     return [
         *([f"Tasks: {tasks}"] if tasks > 1 else []),
@@ -93,17 +91,17 @@ def _efficiency(line: JobRow, use: JobUsage, reserved_s: float) -> list[str]:
         f"CPU Utilized: {format_elapsed(use.cpu_s)}",
         f"CPU Efficiency: {_percent(use.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
         f"Job Wall-clock time: {format_elapsed(use.longest_s)}",
-        f"Memory Utilized: {_size(use.peak_bytes)}",
-        f"Memory Efficiency: {_percent(use.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
-        + " per node" * (line.node_count > 1),
+        *_memory_lines(line, use),
     ]
 
 
-def _cache_note(line: JobRow, use: JobUsage) -> list[str]:
+def _memory_lines(line: JobRow, use: JobUsage) -> list[str]:
+    if not use.peak_bytes:
+        return ["Memory Utilized: not measured"]
     requested_bytes = line.asked.get("memory_bytes", 0)
-    if line.state == "OUT_OF_MEMORY" or not requested_bytes or use.peak_bytes < 0.95 * requested_bytes:
-        return []
-    return ["Note: Memory Utilized includes cached files, which can fill any limit. The job may need less."]
+    efficiency = f"{_percent(use.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
+    scope = " per node" if line.node_count > 1 else ""
+    return [f"Memory Utilized: {_size(use.peak_bytes)}", f"Memory Efficiency: {efficiency}{scope}"]
 
 
 def _percent(part: float, whole: float) -> str:

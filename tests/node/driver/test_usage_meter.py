@@ -8,10 +8,10 @@ from collections.abc import Mapping
 import pytest
 import trio
 
-from node.base.host.cgroups import Demand
 from node.base.host.inventory import Inventory
-from node.containers.runtime.protocol import Usage
-from node.driver.demand import DemandSampler
+from node.containers.runtime.meter import UsageSum
+from node.containers.runtime.protocol import TotalUsage, Usage
+from node.driver.task_sampler import TaskSampler
 from node.driver.usage import DISK_TIMEOUT_S, INTERVAL_S, UsageMeter
 from scheduler.model.events import Event, ResourcesMeasured
 from scheduler.model.resources import Resources
@@ -21,22 +21,28 @@ INVENTORY = Inventory(Resources(4000, 1 << 30), Resources(3000, 1 << 29), (("arc
 
 class Containers:
     def __init__(self) -> None:
-        self.usage: dict[str, Usage] = {}
+        self.running: dict[str, Usage] = {}
         self.failing = False
+        self.scans = 0
+        self._sum = UsageSum()
 
-    def __call__(self) -> Mapping[str, Usage]:
+    def usage(self) -> Mapping[str, Usage]:
+        self.scans += 1
+        return self.running
+
+    def total(self) -> TotalUsage:
         if self.failing:
             raise OSError("a disk that is gone")
-        return self.usage
+        return self._sum.add(self.running)
 
 
 async def test_cpu_is_averaged_since_previous_sample_and_memory_is_summed(autojump_clock: trio.abc.Clock) -> None:
     containers = Containers()
     meter = UsageMeter(INVENTORY, {}, None, containers)
-    containers.usage = {"a": Usage(100, 0, 1), "b": Usage(50, 0, 1)}
+    containers.running = {"a": Usage(100, 0, 1), "b": Usage(50, 0, 1)}
     await trio.sleep(1)
     assert meter.sample().used == Resources(0, 150)
-    containers.usage = {"a": Usage(100, 1_000_000_000, 1), "c": Usage(1, 500_000_000, 1)}
+    containers.running = {"a": Usage(100, 1_000_000_000, 1), "c": Usage(1, 500_000_000, 1)}
     await trio.sleep(2)
     assert meter.sample().used == Resources(750, 101)
 
@@ -45,23 +51,31 @@ async def test_counter_reset_does_not_produce_negative_usage(autojump_clock: tri
     containers = Containers()
     meter = UsageMeter(INVENTORY, {}, None, containers)
     for cpu_ns in (5_000_000_000, 0):
-        containers.usage = {"a": Usage(1, cpu_ns, 1)}
+        containers.running = {"a": Usage(1, cpu_ns, 1)}
         await trio.sleep(1)
         assert meter.sample().used.cpu_milli >= 0
 
 
-async def test_small_cpu_demand_is_not_rounded_to_zero(autojump_clock: trio.abc.Clock) -> None:
-    name, wanted = "1.0.1", {"1.0.1": Demand(0, 0, 1)}
-    sampler = DemandSampler(lambda: dict(wanted), 10)
-    await trio.sleep(10)
-    assert sampler.sample() == (), "it came just now, and what it wants is known from the next sample on"
-    wanted[name] = Demand(4_000_000, 0, 1)
-    await trio.sleep(10)
-    assert [each.cpu_milli for each in sampler.sample() or ()] == [pytest.approx(0.4)]
+def test_task_that_starts_during_a_period_is_measured_from_its_first_scan() -> None:
+    scans = iter([{}, {"1.0.1": Usage(1, 0, 1)}, {"1.0.1": Usage(1, 4_000_000, 1, peak_bytes=9)}])
+    sampler = TaskSampler(lambda: next(scans), 30, 0)
+    assert (sampler.sample(0), sampler.sample(20)) == (None, None)
+    (use,) = sampler.sample(30)
+    assert (use.cpu_milli, use.waited_milli, use.peak_bytes) == (pytest.approx(0.4), None, 9)
+
+
+async def test_thousand_containers_are_scanned_rarely_but_total_stays_fresh(autojump_clock: trio.abc.Clock) -> None:
+    containers = Containers()
+    meter = UsageMeter(INVENTORY, {}, None, containers)
+    for size in range(30):
+        containers.running = {f"1.{index}.1": Usage(size, 0, 1) for index in range(1000)}
+        assert meter.sample().free_memory_bytes == INVENTORY.allocatable.memory_bytes - 1000 * size
+        await trio.sleep(INTERVAL_S)
+    assert containers.scans <= 4
 
 
 async def test_operator_labels_take_precedence_and_are_sorted() -> None:
-    assert UsageMeter(INVENTORY, {"node": "n1", "disk": "ssd"}, None, dict).sample().labels == (
+    assert UsageMeter(INVENTORY, {"node": "n1", "disk": "ssd"}, None, Containers()).sample().labels == (
         ("arch", "x"),
         ("disk", "ssd"),
         ("node", "n1"),

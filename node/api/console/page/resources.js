@@ -48,6 +48,12 @@ export function resourceTable(nodes, shown, sort, currentLink) {
   ], { by: BY, sort, currentLink });
 }
 
+/** Return the highest pressure on a resource, or undefined if no node reports it. */
+function highestPressure(nodes, resource) {
+  const known = nodes.map((node) => node.pressure?.[resource]).filter((value) => value !== undefined);
+  return known.length ? Math.max(...known) : undefined;
+}
+
 /** Combine nodes into one summary. Amounts are added, and the pressure is the maximum of any node. */
 function combine(nodes) {
   const sum = (amount) => Object.fromEntries(RESOURCES.map(([, field, ratio]) => [field, nodes.reduce((total, node) => total + amount(node, field, ratio), 0)]));
@@ -57,6 +63,6 @@ function combine(nodes) {
     name: '', allocatable, used, committed, learns: nodes.flatMap((node) => node.learns ?? []),
     peak: nodes.every((node) => node.peak) && sum((node, field) => node.peak[field]),
     permitted: Object.fromEntries(RESOURCES.map(([, field, ratio]) => [ratio, permitted[field] / (allocatable[field] || 1)])),
-    pressure: Object.fromEntries(RESOURCES.map(([, , ratio]) => [ratio, Math.max(0, ...nodes.map((node) => node.pressure?.[ratio] ?? 0))])),
+    pressure: Object.fromEntries(RESOURCES.map(([, , ratio]) => [ratio, highestPressure(nodes, ratio)])),
   };
 }

@@ -1,12 +1,12 @@
 """Manage containers' control groups on hosts with cgroup v1, v2 or both.
 
-Each container has one group in every hierarchy. Start reading at `Cgroups` in `groups.py`, which creates, updates,
-measures and removes the groups.
+Each container has one group in every hierarchy. Start reading at `Cgroups` in `groups.py`, which creates, updates
+and removes the groups.
 
 - `limits.py` defines the limits that can be requested.
 - `control_files.py` maps each limit to its control files on v1 and v2.
 - `layouts.py` detects the host's hierarchies.
-- `demand.py` measures resource demand, as opposed to usage.
+- `usage.py` reads the usage counters.
 - `memory_pool.py` limits the total memory of all containers.
 - `values.py` writes values that affect several groups.
 - `devices.py` configures the v1 device controller.
@@ -16,7 +16,6 @@ The package is independent of LXC's configuration, jobs and trio. All calls are 
 microseconds.
 """
 
-from node.base.host.cgroups.demand import Demand, read_demand
 from node.base.host.cgroups.devices import DEVICES
 from node.base.host.cgroups.files import CgroupError, remove_tree
 from node.base.host.cgroups.groups import PAYLOAD, PIVOT, SUPERVISORS, VISIBLE_CONTROLLERS_V1, Cgroups
@@ -31,7 +30,6 @@ __all__ = [
     "VISIBLE_CONTROLLERS_V1",
     "CgroupError",
     "Cgroups",
-    "Demand",
     "DiskRate",
     "ExtraLimits",
     "Hierarchy",
@@ -39,6 +37,5 @@ __all__ = [
     "Layout",
     "Limits",
     "detect",
-    "read_demand",
     "remove_tree",
 ]

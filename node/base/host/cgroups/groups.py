@@ -34,6 +34,7 @@ from node.base.host.cgroups.devices import granted_in_root, restrict, restrict_r
 from node.base.host.cgroups.files import CgroupError, read, remove_tree, write
 from node.base.host.cgroups.layouts import Hierarchy, Layout, detect, groups_by_controller
 from node.base.host.cgroups.limits import Limits
+from node.base.host.cgroups.usage import Counters
 from node.base.host.cgroups.values import (
     child_groups,
     limit_total_pids,
@@ -51,7 +52,6 @@ SUPERVISORS = "_supervisors"
 VISIBLE_CONTROLLERS_V1 = ("memory", "cpu", "cpuacct", "cpuset", "pids")
 """The v1 controllers whose files programs read to find their limits. The JVM ignores all of them if one is missing."""
 CONTROLLERS_V2 = ("cpu", "memory", "pids", "cpuset", "io", "hugetlb")
-COUNTER_BYTES = 64
 REMOVE_TIMEOUT_S = 2.0
 GROUP_MODE = 0o755
 WRITES_CACHE_SIZE = 64
@@ -78,7 +78,7 @@ class Cgroups:
         self._plan = lru_cache(WRITES_CACHE_SIZE)(self._compute_plan)
         self._roots = tuple(f"{hierarchy.mount}/{root}" for hierarchy in self.layout.hierarchies)
         self._devices = tuple(devices)
-        self._usage_files: dict[str, tuple[str, str, str]] = {}
+        self.counters = Counters(self.layout, root)
         self._sum_lock = threading.Lock()
         self._writes_cache: dict[tuple[Limits, Limits], list[ControlWrite]] = {}
 
@@ -414,37 +414,6 @@ class Cgroups:
 
     # --- Usage and processes
 
-    def usage(self, name: str) -> tuple[int, int, int]:
-        """Return the current (memory_bytes, cpu_ns, pids). A counter that the host lacks is 0.
-
-        Raises FileNotFoundError if the container's groups do not exist.
-        """
-        files = self._usage_files.get(name)
-        if files is None:
-            files = self._usage_files[name] = self._counter_files(name)
-        memory, cpu, pids = (read(file, COUNTER_BYTES) if file else "0" for file in files)
-        if cpu.startswith("usage_usec "):
-            return int(memory), int(cpu.split(None, 2)[1]) * 1000, int(pids)
-        return int(memory), int(cpu), int(pids)
-
-    def _counter_files(self, name: str) -> tuple[str, str, str]:
-        """Return the paths of the counter files, derived from the layout.
-
-        A starting container may not have them yet.
-        """
-
-        def file(controller: str, v1: str, v2: str) -> str:
-            hierarchy = self.layout.hierarchy_for(controller)
-            if hierarchy is None or not (v2 if hierarchy.unified else v1):
-                return ""
-            return f"{self.directory(controller, name)}/{v2 if hierarchy.unified else v1}"
-
-        return (
-            file("memory", "memory.usage_in_bytes", "memory.current"),
-            file("cpuacct", "cpuacct.usage", "") or file("cpu", "", "cpu.stat"),
-            file("pids", "pids.current", "pids.current"),
-        )
-
     def processes(self, name: str) -> set[int]:
         """Return the pids of all processes in the container's tree, including LXC's monitor."""
         return {pid for directory in self.directories(name) for pid in _processes(directory)}
@@ -511,7 +480,6 @@ class Cgroups:
 
     def remove(self, name: str) -> None:
         """Kill the remaining processes and remove the tree. Raises CgroupError if a process does not exit in time."""
-        self._usage_files.pop(name, None)
         if not self.exists(name):
             return
         summed_files = self._summed_files(name)

@@ -4,13 +4,11 @@ The limit is set on the root of the agent's cgroup tree, so tasks cannot use the
 and the agent. An individual task can also be capped below its own limit. If it exceeds that cap, only that task is
 killed. The kernel enforces both limits without the agent.
 
-The page cache counts as free memory, even when it is active, because the kernel reclaims it before it kills a process.
 v1 and v2 use different file names. Methods raise OSError if the container no longer exists.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -20,15 +18,10 @@ from node.base.host.cgroups.files import read, write
 from node.base.host.cgroups.groups import Cgroups
 from node.base.host.cgroups.layouts import Hierarchy
 from node.base.host.cgroups.limits import Limits
-from node.base.host.cgroups.values import child_groups, read_number
+from node.base.host.cgroups.usage import read_memory
+from node.base.host.cgroups.values import child_groups
 
 PAGE_BYTES = 4096
-RECLAIMABLE_V1 = ("total_inactive_file", "total_active_file")
-RECLAIMABLE_V2 = ("inactive_file", "active_file", "slab_reclaimable")
-"""The memory.stat fields that count reclaimable memory in a group and its descendants.
-
-They exclude in-memory files, which are charged to their writer.
-"""
 RECLAIM_V2, SWAP_V2 = "memory.reclaim", "memory.swap.max"
 THROTTLE_DIVISOR = 4
 """On v2, a container is throttled when only 1/THROTTLE_DIVISOR of its headroom remains, so that its cap can be raised
@@ -70,9 +63,8 @@ class MemoryPool:
 
     def used_bytes(self) -> int:
         """Return the containers' memory that cannot be reclaimed immediately, including their pages in zram."""
-        fields = read_memory_stat(self._root)
-        swapped = swapped_bytes(self._root, fields, unified=self._unified)
-        return self._needed(self._root, fields) + (round(swapped * read_swap().in_memory) if swapped else 0)
+        used, swapped = read_memory(self._root, unified=self._unified)
+        return used + (round(swapped * read_swap().in_memory) if swapped else 0)
 
     def swap_free_bytes(self) -> int:
         """Return how many bytes `swap_out` could move to swap. On v2 this requires Linux 5.19."""
@@ -102,8 +94,7 @@ class MemoryPool:
                 write(file, value)
 
     def needed_bytes(self, name: str) -> int:
-        group = self._payload(name)
-        return self._needed(group, read_memory_stat(group))
+        return read_memory(self._payload(name), unified=self._unified).used_bytes
 
     def cap(self, name: str, limits: Limits, size_bytes: int, *, firm: bool) -> None:
         """Temporarily cap a container's memory at `size_bytes`. Pass 0 to restore the container's own limits.
@@ -119,7 +110,7 @@ class MemoryPool:
             return
         throttle_bytes = limits.memory_high_bytes
         if size_bytes < limits.memory_bytes:
-            needed = self._needed(group, read_memory_stat(group))
+            needed = self.needed_bytes(name)
             size_bytes = max(size_bytes, needed + PAYLOAD_MARGIN_BYTES)
             threshold_bytes = size_bytes if firm else size_bytes - (size_bytes - needed) // THROTTLE_DIVISOR
             throttle_bytes = min(threshold_bytes, throttle_bytes or threshold_bytes)
@@ -130,26 +121,6 @@ class MemoryPool:
         payload = self._cgroups.directory("memory", name)
         assert payload is not None, "the memory controller exists"
         return payload
-
-    def _needed(self, group: Path, fields: Mapping[str, int]) -> int:
-        used = int(read(group / ("memory.current" if self._unified else "memory.usage_in_bytes")))
-        return max(0, used - reclaimable_bytes(fields, unified=self._unified))
-
-
-def read_memory_stat(group: Path) -> dict[str, int]:
-    """Parse a group's memory.stat."""
-    lines = read(group / "memory.stat").splitlines()
-    return {name: int(value) for name, _, value in (line.partition(" ") for line in lines)}
-
-
-def reclaimable_bytes(fields: Mapping[str, int], *, unified: bool) -> int:
-    """Return a group's reclaimable memory, given the result of `read_memory_stat`."""
-    return sum(fields.get(name, 0) for name in (RECLAIMABLE_V2 if unified else RECLAIMABLE_V1))
-
-
-def swapped_bytes(group: Path, fields: Mapping[str, int], *, unified: bool) -> int:
-    """Return a group's swap usage, given the result of `read_memory_stat`."""
-    return read_number(group / "memory.swap.current") if unified else fields.get("total_swap", 0)
 
 
 def _has_swap(group: Path) -> bool:

@@ -7,6 +7,7 @@ agent. `scheduler/executor/memory_guard.py` makes the decisions.
 
 from __future__ import annotations
 
+import errno
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -71,14 +72,12 @@ class MemoryWatch:
 
     async def run(self, guarded: Callable[[], Sequence[AllocationId]], post: Callable[[Event], None]) -> None:
         """Poll until cancelled. `guarded` returns the allocations whose memory must be monitored."""
-        try:
-            self._throttler.set_total_limit(self._total_bytes)
-        except OSError as error:
-            log.warning("cannot limit the total memory of tasks", why=error.strerror)
+        is_limited = self._limit_total()
         async with trio.open_nursery() as self._nursery:
             for id_ in self._caps:  # requested before `run` started
                 self._start_capping(id_)
             while True:
+                is_limited = is_limited or self._limit_total()
                 self._poll_started_s, ids = time.thread_time(), guarded()
                 try:
                     if ids and (event := await self._poll(ids)) is not None:
@@ -89,6 +88,22 @@ class MemoryWatch:
                     await trio.sleep(max(POLL_INTERVAL_S, PAUSE_FACTOR * (time.thread_time() - self._poll_started_s)))
                 else:
                     await aligned_sleep(IDLE_S)
+
+    def _limit_total(self) -> bool:
+        """Limit the memory of all tasks together. Return False if this must be retried.
+
+        After the node's memory was lowered, the tasks can use more than the new limit until the guard has evicted some.
+        cgroup v1 would refuse the limit then, and v2 would kill tasks of the kernel's choice.
+        """
+        try:
+            if self._throttler.used_bytes() >= self._total_bytes:
+                return False
+            self._throttler.set_total_limit(self._total_bytes)
+        except OSError as error:
+            if error.errno in (errno.EBUSY, errno.EINTR):
+                return False
+            log.warning("cannot limit the total memory of tasks", why=error.strerror)
+        return True
 
     def perform(self, action: CapMemory | SwapOut | SetCpuWeight) -> None:
         """Apply or lift a restriction on a container. Containers that have just exited are ignored."""

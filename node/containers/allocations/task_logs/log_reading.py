@@ -115,15 +115,17 @@ class LogReader:
 
     def steps(self, ids: Sequence[AllocationId]) -> list[TaskSteps]:
         """Return the steps of running or exited containers. This call blocks."""
-        usage = self._runtime.meter.usage() if any(self._running(id) for id in ids) else {}
-        return [self._steps(str(id), usage.get(str(id))) for id in ids]
+        usage_of = self._runtime.meter.usage_of
+        return [self._steps(str(id), usage_of(str(id)) if self._running(id) else None) for id in ids]
 
     def _steps(self, name: str, usage: Usage | None) -> TaskSteps:
         if self._output.has(name):
             return TaskSteps(self._output.steps(name))
         path = self._runtime.output.steps_path(name)
         recorded = steps.read(path) if path is not None else ()
-        return TaskSteps(recorded, usage.cpu_ns / 1e9, usage.memory_bytes) if usage is not None else TaskSteps(recorded)
+        if usage is None:
+            return TaskSteps(recorded)
+        return TaskSteps(recorded, usage.cpu_ns / 1e9, max(usage.memory_bytes, usage.peak_bytes))
 
     def await_owner(self, id: AllocationId) -> None:
         """Register the submitter as a lossless reader. Call this method before the command starts."""

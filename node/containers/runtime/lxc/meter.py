@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
-from node.base.host.cgroups import Demand, read_demand
+from node.base.host.cgroups import PAYLOAD
+from node.base.host.cgroups.memory_pool import MemoryPool
 from node.base.host.inventory import Pressure, read_pressure
 from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.meter import Meter
-from node.containers.runtime.protocol import Usage
+from node.containers.runtime.protocol import TotalUsage, Usage
 
 
 class CgroupMeter(Meter):
@@ -17,6 +17,12 @@ class CgroupMeter(Meter):
         super().__init__(parts.index)
         self._cgroups = parts.cgroups
         self._warm = parts.warm
+        memory = parts.cgroups.layout.hierarchy_for("memory")
+        self._pool = MemoryPool(parts.cgroups, memory) if memory else None
+
+    def total(self) -> TotalUsage:
+        """Read the root group, which includes the shortest tasks. The cost does not depend on their number."""
+        return TotalUsage(self._pool.used_bytes() if self._pool else 0, self._cgroups.counters.cpu_ns(""))
 
     async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
         amounts = await super().disk_usage(files=files)
@@ -27,12 +33,18 @@ class CgroupMeter(Meter):
         return read_pressure(unified.mount / self._cgroups.root, ".pressure") if unified is not None else None
 
     def _sample(self, name: str) -> Usage:
-        usage = Usage(*self._cgroups.usage(self._warm.container_of(name)))
-        if not usage.pids:
+        counters = self._cgroups.counters
+        group = f"{self._warm.container_of(name)}/{PAYLOAD}"
+        pids = counters.pids(group)
+        if not pids:
             raise ProcessLookupError(name)
-        if self._warm.runner_pid_of(name):
-            return replace(usage, cpu_ns=max(0, usage.cpu_ns - self._index.existing(name).previous_cpu_ns()))
-        return usage
-
-    def _demand(self, name: str) -> Demand:
-        return read_demand(self._cgroups, self._warm.container_of(name))
+        memory = counters.memory(group)
+        previous_cpu_ns, peak_bytes = self._index.directory(name).recorded_usage()
+        return Usage(
+            memory_bytes=memory.used_bytes,
+            cpu_ns=max(0, counters.cpu_ns(group) - previous_cpu_ns),
+            pids=pids,
+            waited_ns=counters.waited_ns(group),
+            swapped_bytes=memory.swapped_bytes,
+            peak_bytes=peak_bytes,
+        )

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from node.base.config.sections import RuntimeSection
 from node.containers.allocations.container_spec import (
     NO_MEMORY,
+    OVER_REQUEST,
     NoCommand,
     OfferedResources,
     allocation_of,
@@ -215,7 +216,7 @@ def test_every_valid_job_yields_valid_container_spec(request_: Resources, limite
         (Exit(exit_code=0, killed_for_others=True), Result(exit_code=0)),
         (Exit(exit_code=1, killed_for_others=True), Result(error=NO_MEMORY, unfit=True)),
         (Exit(exit_code=137, signal=9, killed_for_others=True, memory_peak_bytes=GREEDY),
-         Result(exit_code=137, signal=9, oom_killed=True, memory_peak_bytes=GREEDY)),
+         Result(exit_code=137, signal=9, oom_killed=True, memory_peak_bytes=GREEDY, unhealthy=OVER_REQUEST)),
         (Exit(error="it never ran"), Result(error="it never ran")),
     ],
 )  # fmt: skip

@@ -23,7 +23,6 @@ from typing import get_args
 
 import trio
 
-from node.base.host.cgroups import Demand
 from node.containers.runtime.directives import signal_number
 from node.containers.runtime.errors import (
     EnterError,
@@ -33,6 +32,7 @@ from node.containers.runtime.errors import (
     UnknownContainerError,
     UpdateError,
 )
+from node.containers.runtime.meter import UsageSum
 from node.containers.runtime.protocol import (
     COPY_HELPER,
     AttachCommand,
@@ -41,6 +41,7 @@ from node.containers.runtime.protocol import (
     RecoveredContainer,
     SignalTarget,
     Stream,
+    TotalUsage,
     Usage,
 )
 from node.containers.runtime.spec import ContainerSpec, Feature, name_taken_error, with_limits
@@ -100,6 +101,7 @@ class FakeRuntime:
     def __init__(self, host: FakeHost | None = None, clock: Callable[[], float] = trio.current_time) -> None:
         self.host = host or FakeHost()
         self._clock = clock
+        self._usage_sum = UsageSum()
         self.output = self.meter = self.access = self.freezer = self.limits = self
 
     @property
@@ -316,11 +318,11 @@ class FakeRuntime:
     def steps_path(self, name: str) -> Path | None:
         return None
 
-    def demand(self) -> Mapping[str, Demand]:
-        return {name: Demand(usage.cpu_ns, 0, usage.memory_bytes) for name, usage in self.usage().items()}
+    def usage_of(self, name: str) -> Usage | None:
+        return self.usage().get(name)
 
-    def demand_of(self, name: str) -> Demand | None:
-        return self.demand().get(name)
+    def total(self) -> TotalUsage:
+        return self._usage_sum.add(self.usage())
 
     def pressure(self) -> None:
         return None

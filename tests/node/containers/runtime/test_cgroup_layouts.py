@@ -341,7 +341,12 @@ def test_v2_counters_are_read_from_v2_files(tmp_path: Path) -> None:
         "pids.current": "3\n",
     }.items():
         (payload / name).write_text(content)
-    assert Cgroups("fofoca", fake_v2(tmp_path)).usage("a") == (4096, 1_500_000, 3)
+    stat = "file 3000\nshmem 1000\ninactive_file 1500\nactive_file 500\nslab_reclaimable 96\n"
+    (tmp_path / "fofoca/a/payload/memory.stat").write_text(stat)
+    counters = Cgroups("fofoca", fake_v2(tmp_path)).counters
+    assert counters.memory("a/payload") == (2000, 0)
+    assert (counters.cpu_ns("a/payload"), counters.pids("a/payload")) == (1_500_000, 3)
+    assert counters.waited_ns("a/payload") is None
 
 
 def test_starting_container_has_no_counters_yet_and_correct_ones_later(tmp_path: Path) -> None:
@@ -352,10 +357,10 @@ def test_starting_container_has_no_counters_yet_and_correct_ones_later(tmp_path:
         (mounts[name] / "fofoca/a/payload").mkdir(parents=True)
         (mounts[name] / "fofoca/a/payload" / contents[name][0]).write_text(contents[name][1])
     with pytest.raises(FileNotFoundError):
-        groups.usage("a")
+        groups.counters.cpu_ns("a/payload")
     (mounts["cpuacct"] / "fofoca/a/payload").mkdir(parents=True)
     (mounts["cpuacct"] / "fofoca/a/payload/cpuacct.usage").write_text("77")
-    assert groups.usage("a") == (1, 77, 0)
+    assert groups.counters.cpu_ns("a/payload") == 77
 
 
 @pytest.mark.parametrize("kept", [True, False])

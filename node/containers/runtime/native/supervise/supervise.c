@@ -47,6 +47,7 @@
 #include "supervise_groups.h"
 #include "supervise_guest.h"
 #include "supervise_inside.h"
+#include "supervise_memory.h"
 #include "supervise_notices.h"
 #include "supervise_output.h"
 #include "supervise_range.h"
@@ -256,20 +257,15 @@ static long long start_by_present_clock(void) {
 }
 
 int finish(void) {
-    long long peak = read_peak(), cpu_ns = read_cpu_ns();
+    long long cpu_ns = read_cpu_ns();
     long long started_unix_ms = start_by_present_clock();
     long long ended_unix_ms = now_ms(CLOCK_REALTIME);
-    if (peak < 0) {
-        peak = read_number(config.memory, "memory.max_usage_in_bytes", "");
-    }
-    if (config.guest && peak >= 0 && self.base_memory >= 0) {
-        peak = own_peak(peak);
-    }
     if (cpu_ns >= 0) {
         cpu_ns -= self.base_cpu_ns;
     }
     long long kills = count_kills(), ooms = count_ooms();
     int own = ooms > 0 && (kills > 0 || self.oom >= 0);
+    long long peak = final_peak(own);
     write_oom_notice(kills > 0 ? kills : own ? ooms : 0); /* v1 counters disappear with their cgroup */
     if (!self.cleared) {
         kill_and_wait();

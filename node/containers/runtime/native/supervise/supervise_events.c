@@ -13,6 +13,7 @@
 #include "supervise_files.h"
 #include "supervise_guest.h"
 #include "supervise_inside.h"
+#include "supervise_memory.h"
 #include "supervise_notices.h"
 #include "supervise_range.h"
 #include "supervise_state.h"
@@ -182,6 +183,9 @@ static void schedule_timer(void) {
     if (self.rest_at && (!at || self.rest_at < at)) {
         at = self.rest_at;
     }
+    if (self.sample_at && (!at || self.sample_at < at)) {
+        at = self.sample_at;
+    }
     if (lease >= 0 && (!at || lease < at)) {
         at = lease ? lease : 1;
     }
@@ -223,6 +227,9 @@ void on_deadline(void) {
     } else { /* the lease was renewed, or another deadline is due */
         if (self.warn_at && now >= self.warn_at) {
             warn(now);
+        }
+        if (self.sample_at && now >= self.sample_at) {
+            sample_memory(now);
         }
         if (self.find_at && now >= self.find_at) {
             find_command(now);
@@ -282,6 +289,7 @@ void on_started(void) {
         self.find_slowly_at = self.find_at + CHECK_MS;
     }
     self.started_at = now_ms(CLOCK_BOOTTIME);
+    start_sampling(self.started_at);
     set_time_limit(config.time_limit_ms);
     if (range.active) {
         on_task_started();

@@ -61,11 +61,19 @@ void record_supervisor(void) {
     record(".supervisor", "supervisor", text);
 }
 
+static const char *running_text(void) {
+    static char text[192];
+    snprintf(text, sizeof text, "started_unix_ms %lld\nchild %d\nformer_cpu_ns %lld\nmemory_peak_bytes %020lld\n",
+             self.started_unix_ms, self.child, self.base_cpu_ns, self.memory.peak);
+    return text;
+}
+
 void record_running(void) {
-    char text[128];
-    snprintf(text, sizeof text, "started_unix_ms %lld\nchild %d\nformer_cpu_ns %lld\n", self.started_unix_ms,
-             self.child, self.base_cpu_ns);
-    record(".running", "running", text);
+    record(".running", "running", running_text());
+}
+
+void update_running(void) {
+    write_text(".", "running", running_text());
 }
 
 static void apply_setting(const char *key, const char *value) {

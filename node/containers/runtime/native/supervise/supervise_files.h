@@ -16,6 +16,9 @@ void record_supervisor(void);
 
 void record_running(void);
 
+/* Update the memory peak in DIR/running. The file keeps its length, so this also works on a full disk. */
+void update_running(void);
+
 void parse_config(char *text);
 
 void read_config(const char *file);

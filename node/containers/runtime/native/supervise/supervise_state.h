@@ -52,6 +52,15 @@ struct config {
 
 extern struct config config;
 
+/* The state of supervise_memory.c. Amounts are in bytes. */
+struct memory_samples {
+    long long charged, cached, kernel_peak, cpu_ns; /* the counters at the last sample */
+    long long most_charged, most_mapped;            /* the highest kernel peak, and the most mapped cache */
+    long long base;                                 /* the used memory of a warm container before this task */
+    long long peak;                                 /* the task's highest used memory */
+    long long interval_ms;
+};
+
 struct task_state {
     enum phase phase;
     pid_t child;
@@ -62,9 +71,9 @@ struct task_state {
     int node_fault;    /* whether a step has failed that a job's settings cannot cause to fail */
     int launch_failed; /* see launch_report.h */
     long long find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at,
-        long_running_at, ooms, started_unix_ms;
-    /* In a warm container: its usage and peak before this task, and the task's largest RSS. */
-    long long base_memory, base_peak, largest_process;
+        long_running_at, sample_at, ooms, started_unix_ms;
+    struct memory_samples memory;
+    long long largest_process;                    /* in a warm container, the task's largest RSS */
     long long reaped_cpu_ns, reaped_peak;         /* usage of all reaped children; the fallback without cgroups */
     long long base_ooms, base_kills, base_cpu_ns; /* usage of earlier tasks in the same warm container */
     int command_number;                           /* the command's PID in the container, or 0 if it is the usual one */

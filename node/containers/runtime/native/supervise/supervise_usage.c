@@ -1,11 +1,10 @@
 #include "supervise_usage.h"
 
-#include <fcntl.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <unistd.h>
 
 #include "supervise_files.h"
+#include "supervise_memory.h"
 #include "supervise_state.h"
 
 long long count_ooms(void) {
@@ -42,39 +41,9 @@ long long read_cpu_ns(void) {
 }
 
 void reset_counters(void) {
-    char path[2 * TEXT_MAX];
     self.base_cpu_ns = read_cpu_ns();
     self.base_ooms = count_ooms();
     self.base_kills = count_kills();
     self.ooms = 0;
-    write_text(config.memory, "memory.max_usage_in_bytes", "0");
-    snprintf(path, sizeof path, "%s/memory.peak", config.memory);
-    self.peak = open(path, O_RDWR | O_CLOEXEC);
-    if (self.peak >= 0 && write(self.peak, "0", 1) < 0) {
-        close(self.peak);
-        self.peak = -1;
-    }
-    self.base_memory = read_number(config.memory, "memory.usage_in_bytes", "");
-    if (self.base_memory >= 0) {
-        return;
-    }
-    self.base_memory = read_number(config.memory, "memory.current", "");
-    if (self.peak < 0) {
-        self.base_peak = read_number(config.memory, "memory.peak", "");
-    }
-}
-
-long long own_peak(long long peak) {
-    long long growth = peak > self.base_peak ? peak - self.base_memory : 0;
-    return growth > self.largest_process ? growth : self.largest_process;
-}
-
-long long read_peak(void) {
-    char text[32] = "";
-    int count = self.peak < 0 ? 0 : pread(self.peak, text, sizeof text - 1, 0);
-    if (self.peak >= 0) {
-        close(self.peak);
-        self.peak = -1;
-    }
-    return count > 0 ? strtoll(text, NULL, 10) : read_number(config.memory, "memory.peak", "");
+    reset_peak();
 }

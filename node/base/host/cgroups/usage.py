@@ -1,0 +1,91 @@
+"""Read the usage counters of cgroups, on v1 and v2.
+
+This module defines used memory for the whole agent: all memory that is charged to a group, minus the caches that the
+kernel reclaims before it kills a process. Files in tmpfs and shared memory therefore count, and the page cache does
+not. `supervise_memory.c` applies the same definition to a task's peak.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from node.base.host.cgroups.files import read
+from node.base.host.cgroups.layouts import Layout
+
+COUNTER_BYTES, STAT_BYTES = 256, 8192
+RECLAIMABLE_V1 = ("total_inactive_file", "total_active_file")
+RECLAIMABLE_V2 = ("inactive_file", "active_file", "slab_reclaimable")
+"""The memory.stat fields that count reclaimable memory in a group and its descendants."""
+
+
+class Memory(NamedTuple):
+    used_bytes: int
+    swapped_bytes: int
+
+
+def read_memory(directory: Path | str, *, unified: bool) -> Memory:
+    """Return the memory usage of a group and its descendants. Raises OSError if the group does not exist."""
+    counter = f"{directory}/{'memory.current' if unified else 'memory.usage_in_bytes'}"
+    charged = int(read(counter, COUNTER_BYTES))
+    stat = "\n" + read(f"{directory}/memory.stat", STAT_BYTES)
+    reclaimable = sum(_field(stat, name) for name in (RECLAIMABLE_V2 if unified else RECLAIMABLE_V1))
+    swapped = _swapped_v2(directory) if unified else _field(stat, "total_swap")
+    return Memory(max(0, charged - reclaimable), swapped)
+
+
+def _swapped_v2(directory: Path | str) -> int:
+    try:
+        return int(read(f"{directory}/memory.swap.current", COUNTER_BYTES))
+    except FileNotFoundError:  # The kernel does not account for swap.
+        return 0
+
+
+def _field(stat: str, name: str) -> int:
+    """Return one field of memory.stat, or 0 if it is absent. Searching is much faster than parsing every line."""
+    rest = stat.partition(f"\n{name} ")[2]
+    return int(rest.partition("\n")[0] or 0)
+
+
+class Counters:
+    """The counters of the groups below `root`.
+
+    A `group` is a path relative to the root, and "" is the root itself. A counter is 0 if the host lacks its
+    controller. Methods raise OSError if the group does not exist.
+    """
+
+    def __init__(self, layout: Layout, root: str) -> None:
+        self._root = root
+        self._memory = layout.hierarchy_for("memory")
+        self._cpuacct = layout.hierarchy_for("cpuacct")
+        self._pids = layout.hierarchy_for("pids")
+        self._unified = layout.unified
+
+    def memory(self, group: str) -> Memory:
+        if self._memory is None:
+            return Memory(0, 0)
+        return read_memory(f"{self._memory.mount}/{self._root}/{group}", unified=self._memory.unified)
+
+    def cpu_ns(self, group: str) -> int:
+        """Return the CPU time of a group, including descendants that have been removed."""
+        if self._cpuacct is not None:
+            return int(self._read(self._cpuacct.mount, group, "cpuacct.usage"))
+        if self._unified is not None:
+            return int(self._read(self._unified.mount, group, "cpu.stat").split()[1]) * 1000
+        return 0
+
+    def pids(self, group: str) -> int:
+        return 0 if self._pids is None else int(self._read(self._pids.mount, group, "pids.current"))
+
+    def waited_ns(self, group: str) -> int | None:
+        """Return the time in which a process waited for a core, or None without pressure stall information (PSI)."""
+        if self._unified is None:
+            return None
+        try:
+            text = self._read(self._unified.mount, group, "cpu.pressure")
+        except OSError:  # PSI is disabled, or the container has no v2 group.
+            return None
+        return int(text.partition("\n")[0].rpartition("total=")[2]) * 1000
+
+    def _read(self, mount: Path, group: str, file: str) -> str:
+        return read(f"{mount}/{self._root}/{group}/{file}", COUNTER_BYTES)
