@@ -19,6 +19,7 @@ from node.ledger.home_record import LOCATION_TABLE
 from node.ledger.protocol import Content
 from node.ledger.row_check import AGENT_TABLE, number_key
 from scheduler.core.records import (
+    ENVIRONMENTS,
     HOST_LOCAL_TABLES,
     JOBS,
     META,
@@ -75,6 +76,7 @@ def merge(ledgers: Sequence[Content], part: int, number: int, timeline_id: str) 
     merged: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
     for rows in ledgers:
         merged[JOBS] |= {key: row for key, row in rows.get(JOBS, {}).items() if home_number(int(key)) in numbers}
+        merged[ENVIRONMENTS] |= rows.get(ENVIRONMENTS, {})  # The agent deletes those of other parts when it starts.
         merged[TASKS] |= {
             key: row for key, row in rows.get(TASKS, {}).items() if home_number(parse_task_key(key)[0]) in numbers
         }

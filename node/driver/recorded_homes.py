@@ -24,7 +24,7 @@ from node.images.exchange import ImageExchange
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import node_number
 from scheduler import Scheduler
-from scheduler.core.records import JOBS, META, TASKS, USAGE, parse_task_key, read_table
+from scheduler.core.records import ENVIRONMENTS, JOBS, META, TASKS, USAGE, parse_task_key, read_table
 from scheduler.model.codec import encode
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import MessagesReceived
@@ -127,7 +127,8 @@ def _restore(machine: Scheduler, rows: Content, now: float) -> None:
     The ledger does not record whether an attempt has started, so every assigned attempt is assumed to be running.
     This includes the attempts on the unreachable host, which count as running until they are declared lost.
     """
-    machine.restore(now, time.time(), {table: rows[table] for table in (JOBS, META, TASKS, USAGE) if table in rows})
+    tables = (JOBS, ENVIRONMENTS, META, TASKS, USAGE)
+    machine.restore(now, time.time(), {table: rows[table] for table in tables if table in rows})
     started: defaultdict[str, list[Item]] = defaultdict(list)
     for key, task in read_table(rows, TASKS, TaskRecord).items():
         if task.state is State.PENDING and task.node:

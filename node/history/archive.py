@@ -17,7 +17,7 @@ from cluster.history import Segment
 from node.history.catalogue import Catalogue
 from node.history.segment_file import Entry, Order, Query, unpack
 from node.history.segments import Segments, SegmentUnavailable
-from scheduler.home.archived import FinishedJob, JobsRecalled, decode_job
+from scheduler.home.archived import FinishedJob, JobsRecalled
 from scheduler.home.jobs import Job
 from scheduler.job_list import JobFilter
 from scheduler.model.job import State
@@ -130,9 +130,9 @@ class JobArchive:
         return [finished.job for finished in await self.load(await self.search(query))]
 
 
-def _decode(block: bytes, matches: Iterable[Match]) -> dict[Match, FinishedJob]:
-    encoded = unpack(block)
-    return {match: decode_job(match.segment.home, encoded[match.entry.id]) for match in matches}
+def _decode(block: bytes, matches: Sequence[Match]) -> dict[Match, FinishedJob]:
+    jobs = unpack(matches[0].segment.home, block, (match.entry.id for match in matches))
+    return dict(zip(matches, jobs, strict=True))
 
 
 def _ids_within(segment: Segment, ids: Iterable[int]) -> frozenset[int]:

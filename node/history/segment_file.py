@@ -1,7 +1,7 @@
 """Write and read one segment of the job archive, which is an immutable SQLite file. All calls block.
 
 The table `jobs` is the index. The jobs themselves are in compressed blocks. A block has consecutive jobs of the same
-owners, which repeat their scripts and environments and therefore compress well.
+owners, which repeat their scripts and therefore compress well. It also has the bases of their environments.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import json
 import os
 import sqlite3
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -21,11 +21,14 @@ import msgspec
 
 from cluster.history import Segment
 from node.base.host.durable_file import sync_directory, write_durably
-from scheduler.home.archived import FinishedJob, encode_job, last_id
+from scheduler.home.archived import FinishedJob, decode_jobs, encode_job, last_id
 from scheduler.home.jobs import Job
 from scheduler.job_list import EVERY_JOB, JobFilter
+from scheduler.model.environment import base_of
 
 BLOCK_BYTES = 64 << 10
+SHARING_BLOCK_BYTES = 4 << 20
+"""A block grows to this size if the next block would have to repeat the base of an environment."""
 PIECE_BYTES = 1 << 20
 DIGEST_LENGTH = 32
 _SCHEMA = """
@@ -45,7 +48,10 @@ _INSERT_JOB = "INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?,
 _INSERT_BLOCK = "INSERT INTO blocks (data) VALUES (?)"
 _ID_MAX = 2**63 - 1
 
-_decode_block = msgspec.msgpack.Decoder(dict[int, bytes]).decode
+Block = dict[int | str, bytes]
+"""Encoded jobs by ID, and encoded bases by key."""
+
+_decode_block = msgspec.msgpack.Decoder(Block).decode
 
 
 class Order(enum.StrEnum):
@@ -118,21 +124,37 @@ def store(directory: Path, content: bytes) -> Path:
 
 def build(jobs: Sequence[FinishedJob], unix_s: float) -> bytes:
     """Return the content of a segment. The jobs must have the same home and node number."""
-    ordered = sorted(jobs, key=lambda finished: (finished.job.record.owner, finished.job.id))
     with closing(_create(jobs[0].home, unix_s)) as database:
-        block: dict[int, bytes] = {}
-        size_bytes = 0
-        number = 1
-        for finished in ordered:
-            block[finished.job.id] = encode_job(finished)
-            size_bytes += len(block[finished.job.id])
-            database.execute(_INSERT_JOB, _index_row(finished.job, number))
-            if size_bytes >= BLOCK_BYTES or finished is ordered[-1]:
-                database.execute(_INSERT_BLOCK, (zlib.compress(msgspec.msgpack.encode(block)),))
-                block = {}
-                size_bytes = 0
-                number += 1
+        for number, (members, block) in enumerate(_blocks(jobs), 1):
+            database.executemany(_INSERT_JOB, (_index_row(job, number) for job in members))
+            database.execute(_INSERT_BLOCK, (zlib.compress(msgspec.msgpack.encode(block)),))
         return _serialize(database)
+
+
+def _blocks(jobs: Sequence[FinishedJob]) -> Iterator[tuple[list[Job], Block]]:
+    members: list[Job] = []
+    block: Block = {}
+    size_bytes = 0
+    for finished in sorted(jobs, key=_block_order):
+        base = base_of(finished.job.spec.env)
+        shares_base = base is not None and base.key in block
+        if size_bytes >= (SHARING_BLOCK_BYTES if shares_base else BLOCK_BYTES):
+            yield members, block
+            members = []
+            block = {}
+            size_bytes = 0
+        if base is not None and base.key not in block:
+            block[base.key] = base.encode()
+            size_bytes += base.size_bytes
+        members.append(finished.job)
+        block[finished.job.id] = encode_job(finished)
+        size_bytes += len(block[finished.job.id])
+    yield members, block
+
+
+def _block_order(finished: FinishedJob) -> tuple[str, str, int]:
+    base = base_of(finished.job.spec.env)
+    return finished.job.record.owner, "" if base is None else base.key, finished.job.id
 
 
 def merge(paths: Iterable[Path], home: str, unix_s: float) -> bytes:
@@ -183,9 +205,11 @@ def read_piece(path: Path, block: int | None, offset: int) -> bytes:
         return blob.read(PIECE_BYTES)
 
 
-def unpack(block: bytes) -> dict[int, bytes]:
-    """Return the encoded jobs of a block by ID."""
-    return _decode_block(zlib.decompress(block))
+def unpack(home: str, compressed: bytes, ids: Iterable[int]) -> list[FinishedJob]:
+    """Return the jobs of a block that have these IDs, in the same order."""
+    block = _decode_block(zlib.decompress(compressed))
+    bases = {key: row for key, row in block.items() if isinstance(key, str)}
+    return decode_jobs(home, (block[job_id] for job_id in ids), bases)
 
 
 def _conditions(query: Query) -> dict[str, Sequence[object]]:

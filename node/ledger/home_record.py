@@ -34,7 +34,7 @@ from node.ledger.origin import LedgerOrigin
 from node.ledger.protocol import Content, Ledger, LedgerClosed, LedgerCorrupt, LedgerError, LedgerTaken
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
-from scheduler.core.records import HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, parse_task_key
+from scheduler.core.records import ENVIRONMENTS, HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, parse_task_key
 from scheduler.home.job_ids import last_sequence, stored_timelines
 from scheduler.model.actions import Change, Delete, Put
 
@@ -387,6 +387,7 @@ def rows_to_merge(record: Content, since: Content) -> list[Put]:
         return []
     ended = [msgspec.structs.replace(each, last=each.last or last) for each in known]
     return [
+        *(Put(ENVIRONMENTS, key, row) for key, row in since.get(ENVIRONMENTS, {}).items()),
         *(Put(JOBS, key, since[JOBS][key]) for key in jobs),
         *(Put(TASKS, key, row) for key, row in since.get(TASKS, {}).items() if str(parse_task_key(key)[0]) in jobs),
         Put(META, TIMELINES, msgspec.json.encode([*new, *ended])),

@@ -7,7 +7,7 @@ later nor be skipped, which would silently lose its job.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any, NamedTuple
 
 import msgspec
@@ -15,7 +15,9 @@ import msgspec
 from node.ledger.protocol import Content, LedgerCorrupt
 from node.ledger.sqlite.database_file import RECOVERY_ADVICE, ROWS_NAMED_MAX
 from scheduler.core.records import (
+    ALLOCATION_SPECS,
     ALLOCATIONS,
+    ENVIRONMENTS,
     JOBS,
     META,
     SCHEDULES,
@@ -31,8 +33,9 @@ from scheduler.core.records import (
 )
 from scheduler.executor.draining import DRAIN_KEY, DrainRecord
 from scheduler.home.usage import UsageTotals
+from scheduler.model.environment import Variables
 from scheduler.model.formatting import abbreviate_list
-from scheduler.model.job import JobRecord
+from scheduler.model.job import JobRecord, JobSpec
 from scheduler.model.job_id import SHORT_NUMBER_MAX
 from scheduler.model.schedule import ScheduleEntry
 from scheduler.model.service import ServiceEntry
@@ -48,6 +51,8 @@ Numbers that the first release would misread use the second key.
 """
 
 _KINDS: dict[str, tuple[type, Callable[[str, Any], object]]] = {
+    ENVIRONMENTS: (Variables, lambda key, record: key),
+    ALLOCATION_SPECS: (JobSpec, lambda key, record: key),
     JOBS: (JobRecord, lambda key, record: key == str(record.id)),
     TASKS: (TaskRecord, lambda key, record: parse_task_key(key)),
     ALLOCATIONS: (AllocationRecord, lambda key, record: key == str(record.allocation.id)),
@@ -57,7 +62,7 @@ _KINDS: dict[str, tuple[type, Callable[[str, Any], object]]] = {
     SITES: (SiteRecord, lambda key, record: key == record.site.key),
     USAGE: (UsageTotals, lambda key, record: "/" in key),
 }
-"""For each table, the row type and a check that a row is stored under its own key."""
+"""For each table, the row type and a check that a row is stored under its own key. Shared rows come first."""
 _NUMBERS = (
     (META, "sequence"), (META, "epoch"), (META, DRAIN_KEY), (AGENT_TABLE, NUMBER_KEY), (AGENT_TABLE, LONG_NUMBER_KEY),
 )  # fmt: skip
@@ -91,28 +96,41 @@ def check_rows(rows: Content, where: str) -> None:
 
 def find_bad_rows(rows: Content) -> Iterator[BadRow]:
     """Yield the rows that cannot be decoded."""
+    shared = {*rows.get(ENVIRONMENTS, ()), *rows.get(ALLOCATION_SPECS, ())}
     for table in _KINDS:
-        if _table_error(rows, table):  # check single rows only if the table fails
-            reasons = ((key, _table_error({table: {key: value}}, table)) for key, value in rows[table].items())
-            yield from (BadRow(table, key, why) for key, why in reasons if why)
+        if not _table_error(rows, table, shared):  # check single rows only if the table fails
+            continue
+        for key, value in rows[table].items():
+            if why := _table_error({table: {key: value}}, table, shared):
+                shared.discard(key)
+                yield BadRow(table, key, why)
     for table, key in _NUMBERS:
         value = rows.get(table, {}).get(key)
         if value is not None and (why := _value_error(key, value)):
             yield BadRow(table, key, why)
 
 
-def _table_error(rows: Content, table: str) -> str:
+def _table_error(rows: Content, table: str, shared: Container[str]) -> str:
     kind, has_own_key = _KINDS[table]
     try:
         if table == TASKS:  # There can be a million, so they are decoded job by job.
             deque(read_tasks_by_job(rows), maxlen=0)
             return ""
         records: dict[str, Any] = read_table(rows, table, kind)
+        if any(key not in shared for key in filter(None, map(_shared_key, records.values()))):
+            return "the row with its environment is missing or damaged"
         if all(has_own_key(key, record) for key, record in records.items()):
             return ""
     except (msgspec.DecodeError, ValueError) as error:  # ValueError: invalid UTF-8 or non-numeric keys
         return str(error)
     return "its key does not match its contents"
+
+
+def _shared_key(record: object) -> str:
+    """Return the key of the row that has the rest of a record, or "" if the record is complete."""
+    if isinstance(record, JobRecord) and record.environment is not msgspec.UNSET:
+        return record.environment.key
+    return record.spec_key if isinstance(record, AllocationRecord) else ""
 
 
 def _value_error(key: str, value: bytes) -> str:

@@ -2,10 +2,12 @@
 
 Table        Key                Value
 jobs         JOB                JobRecord. Written on submission and on cancellation.
+environments KEY                The variables that several jobs share (model/environment.py).
 tasks        JOB.INDEX          TaskRecord. Written when an attempt is created or finishes. Progress in
                                 between is not stored, because node and home resynchronize after a restart.
 allocations  JOB.INDEX.ATTEMPT  AllocationRecord. Written on admission, freeze by preemption, thaw and exit.
                                 Deleted when the home acknowledges the result.
+specs        HASH               JobSpec. A large spec that allocations refer to (executor/allocation_rows.py).
 settings     KIND/NAME          SettingEntry. Replicated to every node.
 learnt       node               The usage history of this node's tasks (overcommit/history.py).
                                 Written after each learning step.
@@ -32,20 +34,25 @@ meta         timelines          Timelines, as JSON. The job IDs that this ledger
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.model.condition import FreezeTotals, FrozenFor
+from scheduler.model.environment import Base, EnvironmentReference, SharedEnvironment
 from scheduler.model.job import JobRecord
 from scheduler.model.migrations import upgrade, upgrade_job_row
 from scheduler.model.spec_converter import contains_specs
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 
 JOBS = "jobs"
+ENVIRONMENTS = "environments"
 TASKS = "tasks"
 ALLOCATIONS = "allocations"
+ALLOCATION_SPECS = "specs"
 META = "meta"
 TIMELINES = "timelines"
 HOME = "home."
@@ -59,12 +66,12 @@ SERVICES = "services"
 SCHEDULES = "schedules"
 SITES = "sites"
 USAGE = "usage"
-TABLES = (JOBS, TASKS, ALLOCATIONS, LEARNED, META, SCHEDULES, SERVICES, SETTINGS, SITES, USAGE)
-HOST_LOCAL_TABLES = frozenset({ALLOCATIONS, LEARNED})
+HOST_LOCAL_TABLES = frozenset({ALLOCATIONS, ALLOCATION_SPECS, LEARNED})
 """The tables that must survive an agent restart but not a host failure.
 
 When a host loses power, its containers are gone too, and their homes detect that with `Reconcile`.
 """
+TABLES = (JOBS, ENVIRONMENTS, TASKS, META, SCHEDULES, SERVICES, SETTINGS, SITES, USAGE, *sorted(HOST_LOCAL_TABLES))
 
 Rows = Mapping[str, Mapping[str, bytes]]
 T = TypeVar("T")
@@ -85,6 +92,8 @@ class AllocationRecord(msgspec.Struct, frozen=True, gc=False):
     stood: FreezeTotals | None = None
     sent_away: str = ""
     """The reason why the allocation is being evicted, if the node ran out of overcommitted resources."""
+    spec_key: str = ""
+    """If set, the allocation's spec is incomplete, and the complete one has this key in `ALLOCATION_SPECS`."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -92,9 +101,37 @@ _encoder = msgspec.msgpack.Encoder()
 
 def put_job(fx: Effects, record: JobRecord) -> int:
     """Write a job's row and return its size in bytes."""
-    row = fx.row(record)
+    row = encode_job_row(record)
     fx.put(JOBS, str(record.id), row)
     return len(row)
+
+
+def encode_job_row(record: JobRecord) -> bytes:
+    """Encode a job's record without the variables that the base of its environment has."""
+    environment = record.spec.env
+    if isinstance(environment, SharedEnvironment):
+        reference = EnvironmentReference(environment.base.key, environment.pieces)
+        record = replace(record, spec=replace(record.spec, env=()), environment=reference)
+    return _encoder.encode(record)
+
+
+def read_jobs(rows: Rows) -> Iterator[JobRecord]:
+    """Yield the records of all jobs with their complete environments."""
+
+    @cache
+    def base(key: str) -> Base:
+        return Base.decode(key, rows[ENVIRONMENTS][key])
+
+    @cache
+    def expand(reference: EnvironmentReference) -> SharedEnvironment:
+        return base(reference.key).expand(reference.pieces)
+
+    for record in read_table(rows, JOBS, JobRecord).values():
+        if record.environment is msgspec.UNSET:
+            yield record
+        else:
+            spec = replace(record.spec, env=expand(record.environment))
+            yield replace(record, spec=spec, environment=msgspec.UNSET)
 
 
 def put_task(fx: Effects, job: int, index: int, record: TaskRecord) -> None:

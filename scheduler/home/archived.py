@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
-from scheduler.core.records import JOBS, META, Rows, read_table
+from scheduler.core.records import ENVIRONMENTS, JOBS, META, Rows, encode_job_row, read_jobs
 from scheduler.home.jobs import Job
 from scheduler.model.events import Event
 from scheduler.model.job import JobRecord, JobSpec
@@ -74,7 +74,7 @@ def lacks_secrets(spec: JobSpec) -> bool:
 
 
 def encode_job(finished: FinishedJob) -> bytes:
-    """Encode a job for the archive. Secrets and configs keep only their names."""
+    """Encode a job for the archive, without its environment's base. Secrets and configs keep only their names."""
     record = finished.job.record
     if has_secrets(record.spec):
         files = record.spec.files
@@ -82,12 +82,18 @@ def encode_job(finished: FinishedJob) -> bytes:
         configs = tuple(replace(config, content=b"", sealed=b"") for config in files.configs)
         record = replace(record, spec=replace(record.spec, files=replace(files, secrets=secrets, configs=configs)))
     tasks = {index: _encode(task) for index, task in finished.job.tasks.items()}
-    return _encode(_Stored(_encode(record), tasks, finished.usage, finished.job.first_start_unix_s))
+    return _encode(_Stored(encode_job_row(record), tasks, finished.usage, finished.job.first_start_unix_s))
 
 
-def decode_job(home: str, data: bytes) -> FinishedJob:
-    stored = _decode_stored(data)
-    (record,) = read_table({JOBS: {"": stored.record}}, JOBS, JobRecord).values()
+def decode_jobs(home: str, encoded: Iterable[bytes], bases: Mapping[str, bytes]) -> list[FinishedJob]:
+    """Decode archived jobs in order. `bases` has the encoded bases of their environments."""
+    jobs = [_decode_stored(data) for data in encoded]
+    rows = {str(position): stored.record for position, stored in enumerate(jobs)}
+    records = read_jobs({JOBS: rows, ENVIRONMENTS: bases})
+    return [_finished_job(home, record, stored) for record, stored in zip(records, jobs, strict=True)]
+
+
+def _finished_job(home: str, record: JobRecord, stored: _Stored) -> FinishedJob:
     job = Job(record, 0.0)
     job.load_tasks({index: _decode_task(row) for index, row in stored.tasks.items()})
     job.resume()

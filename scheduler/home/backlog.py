@@ -10,6 +10,7 @@ from collections import Counter
 
 from scheduler.core.shares import is_below_threshold
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.environment import Base
 from scheduler.model.errors import Overloaded, OwnerOverloaded
 
 MIB = 1 << 20
@@ -19,6 +20,8 @@ class Backlog:
     def __init__(self, config: SchedulerConfig) -> None:
         self._config = config
         self._sizes: dict[int, int] = {}
+        self._bases: dict[int, Base] = {}
+        self._jobs_of_base: Counter[str] = Counter()
         self._bytes = 0
         self._counts: Counter[str] = Counter()
         self._bytes_of: Counter[str] = Counter()
@@ -29,9 +32,14 @@ class Backlog:
     def count(self, owner: str) -> int:
         return self._counts[owner]
 
-    def add(self, job_id: int, owner: str, size: int) -> None:
-        """Count a new or restored job. `size` is the size of its ledger row in bytes."""
+    def add(self, job_id: int, owner: str, size: int, base: Base | None = None) -> None:
+        """Count a new or restored job. `size` excludes the base of its environment, which is counted only once."""
         self._sizes[job_id] = size
+        if base is not None:
+            self._bases[job_id] = base
+            if base.key not in self._jobs_of_base:
+                size += base.size_bytes
+            self._jobs_of_base[base.key] += 1
         self._bytes += size
         self._counts[owner] += 1
         self._bytes_of[owner] += size
@@ -40,6 +48,11 @@ class Backlog:
         size = self._sizes.pop(job_id, None)
         if size is None:
             return
+        if (base := self._bases.pop(job_id, None)) is not None:
+            self._jobs_of_base[base.key] -= 1
+            if not self._jobs_of_base[base.key]:
+                del self._jobs_of_base[base.key]
+                size += base.size_bytes
         self._bytes -= size
         self._counts[owner] -= 1
         self._bytes_of[owner] -= size

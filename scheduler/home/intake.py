@@ -11,10 +11,11 @@ import msgspec
 
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
-from scheduler.core.records import JOBS, Rows, put_job, read_table
+from scheduler.core.records import JOBS, Rows, put_job, read_jobs
 from scheduler.home.archived import ArchivedKeys, submission_hash
 from scheduler.home.backlog import Backlog
 from scheduler.home.eligibility import Eligibility
+from scheduler.home.environments import Environments
 from scheduler.home.fast_path import FastPath
 from scheduler.home.job_ids import JobIds
 from scheduler.home.job_table import JobTable
@@ -24,12 +25,17 @@ from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.user_holds import OWNER
 from scheduler.home.workflows import with_needs
+from scheduler.model.environment import base_of
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import ArrayRange, JobRecord, JobSpec
 from scheduler.model.spec.script import SENT_BYTES_MAX
+from scheduler.model.spec_size import require_version_for_size
 from scheduler.model.validate import validate
 from scheduler.settings.shared import Component, Shared
+
+POINTER_BYTES = 8
+"""The memory that a job needs for a variable that it shares with others."""
 
 
 class IdempotencyKeys:
@@ -104,6 +110,7 @@ class Intake(Component):
         self.idempotency_keys = IdempotencyKeys(shared.config.history_jobs)
         self._valid: JobSpec | None = None
         self.backlog = Backlog(shared.config)
+        self._environments = Environments()
         self._size = 0
         """The encoded size of the most recently validated spec, in bytes."""
         self._script_bytes = 0
@@ -112,15 +119,17 @@ class Intake(Component):
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
         self._job_ids.restore(rows)
         self.idempotency_keys.archived.restore(rows)
-        records = read_table(rows, JOBS, JobRecord).values()
+        records = read_jobs(rows)
         # The pages of a job list rely on the table's order.
         for record in sorted(records, key=lambda record: (record.submitted_unix_s, record.id)):
             job = Job(record, fx.now - max(0.0, unix_s - record.submitted_unix_s))
             self._register(job, len(rows[JOBS][str(record.id)]))
+        self._environments.delete_unused(fx, rows)
 
     def forget(self, fx: Effects, job: Job) -> None:
-        """Release a deleted job's idempotency key and script storage, and ensure that its ID is never reused."""
+        """Release a deleted job's idempotency key and storage, and ensure that its ID is never reused."""
         self.idempotency_keys.forget(job)
+        self._environments.remove(fx, job.record)
         self._script_bytes -= _large_script_size(job.spec)
         self._job_ids.save_sequence(fx)
 
@@ -191,6 +200,7 @@ class Intake(Component):
         """Validate a submission and return the spec as it will be queued. Raises InvalidSpec or Overloaded."""
         self._size = validate(event.spec, self._valid)
         self._valid = event.spec if event.spec.script is None else None
+        require_version_for_size(event.spec, self._cluster_version)
         self._check_script_quota(event.spec)
         self._eligibility.check(event.owner, event.spec.queueing.after)
         return self._job_policy.apply(event.owner, event.spec, event.unix_s)
@@ -209,6 +219,10 @@ class Intake(Component):
         job_id = self._job_ids.allocate()
         if spec.array is not None:
             spec = msgspec.structs.replace(spec, array=self._with_ids(fx, spec.array, event.unix_s))
+        if spec.env:
+            may_share = self._cluster_version.allows(7)
+            env = self._environments.share(fx, event.owner, spec.env) if may_share else tuple(spec.env)
+            spec = msgspec.structs.replace(spec, env=env)
         held = OWNER if event.spec.queueing.hold else ""
         record = JobRecord(
             job_id, event.owner, spec, event.unix_s, key=event.key, held=held, rerun_of=event.rerun_of or msgspec.UNSET
@@ -238,7 +252,9 @@ class Intake(Component):
 
     def _register(self, job: Job, size: int) -> None:
         self._jobs.add(job)
-        self.backlog.add(job.id, job.record.owner, size)
+        size += POINTER_BYTES * len(job.spec.env)
+        self.backlog.add(job.id, job.record.owner, size, base_of(job.spec.env))
+        job.size_bytes = size + self._environments.add(job.record)
         self._script_bytes += _large_script_size(job.spec)
         self.idempotency_keys.remember(job)
 

@@ -23,6 +23,7 @@ from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
 from scheduler.model.condition import NO_CONDITION, Condition
+from scheduler.model.environment import base_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.job import JobRecord, JobSpec, PendingReason, State
 from scheduler.model.ranges import (
@@ -160,6 +161,8 @@ class Job:
     ranges: dict[RangeId, BoundRange] = field(default_factory=dict)
     """The ranges of unattempted tasks that are bound to nodes."""
     range_sizer: RangeSizer = field(default_factory=RangeSizer)
+    size_bytes: int = 0
+    """The approximate amount of data that the submission added to the home."""
     _failures: int = 0
     indices: Sequence[int] = field(init=False)
     _counts: Counter[Phase] = field(default_factory=Counter)
@@ -181,9 +184,13 @@ class Job:
         """Replace the spec. The gang size or the aftercorr dependency may change only before any task has been
         attempted.
         """
+        if spec.env is not self.spec.env:
+            base = base_of(self.spec.env)
+            spec = msgspec.structs.replace(spec, env=tuple(spec.env) if base is None else base.share(spec.env))
         former, record = self.spec, msgspec.structs.replace(self.record, spec=spec)
-        after = spec.queueing.after
-        met = tuple(after.index(each) for at in record.met if (each := former.queueing.after[at]) in after)
+        positions = {dependency: position for position, dependency in enumerate(spec.queueing.after)}
+        satisfied = (former.queueing.after[position] for position in record.met)
+        met = tuple(positions[dependency] for dependency in satisfied if dependency in positions)
         self.record = msgspec.structs.replace(record, met=met)
         if (spec.indices(), spec.queueing.corresponding) != (self.indices, former.queueing.corresponding):
             self.record, self.released_ranges = msgspec.structs.replace(self.record, released=()), ()

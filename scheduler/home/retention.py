@@ -18,6 +18,9 @@ from scheduler.settings.shared import Component, Shared
 
 ENDED_TASKS_MAX = 100_000
 """The number of tasks of finished jobs above which the oldest jobs are archived at once."""
+ENDED_BYTES_MAX = 256 << 20
+"""The same for their size."""
+BATCH_BYTES = 64 << 20
 BATCH_JOBS = 1000
 BATCH_TASKS = 100_000
 RECENT_S = 3600.0
@@ -38,6 +41,7 @@ class JobRetention(Component):
         self._ended: OrderedDict[int, tuple[Job, int]] = OrderedDict()
         """Each job and its number of tasks, in the order in which they finished or were loaded."""
         self._tasks = 0
+        self._bytes = 0
         self._needed: set[int] = set()
         self._dropped: deque[tuple[int, Iterator[int]]] = deque()
         self._timers.handle(sweep=self.on_sweep_timer)
@@ -49,6 +53,7 @@ class JobRetention(Component):
         if job.id not in self._ended:
             self._ended[job.id] = (job, len(job.tasks))
             self._tasks += len(job.tasks)
+            self._bytes += job.size_bytes
             if _is_still_needed(job):
                 self._needed.add(job.id)
 
@@ -68,11 +73,12 @@ class JobRetention(Component):
         spares_needed = len(self._needed) <= limit // 2
         batch: dict[int, Job] = {}
         tasks = 0
+        size_bytes = 0
         is_due = False
         for job, count in self._ended.values():
             age_s = unix_s - job.last_active_unix_s
             is_excess = len(batch) < excess_jobs and not (spares_needed and job.id in self._needed)
-            is_excess = is_excess or tasks < excess_tasks
+            is_excess = is_excess or tasks < excess_tasks or self._bytes - size_bytes > ENDED_BYTES_MAX
             if not is_excess and (age_s < min(RECENT_S, keep_s) or job.id in self._needed):
                 continue
             if age_s < RECENT_S and may_change(job):
@@ -81,14 +87,16 @@ class JobRetention(Component):
                 continue  # The archive is not searched for the reruns of a job that is still in the ledger.
             batch[job.id] = job
             tasks += max(count, 1)
+            size_bytes += job.size_bytes
             is_due = is_due or is_excess or tasks >= BATCH_JOBS or age_s > min(BATCH_WAIT_S, keep_s)
-            if len(batch) >= BATCH_JOBS or tasks >= BATCH_TASKS:
+            if len(batch) >= BATCH_JOBS or tasks >= BATCH_TASKS or size_bytes >= BATCH_BYTES:
                 break
         return list(batch.values()) if is_due else []
 
     def drop(self, fx: Effects, job: Job) -> None:
         """Delete a job's row now, and schedule the deletion of its task rows."""
         self._tasks -= self._ended.pop(job.id)[1]
+        self._bytes -= job.size_bytes
         self._needed.discard(job.id)
         fx.delete(JOBS, str(job.id))
         self._dropped.append((job.id, iter(job.tasks)))

@@ -15,7 +15,9 @@ from scheduler.model.migrations import upgrade
 from scheduler.model.spec_converter import contains_specs
 
 MESSAGE_BYTES_MAX = 1_048_576
-"""The maximum size of a message between nodes."""
+"""The maximum size of a message with several items."""
+ITEM_BYTES_MAX = 8 << 20
+"""The maximum size of a message with a single item, which can contain the largest job spec."""
 ITEMS_MAX = 4096
 
 _encoder = msgspec.msgpack.Encoder()
@@ -47,7 +49,7 @@ def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator
         yield _encoder.encode(batch)
 
 
-def decode(message: bytes, size_max: int = MESSAGE_BYTES_MAX) -> tuple[Item, ...]:
+def decode(message: bytes, size_max: int = ITEM_BYTES_MAX) -> tuple[Item, ...]:
     """Return the items of a message in the current form. Raises BadMessage if the message is too large or malformed."""
     items = _decode_as_sent(message, size_max)
     return items if _ITEMS_WITH_SPECS.isdisjoint(map(type, items)) else upgrade(items)

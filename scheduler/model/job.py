@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from scheduler.model import released_reasons
+from scheduler.model.environment import EnvironmentReference
 from scheduler.model.ranges import Ranges, RangeSequence, size, union_ranges
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
@@ -347,6 +348,8 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """See `first_run`."""
     unmet: bool | msgspec.UnsetType = msgspec.UNSET
     """See `is_cancelled_by_dependency`."""
+    environment: EnvironmentReference | msgspec.UnsetType = msgspec.UNSET
+    """Replaces `spec.env` in a stored row. It is never set in memory (see `records.read_jobs`)."""
 
     @property
     def is_cancelled_by_dependency(self) -> bool:

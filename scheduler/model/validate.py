@@ -10,7 +10,6 @@ import math
 import re
 from collections.abc import Iterable
 
-import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.errors import InvalidSpec
@@ -33,13 +32,9 @@ from scheduler.model.spec import (
 )
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
 from scheduler.model.spec.part import require as _require
+from scheduler.model.spec_size import check_size
 
 MEMORY_BYTES_MIN = 1 << 20
-SPEC_BYTES_MAX = 65_536
-"""The maximum size of an encoded spec.
-
-The spec is sent with every admission request, and one message holds many requests.
-"""
 AMOUNT_MAX = 1 << 60
 RETRIES_MAX = 1000
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -69,12 +64,7 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
         _check_constraints(spec.constraints)
         _check_parts(spec)
         _check_project(spec)
-    plain = spec if spec.script is None else replace(spec, script=replace(spec.script, text=""))
-    size = len(msgspec.msgpack.encode(plain))
-    _require(
-        size <= SPEC_BYTES_MAX, "spec", f"{size} bytes", f"The whole job spec must not exceed {SPEC_BYTES_MAX} bytes."
-    )
-    return size + (len(spec.script.text) if spec.script is not None else 0)
+    return check_size(spec)
 
 
 def _check_command(spec: JobSpec) -> None:
@@ -328,8 +318,10 @@ def _check_exclusive_cores(spec: JobSpec) -> None:
 
 def _check_env(env: Iterable[tuple[str, str]]) -> None:
     for name, value in env:
-        _require(VARIABLE.fullmatch(name), "env", name, VARIABLE_EXPECTED)
-        _require("\0" not in value, "env", f"{name}={value}", "The value must not contain NUL bytes.")
+        if not VARIABLE.fullmatch(name):
+            raise InvalidSpec("env", name, VARIABLE_EXPECTED)
+        if "\0" in value:
+            raise InvalidSpec("env", f"{name}={value}", "The value must not contain NUL bytes.")
 
 
 def _check_array(array: ArrayRange) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-import msgspec
 from msgspec.structs import replace
 
 from scheduler.core.clock import format_time
@@ -18,6 +17,7 @@ from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import NoticeKind
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.spec.part import require
+from scheduler.model.spec_size import OBJECT_BYTES_MAX, check_total_size
 from scheduler.model.validate import validate
 from scheduler.schedules.clock_jumps import is_ahead
 from scheduler.schedules.controller import ScheduleController
@@ -26,7 +26,6 @@ from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.objects import Proposal
 from scheduler.settings.shared import Component, Shared
 
-BYTES_MAX = 256 << 10
 TEXT_MAX = 200
 LATE_S = 3.0
 """A run that is due starts within this time if its controller can reach a quorum."""
@@ -81,13 +80,7 @@ class ScheduleRequests(Component):
             "Only batch jobs can be scheduled, because a service runs continuously.",
         )
         self._check(SubmitJob(new.owner, new.spec, event.unix_s))
-        size = len(msgspec.msgpack.encode(new.spec)) + len(new.source)
-        require(
-            size <= BYTES_MAX,
-            "spec",
-            f"{size} bytes",
-            f"A scheduled job may be at most {BYTES_MAX} bytes, including its script and environment.",
-        )
+        check_total_size(new.spec, OBJECT_BYTES_MAX, "A scheduled job", len(new.source))
         times = ScheduleTimes(new.every, new.timezone, new.born)
         if event.test:
             return ScheduleView(new, times.next(unix_s))

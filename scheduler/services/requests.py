@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from scheduler.core.effects import Effects
 from scheduler.core.rollout import pick_surplus
 from scheduler.home.known_homes import UNAVAILABLE_REASONS
-from scheduler.model.codec import MESSAGE_BYTES_MAX
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, SchedulerError
 from scheduler.model.events import (
     DeployService,
@@ -40,6 +39,7 @@ from scheduler.model.service import (
     service_key,
 )
 from scheduler.model.spec.part import require
+from scheduler.model.spec_size import OBJECT_BYTES_MAX, SERVICE_BYTES_MAX, check_total_size
 from scheduler.services.controller import ServiceController, conflicting_versions, emit_service_event
 from scheduler.services.global_mode import ignored_replicas, replicas_for_request
 from scheduler.services.instance_spec import instance_spec, share_files, shared_node_warnings
@@ -274,6 +274,9 @@ class ServiceRequests(Component):
         self, fx: Effects, old: Service | None, event: DeployService, replicas: int, at_once: int
     ) -> Service:
         """Return the service with the requested specification as a new version, unless it already runs that one."""
+        # Earlier releases accepted a larger script, if all versions together were small enough.
+        script_bytes = len(event.spec.script.text.encode()) if event.spec.script is not None else 0
+        check_total_size(event.spec, SERVICE_BYTES_MAX + script_bytes, "A service")
         if old is None:
             created_ms = self._definitions.creation_time(fx, service_key(event.owner, event.name))
             first = ServiceVersion(1, event.spec)
@@ -292,14 +295,8 @@ class ServiceRequests(Component):
         free_slots = max(0, VERSION_HISTORY_MAX - 1 - len(needed))
         stored = sorted([*needed, *others[len(others) - free_slots :]], key=lambda each: each.number)
         versions = (*stored, ServiceVersion(number, event.spec))
-        size = len(msgspec.msgpack.encode(versions))
-        size_max = MESSAGE_BYTES_MAX // 2
-        require(
-            size <= size_max,
-            "spec",
-            f"{size} bytes in {len(versions)} versions",
-            f"The stored versions of a service may total at most {size_max} bytes.",
-        )
+        stored_bytes = sum(len(msgspec.msgpack.encode(version.spec)) for version in stored)
+        check_total_size(event.spec, OBJECT_BYTES_MAX, "The stored versions of a service", stored_bytes)
         return replace(old, versions=versions, version=number, replicas=replicas, at_once=at_once)
 
     def _check_ports(self, key: str, event: DeployService) -> None:

@@ -14,9 +14,8 @@ from node.peers.events.log import OTHER_EVENTS_SHARE
 from node.volumes import registry, transfers
 from scheduler import text_encoding
 from scheduler.home import retention
-from scheduler.model import job, job_id, messages, service, validate
+from scheduler.model import job, job_id, messages, service
 from scheduler.model.spec import files, gang, networking, placement, queueing, script
-from scheduler.schedules import requests
 from scheduler.settings import store
 
 CONFIG = AgentConfig()
@@ -30,7 +29,6 @@ NUMBERS = {
     "Nodes in a gang": [gang.GANG_NODES_MAX],
     "Tasks in a gang": [gang.GANG_TASKS_MAX],
     "Size of a script": [script.TEXT_BYTES_MAX >> 20],
-    "Size of a job without its script, including environment and secrets": [validate.SPEC_BYTES_MAX >> 10],
     "Volumes of a job": [files.MOUNTS_MAX],
     "Secrets of a job": [files.SECRETS_MAX],
     "Config files of a job": [files.SECRETS_MAX],
@@ -42,7 +40,6 @@ NUMBERS = {
     "Services in a cluster": [messages.SERVICES_MAX],
     "Instances of a service": [service.REPLICAS_MAX],
     "Schedules in a cluster": [messages.SCHEDULES_MAX],
-    "Size of a schedule, including its script and environment": [requests.BYTES_MAX >> 10],
     "Sites that one node manages": [CONFIG.door.sites_max],
     "Sites of one user": [CONFIG.door.sites_per_user_max],
     "Volumes in a cluster": [registry.VOLUMES_MAX],

@@ -218,7 +218,7 @@ def test_invalid_config_is_rejected_with_field_name(wrong):
         ({"time_limit_s": float("nan")}, "time_limit_s"),
         ({"stop_grace_s": -1.0}, "stop_grace_s"),
         ({"constraints": (Constraint("zone", Operator.IN),)}, "constraint on zone"),
-        ({"argv": ("x" * 70_000,)}, "spec"),
+        ({"argv": ("x" * 140_000,)}, "argv"),
     ],
 )
 @pytest.mark.parametrize("known", [None, SPEC])

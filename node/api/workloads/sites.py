@@ -28,6 +28,7 @@ from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
 from node.gateway.sites.directory import SiteDirectory
 from scheduler.model.job import JobSpec
 from scheduler.model.site import SiteView
+from scheduler.model.spec_size import SERVICE_BYTES_MAX, check_total_size
 from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
 
 if TYPE_CHECKING:
@@ -89,6 +90,7 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
     known = await _find_site(sites, body.backend)
 
     async def commit(specs: list[JobSpec]) -> SiteView:
+        check_total_size(specs[0], SERVICE_BYTES_MAX, "A site")
         admitted = msgspec.structs.replace(site, spec=specs[0])
         with context.services.long_polls.by(_caller_name(context)):
             return await (sites.define(admitted) if asleep else sites.ensure_awake(admitted, wait_s))

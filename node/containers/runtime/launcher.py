@@ -20,6 +20,8 @@ SCRIPT_ALIAS = "script"
 
 The first name is needed because scripts check `$0` for it to detect that they run as a job.
 """
+COMMAND_BYTES_MAX = 120_000
+"""The size of the arguments and variables that safely fits into the buffers of workers and warm containers."""
 
 
 def build(cache: Path) -> Path | None:
@@ -33,6 +35,11 @@ def build(cache: Path) -> Path | None:
 def encode_session(spec: ContainerSpec, session: Session) -> bytes:
     """Encode the launcher's input file: user, working directory, standard streams, environment and command."""
     return b"".join(f"{text}\0".encode("utf-8", "surrogateescape") for text in _session_fields(spec, session))
+
+
+def exceeds_buffers(spec: ContainerSpec) -> bool:
+    """Return whether a command is too large for workers and warm containers. A host user's is passed in a file."""
+    return spec.session is None and len(encode_command(spec.argv, dict(spec.env))) > COMMAND_BYTES_MAX
 
 
 def encode_command(argv: Sequence[str], env: Mapping[str, str]) -> bytes:

@@ -154,8 +154,8 @@ DEFAULT_UMASK = 0o022
 """The umask of commands in containers, regardless of the agent's umask."""
 USER_RANGE = 65536
 """The number of ids in a container's user namespace, which maps to host ids from `user_base` on."""
-ARGV_BYTES_MAX = 120_000
-"""The limit on argv and env together. The kernel allows 128 KiB per string, and the supervisor adds a little."""
+ARGV_BYTES_MAX = 2 << 20
+"""Linux's usual limit on argv and env together."""
 STACK_MAX = 8
 """The maximum number of images in one root file system. The mount options must fit in a page."""
 LOG_BYTES_MIN = 16 * 1024

@@ -5,6 +5,7 @@ The step has one part per node. This module starts the parts and relays their st
 
 from __future__ import annotations
 
+import io
 import os
 import queue
 import shutil
@@ -328,8 +329,7 @@ def _feed(parts: Sequence[StepPart], launch_specs: Sequence[bytes]) -> None:
     """Send each part its launch specification, followed by a copy of stdin."""
     queues: list[queue.Queue[bytes]] = [queue.Queue(PIECES_AHEAD) for _ in parts]
     for part, waiting, first in zip(parts, queues, launch_specs, strict=True):
-        waiting.put(first)
-        part.feed(lambda _, waiting=waiting: waiting.get())  # type: ignore[misc]
+        part.feed(partial(_read_input, io.BytesIO(first), waiting))
 
     def read() -> None:
         piece = b"-"
@@ -342,6 +342,11 @@ def _feed(parts: Sequence[StepPart], launch_specs: Sequence[bytes]) -> None:
                 waiting.put(piece)
 
     threading.Thread(target=read, daemon=True).start()
+
+
+def _read_input(launch_spec: io.BytesIO, stdin: queue.Queue[bytes], size_bytes: int) -> bytes:
+    """Return a part's next input. A launch specification with a large environment needs several requests."""
+    return launch_spec.read(size_bytes) or stdin.get()
 
 
 def _wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on_interrupt: bool) -> int:

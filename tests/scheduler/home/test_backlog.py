@@ -19,7 +19,7 @@ from scheduler.model.spec.script import SENT_BYTES_MAX, Script
 from tests.scheduler.home.test_home_properties import SPEC, Dispatcher
 from tests.scheduler.test_whole_cluster import replace_spec
 
-BIG = replace_spec(env=(("X", "x" * 10_000),))
+BIG = replace_spec(argv=("echo", "x" * 10_000))
 LARGE_SCRIPT = replace_spec(argv=(), script=Script(text="#!/bin/sh\n" + "#" * SENT_BYTES_MAX))
 
 

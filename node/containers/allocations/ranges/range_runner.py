@@ -23,6 +23,7 @@ from node.containers.allocations.ranges.range_tasks import common_spec, range_of
 from node.containers.allocations.ranges.task_containers import NeedsIndividualStart, TaskContainers
 from node.containers.allocations.services import RunnerServices
 from node.containers.runtime.errors import UnsupportedError
+from node.containers.runtime.launcher import exceeds_buffers
 from node.containers.runtime.range_directory import JournalEntry, JournalStep, RangeDirectory
 from node.containers.runtime.spec import ContainerSpec, missing_features
 from node.containers.runtime.supervisor import POLL_INTERVAL_S, SpawnedSupervisor
@@ -212,6 +213,8 @@ class RangeRunner:
         first = work.allocation(run.journal.indices[0])
         spec = await self._spec_of(first, images.stack(run.images) if run.images else None)
         self._services.grants.forget(spec.name)  # a task with secrets cannot share a container and is returned
+        if exceeds_buffers(spec):
+            raise NeedsIndividualStart("the environment and the arguments are too large for a worker")
         if missing := missing_features(spec, runtime.features):
             raise UnsupportedError(runtime.name, missing)
         return common_spec(spec, work, first)

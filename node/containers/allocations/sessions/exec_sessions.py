@@ -44,7 +44,7 @@ THAW_WAIT_S, THAW_POLL_S = 5.0, 0.1
 """A backup freezes a container briefly. The wait is below the timeout of a forwarded request."""
 REAP_INTERVAL_S = 5.0
 USER_LENGTH_MAX = 100
-ARGV_BYTES_MAX = 100_000
+ARGV_BYTES_MAX = 1 << 20
 SIZE_MAX = 10_000
 
 log = logs.get("sessions")

@@ -126,6 +126,8 @@ class WarmContainers:
         Returns False if the task needs a container of its own. Pass `short` for a worker, whose tasks are assumed to be
         short. Raises ContainerError or OSError.
         """
+        if launcher.exceeds_buffers(spec):
+            return False
         group = self._group_for(_reuse_key(spec))
         group.short |= short or spec.session is None
         container = (

@@ -266,7 +266,15 @@ static int is_simple(int count, char **arguments) {
 
 /* Execute fofoca-slurm, which can contact other nodes. */
 static void exec_full_srun(char **arguments) {
-    static char path[PATH_LENGTH], *words[1 << 16];
+    static char path[PATH_LENGTH];
+    size_t count = 0;
+    while (arguments[count]) {
+        count++;
+    }
+    char **words = calloc(count + 2, sizeof *words);
+    if (!words) {
+        fail("cannot copy the arguments");
+    }
     ssize_t length = readlink("/proc/self/exe", path, sizeof path - sizeof FULL_SRUN);
     if (length < 0) {
         fail("/proc/self/exe");
@@ -275,9 +283,7 @@ static void exec_full_srun(char **arguments) {
     strcpy(strrchr(path, '/') + 1, FULL_SRUN);
     words[0] = path;
     words[1] = "srun";
-    for (int each = 1; arguments[each] && each < (1 << 16) - 2; each++) {
-        words[each + 1] = arguments[each];
-    }
+    memcpy(words + 2, arguments + 1, count * sizeof *words);
     execv(path, words);
     fail(errno == ENOENT ? "multi-node steps and this option require a job that runs on the host's file system" : path);
 }
