@@ -46,7 +46,7 @@ class SchedulerConfig:
     policy: str = "best-fit"
     """The placement policy. "best-fit" packs tasks onto few nodes, and "spread" picks the emptiest node.
 
-    See docs/reference/scheduling.md for the others.
+    See docs/operations/scheduling-policy.md for the others.
     """
     near_equal_permille: int = 5
     """Nodes whose scores differ by less than this count as tied, and the job's seed picks one.
