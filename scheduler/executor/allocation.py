@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from scheduler.core.effects import Effects
-from scheduler.core.records import AllocationRecord, put_allocation
+from scheduler.core.records import AllocationRecord
+from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, FrozenFor
 from scheduler.model.messages import Admit
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint, Result
@@ -35,6 +36,7 @@ class LocalAllocation:
     """
 
     allocation: Allocation
+    rows: AllocationRows
     running: bool = False
     started_unix_s: float = 0.0
     endpoint: Endpoint = NO_ENDPOINT
@@ -63,4 +65,4 @@ class LocalAllocation:
         record = AllocationRecord(
             self.allocation, self.result, self.unhealthy, self.frozen_for, self.freeze_totals, self.eviction_reason
         )
-        put_allocation(fx, record)
+        self.rows.put(fx, record)

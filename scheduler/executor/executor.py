@@ -16,9 +16,10 @@ from msgspec.structs import replace
 
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
-from scheduler.core.records import ALLOCATIONS, AllocationRecord, Rows, delete_allocation, read_table
+from scheduler.core.records import Rows
 from scheduler.executor.admission import Admission, Refusal
 from scheduler.executor.allocation import LocalAllocation, allocation_for
+from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.cpu_guard import CpuGuard
 from scheduler.executor.disk_guard import DiskGuard
@@ -107,6 +108,7 @@ class Executor(Component):
     ) -> None:
         super().__init__(shared)
         self._allocations: dict[AllocationId, LocalAllocation] = {}
+        self._rows = AllocationRows(shared.version)
         self._current: dict[tuple[int, int], AllocationId] = {}
         self._homes: dict[str, _HomeAllocations] = {}
         self._results = self._retransmitter("ends", self._send_results, follows_load=True)
@@ -161,9 +163,10 @@ class Executor(Component):
         """Restore the allocations from the ledger. The agent reports the state of their containers afterwards."""
         self.learning.restore(rows)
         self.ranges.started_s = fx.now
-        for record in read_table(rows, ALLOCATIONS, AllocationRecord).values():
+        for record in self._rows.restore(fx, rows):
             local = LocalAllocation(
                 record.allocation,
+                self._rows,
                 unhealthy=record.unhealthy,
                 frozen_for=record.frozen_for,
                 freeze_totals=record.stood,
@@ -529,7 +532,7 @@ class Executor(Component):
                 return None
         self.admission.raise_fence(id_)
         if refusal is None:
-            self._admit(fx, LocalAllocation(allocation_for(id_, home, request)))
+            self._admit(fx, LocalAllocation(allocation_for(id_, home, request), self._rows))
         return refusal
 
     def _belongs_to(self, home: str, local: LocalAllocation) -> bool:
@@ -556,7 +559,7 @@ class Executor(Component):
         """Give a long-running task from a batch (task range) its own allocation, using capacity the batch freed."""
         if allocation.id not in self._allocations:
             self.admission.raise_fence(allocation.id)
-            self._admit(fx, LocalAllocation(allocation))
+            self._admit(fx, LocalAllocation(allocation, self._rows))
             self.drain_state.on_adopted(fx, allocation)
 
     def _send_condition(self, fx: Effects, local: LocalAllocation) -> None:
@@ -659,7 +662,7 @@ class Executor(Component):
         del self._allocations[id_]
         self._timers.cancel(("result_expiry", id_))
         self._results.acknowledge(local.allocation.home, id_)
-        delete_allocation(fx, id_)
+        self._rows.delete(fx, id_)
         fx.act(RemoveContainer(id_))
 
     def _send_results(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
