@@ -22,7 +22,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
-from scheduler.placement.fit import first_unmet, shortage
+from scheduler.placement.fit import first_unmet, has_headroom, shortage
 from scheduler.placement.requirements import describe_missing, requirements
 
 FENCE_ENTRIES_MAX = 100_000
@@ -90,6 +90,8 @@ class Admission(NodePart):
         free = self._capacity.free
         if (deficit := shortage(request.spec.request, free)) is not None:
             return deficit.dimension, deficit.need, deficit.free
+        if request.expects_headroom and not has_headroom(request.spec.request, self._capacity.headroom):
+            return "the node's load has risen since its last report", 0, 0
         return self._blocked_by_hold(fx, home, request, free)
 
     def _root_volume_in_use(self, request: Admit) -> str:

@@ -25,6 +25,7 @@ def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
         restarts,
         checkpoint,
         request.awaits_gang,
+        dict(request.memory_peaks).get(id_.index, 0),
     )
 
 

@@ -10,6 +10,7 @@ from collections.abc import Collection, Hashable
 from math import inf
 from typing import NamedTuple
 
+from scheduler.executor.headroom import HeadroomEstimator
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.overcommit.node import Claim, NodeOvercommit
 
@@ -31,6 +32,7 @@ class NodeCapacity:
     def __init__(self, overcommit: NodeOvercommit) -> None:
         self.overcommit = overcommit
         self.allocatable = Resources()
+        self.load = HeadroomEstimator()
         self.changed = False
         self.containers = 0
         self._committed = Resources()
@@ -60,6 +62,10 @@ class NodeCapacity:
         permitted = self.permitted
         return permitted - (permitted if self._exclusive else self.committed)
 
+    @property
+    def headroom(self) -> Resources:
+        return self.load.headroom(self.allocatable, overcommits_cpu=self.overcommit.policy.cpu_permille != 1000)
+
     def free_without(self, keys: Collection[Hashable], frozen: Collection[Hashable] = ()) -> Resources:
         """Return the free capacity if the allocations in `keys` had exited and those in `frozen` were frozen."""
         released = [self._reserved[key].amount for key in keys]
@@ -69,11 +75,12 @@ class NodeCapacity:
         committed = self._committed - self.overcommit.freed_by(sum(released, lent), self._committed)
         return self.permitted - (committed + WHOLE if self.containers > len(released) else committed)
 
-    def reserve(self, key: Hashable, claim: Claim, end_s: float) -> None:
+    def reserve(self, key: Hashable, claim: Claim, end_s: float, peak_bytes: int = 0) -> None:
         """Reserve capacity for a live allocation. `end_s` is its expected end time, or infinity if unknown."""
         request = claim.request
         self.overcommit.reserve(str(key), claim)
         self._committed = self._committed + request
+        self.load.add(key, request, peak_bytes)
         self.containers += 1
         self._exclusive += request.get(WHOLE_NODE)
         self._reserved[key] = Release(end_s, request)
@@ -83,6 +90,7 @@ class NodeCapacity:
         request = self._reserved.pop(key).amount
         self.overcommit.release(str(key))
         self._committed = self._committed - request
+        self.load.remove(key)
         self.containers -= 1
         self._exclusive -= request.get(WHOLE_NODE)
         self.changed = True
@@ -91,6 +99,7 @@ class NodeCapacity:
         """Change the amount reserved for a live allocation. If `claim` is given, its limits change too."""
         end_s, old = self._reserved[key]
         self.overcommit.change(str(key), request, claim)
+        self.load.resize(key, request)
         self._committed = self._committed - old + request
         self._reserved[key] = Release(end_s, request)
         self.changed = True

@@ -286,6 +286,7 @@ class Executor(Component):
         if not local.running:
             local.running = True
             self.preemption.on_started(fx.now, event.id)
+            self.capacity.load.on_started(fx.now, event.id)
             self.capacity.set_end(event.id, fx.now + expected_run_s(local.allocation.spec, self._config))
         local.endpoint, local.started_unix_s = event.endpoint, event.started_unix_s
         self.instances.on_changed(local)
@@ -569,7 +570,9 @@ class Executor(Component):
         """Reserve capacity for a live allocation and index it. Its expected run time counts from now."""
         id_, spec = local.allocation.id, local.allocation.spec
         claim = claim_of(local.allocation.owner, spec)
-        self.capacity.reserve(id_, claim, fx.now + expected_run_s(spec, self._config))
+        self.capacity.reserve(
+            id_, claim, fx.now + expected_run_s(spec, self._config), local.allocation.memory_peak_bytes
+        )
         self.reporter.running_tags.add(id_, spec)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))
         self._homes.setdefault(local.allocation.home, _HomeAllocations()).live[id_] = None

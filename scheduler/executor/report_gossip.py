@@ -21,6 +21,7 @@ from scheduler.executor.report_size import LabelSplit, encode_bounded, split_lab
 from scheduler.model.actions import Publish
 from scheduler.model.gossip import LABELS_KEY, LOAD_KEY, REPORT_KEY, OverflowLabels, encode_gossip, load_of
 from scheduler.model.report import Report
+from scheduler.model.resources import Resources
 from scheduler.settings.shared import Component, Shared
 
 CHANGE_PERMILLE = 50
@@ -74,12 +75,15 @@ class ReportGossip(Component):
             self._timers.set(TIMER, quiet_until_s)
 
     def _differs(self, report: Report, published: Report) -> bool:
+        amounts = (
+            (report.committed, published.committed),
+            (report.permitted, published.permitted),
+            (report.used, published.used),
+            (_usable_headroom(report), _usable_headroom(published)),
+        )
         for dimension, allocatable in report.allocatable.items():
             threshold = allocatable * CHANGE_PERMILLE // 1000
-            for new, old in (
-                (report.committed, published.committed), (report.permitted, published.permitted), (report.used,
-                    published.used)
-            ):  # fmt: skip
+            for new, old in amounts:
                 if abs(new.get(dimension) - old.get(dimension)) > threshold:
                     return True
         return False
@@ -113,6 +117,12 @@ class ReportGossip(Component):
             fx.act(Publish(LABELS_KEY, encode_gossip(further)))
 
 
+def _usable_headroom(report: Report) -> Resources:
+    """Return the headroom up to the free capacity. Changes above that affect few placements, so they can wait."""
+    headroom, free = report.headroom, report.free
+    return Resources(min(headroom.cpu_milli, free.cpu_milli), min(headroom.memory_bytes, free.memory_bytes))
+
+
 def _urgent_fields(report: Report) -> tuple[object, ...]:
     """Return the fields whose changes must be published at once."""
     return report.largest, report.labels, report.accepting, report.draining, report.trouble, report.failing
@@ -123,4 +133,4 @@ def _non_load_fields(report: Report) -> tuple[object, ...]:
 
     Fields that only the queue leader needs are omitted, because the leader receives them directly.
     """
-    return *_urgent_fields(report), report.runs, report.orphans, report.clock_off_s
+    return *_urgent_fields(report), report.runs, report.orphans, report.clock_off_s, report.gpu_reserve

@@ -35,7 +35,7 @@ class LabelSplit(NamedTuple):
 def split_labels(report: Report) -> LabelSplit:
     """Split a report's labels so that the report fits in a packet. Raises InvalidSpec if they are too large."""
     # The load is part of SPARE_BYTES. Counting it twice would stop an agent from restarting while tasks are running.
-    idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0)
+    idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0, spare=None)
     bare = msgspec.structs.replace(idle, ends=(), runs="", tiers=(), trouble="", failing=None)
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
     overflow: set[tuple[str, str]] = set()
@@ -60,7 +60,7 @@ def encode_bounded(report: Report) -> bytes:
     """Encode a report, dropping optional fields if it is too large to gossip."""
     value = encode_gossip(report)
     # Expected releases only help planning, and the leader gets them directly. The free capacity must always be sent.
-    for without in ({"ends": (), "tiers": ()}, {"runs": ""}, {"trouble": "", "failing": None}):
+    for without in ({"ends": (), "tiers": ()}, {"runs": ""}, {"trouble": "", "failing": None}, {"spare": None}):
         if len(value) > REPORT_BYTES_MAX:
             report = msgspec.structs.replace(report, **without)
             value = encode_gossip(report)

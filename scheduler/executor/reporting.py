@@ -125,6 +125,7 @@ class NodeReporter(Component):
         measured = self.measured or ResourcesMeasured(Resources(), Resources(), Resources())
         disabled_reason, overcommit = self.disabled_reason, self._capacity.overcommit
         cpu_permille, memory_permille = overcommit.permille(measured.allocatable, self._capacity.committed)
+        headroom = self._capacity.headroom
         report = Report(
             node=self._me,
             number=self._number,
@@ -149,6 +150,8 @@ class NodeReporter(Component):
             closed_for=self.cordon_reason,
             failing=self._failing,
             outlook=overcommit.outlook(measured.pressure),
+            spare=(headroom.cpu_milli, headroom.memory_bytes) if self._cluster_version.allows(7) else None,
+            gpu_reserve=self._config.gpu_reserve if self._cluster_version.allows(7) else None,
         )
         return msgspec.structs.replace(report, committed=report.permitted) if self._capacity.exclusive else report
 
@@ -204,6 +207,7 @@ class NodeReporter(Component):
                 self.measured = old
                 raise
         self._capacity.allocatable = built.allocatable
+        self._capacity.load.measure(now, _used_of_allocatable(measured))
         self._changed = True
         same = old is not None and (old.allocatable, old.labels) == (measured.allocatable, measured.labels)
         if not same or had_fault != bool(built.trouble):
@@ -292,6 +296,15 @@ class NodeReporter(Component):
         """Return the latest report stamped with the current time, from which the receiver derives the clock offset."""
         unix_s = self.clock_check.unix_s(fx.now)
         return msgspec.structs.replace(self.report(), clock_ms=math.floor(fx.now * 1000), unix_s=unix_s)
+
+
+def _used_of_allocatable(measured: ResourcesMeasured) -> Resources:
+    """Return the measured usage without the part that the system's reserve covers."""
+    if measured.free_memory_bytes is None:
+        return measured.used
+    reserve_milli = measured.capacity.cpu_milli - measured.allocatable.cpu_milli
+    cpu_milli = max(0, measured.used.cpu_milli - reserve_milli)
+    return Resources(cpu_milli, max(0, measured.allocatable.memory_bytes - measured.free_memory_bytes))
 
 
 def _without_zeros(amount: Resources) -> Resources:

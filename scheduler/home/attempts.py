@@ -20,6 +20,7 @@ from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.allocated import task_request, task_spec
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
+from scheduler.model.evictions import evicted_peak_bytes
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Admit, Reconcile, Stop, Tasks
 from scheduler.model.spec.script import as_sent
@@ -43,6 +44,7 @@ class AdmitOptions(NamedTuple):
     rank: tuple[float, ...] = ()
     reserve_s: float = 0.0
     gang_nodes: tuple[str, ...] = ()
+    expects_headroom: bool = False
 
 
 DEFAULT_OPTIONS = AdmitOptions()
@@ -83,6 +85,8 @@ class Attempts(Component):
         end_s = fx.now + expected_run_s(spec, self._config)
         amount = self._view.occupied_by(node, task_request(spec, id_.index))
         self._view.claim(("ask", id_), node, amount, end_s, tags_in_flight(id_.job, spec))
+        peak_bytes = evicted_peak_bytes(spec, self._jobs[id_.job].task(id_.index))
+        self._view.add_surplus(("ask", id_), peak_bytes - amount.memory_bytes)
         self.send_admit_request(fx, id_, node, options)
 
     def send_admit_request(self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions) -> None:
@@ -112,7 +116,7 @@ class Attempts(Component):
         return max(self._config.lost_grace_s, RESPONSE_RETRIES * self._config.retry_s)
 
     def make_admit_request(self, job: Job, tasks: Tasks, boot_epoch: int, options: AdmitOptions) -> Admit:
-        epoch, directive_id, rank, reserve_s, gang_nodes = options
+        epoch, directive_id, rank, reserve_s, gang_nodes, expects_headroom = options
         if job.spec.gang is not None and not reserve_s:
             gang_nodes = gang_nodes or _gang_nodes(job)
         retried = ((index, job.task(index).previous) for index, attempt in tasks if attempt > 1)
@@ -127,7 +131,14 @@ class Attempts(Component):
             job.id, job.record.owner, _as_sent(spec), tasks, boot_epoch,
             epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id), restarts,
             checkpoints_of(job, [index for index, _ in tasks]), self.uses_barrier(job),
+            self._memory_peaks(job, tasks), expects_headroom,
         )  # fmt: skip
+
+    def _memory_peaks(self, job: Job, tasks: Tasks) -> tuple[tuple[int, int], ...]:
+        if not self._cluster_version.allows(7):
+            return ()
+        peaks = ((index, evicted_peak_bytes(job.spec, job.task(index))) for index, _ in tasks)
+        return tuple((index, size_bytes) for index, size_bytes in peaks if size_bytes)
 
     def uses_barrier(self, job: Job) -> bool:
         """Return whether a job's commands wait until all its nodes are ready (see `gang_barrier.py`)."""

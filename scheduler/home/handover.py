@@ -17,13 +17,17 @@ These jobs are stopped before they move:
 
 from __future__ import annotations
 
+from itertools import islice
+
 import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.home.fast_path import FastPath
+from scheduler.home.job_constraints import with_memory_need
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
+from scheduler.home.unfit_nodes import EXCLUDED_MAX
 from scheduler.model.condition import NO_CONDITION, HealthState
 from scheduler.model.job import JobKind, OnLost
 from scheduler.model.task import AllocationId
@@ -121,6 +125,7 @@ class Handovers(HomeComponent):
         """Return other nodes that have capacity for the job or its whole gang now, or none if there are too few."""
         spec = job.spec
         required, images = self._job_policy.constraints(spec, fx.now), image_prefixes(spec.image_digest)
+        required = with_memory_need(spec, map(job.task, islice(job.live, EXCLUDED_MAX)), required)
         count, per_node = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
         nodes = self._view.best(spec.request * per_node, required, job.id, images, count=count, avoid=frozenset({node}))
         return nodes if len(nodes) >= count else []

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 
 from scheduler.home.jobs import Job
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import EXCLUDED_MAX, exclude_unfit_nodes
-from scheduler.model.job import Constraint, JobKind, Operator
+from scheduler.model.evictions import bounded_memory_bytes, evicted_peak_bytes
+from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
+from scheduler.model.task import TaskRecord
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.memory_need import prefer_headroom
+
+PEAK_FACTOR = 2
+"""An eviction interrupts a task's growth, so the next node should have headroom for this multiple of its peak."""
 
 
 def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: ClusterView) -> tuple[Constraint, ...]:
@@ -20,10 +27,32 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
         failed = _nodes_with_failures(job)
         constraints = (*_prefer_others(failed - handled), *constraints)
         handled |= failed
+    if job.spec.service is not None or job.spec.gang is not None:
+        constraints = with_memory_need(job.spec, job.tasks.values() or [job.task(0)], constraints)
+    elif job.has_retries:
+        constraints = with_memory_need(job.spec, job.next_retries(EXCLUDED_MAX), constraints)
     if job.spec.placement.depends_on_siblings:
         constraints += TopologySpread(job, view).constraints()
     # The failures of other jobs do not override this job's own preferences.
     return (*constraints, *_prefer_others(set(job.failing_nodes) - handled))
+
+
+def with_memory_need(
+    spec: JobSpec, records: Iterable[TaskRecord], constraints: tuple[Constraint, ...]
+) -> tuple[Constraint, ...]:
+    """Add a preference for headroom if one of the tasks was evicted.
+
+    It overrides the other preferences, which could return the task to the same node. The exception is a service whose
+    preferred node stores its files.
+    """
+    peak_bytes = max((evicted_peak_bytes(spec, record) for record in records), default=0)
+    if not peak_bytes:
+        return constraints
+    tasks_per_node = spec.gang.tasks_per_node if spec.gang is not None else 1
+    preference = prefer_headroom(bounded_memory_bytes(spec, peak_bytes * PEAK_FACTOR) * tasks_per_node)
+    if spec.kind is JobKind.SERVICE and (spec.files.has_writable_volume or spec.deploy.private_paths):
+        return (*constraints, preference)
+    return (preference, *constraints)
 
 
 def _prefer_others(nodes: set[str]) -> tuple[Constraint, ...]:

@@ -10,6 +10,7 @@ from math import inf
 
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.resources import Resources
 
 PLACEMENT_POLICIES = ("best-fit", "spread", "balance", "dot-product", "cosine", "norm", "residue")
 """The names of the placement policies that `placement/score.py` implements."""
@@ -60,6 +61,10 @@ class SchedulerConfig:
 
     Values above 1000 risk OOM kills.
     """
+    gpu_reserve_cpu_milli: int = 0
+    """The CPU that jobs without GPUs should leave on this node for each free GPU."""
+    gpu_reserve_memory_bytes: int = 0
+    """The memory that jobs without GPUs should leave on this node for each free GPU."""
     learn_cpu: bool = False
     """Whether to learn the CPU overcommit ratio from task usage instead of using `cpu_ratio_permille`."""
     learn_memory: bool = False
@@ -181,6 +186,12 @@ class SchedulerConfig:
     """The maximum total size of the large scripts of this home's jobs. Further submissions are refused."""
     is_failover_agent: bool = False
     """Whether this agent runs on another host, in place of a failed home node."""
+
+    @property
+    def gpu_reserve(self) -> Resources | None:
+        if not (self.gpu_reserve_cpu_milli or self.gpu_reserve_memory_bytes):
+            return None
+        return Resources(self.gpu_reserve_cpu_milli, self.gpu_reserve_memory_bytes)
 
     def __post_init__(self) -> None:
         if self.queue_policy not in ("fcfs", "easy", "conservative"):

@@ -49,6 +49,7 @@ class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
     memory_ratio_permille: int
     containers: int
     unix_s: int
+    spare: tuple[int, int] | None = None
 
 
 LOAD_FIELDS = Load.__struct_fields__[2:]

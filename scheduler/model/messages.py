@@ -73,6 +73,13 @@ class Admit(Item, frozen=True, tag="admit"):
     """The (index, `Allocation.checkpoint`) pairs of the tasks that resume."""
     awaits_gang: bool = False
     """See `Allocation.awaits_gang`."""
+    memory_peaks: tuple[tuple[int, int], ...] = ()
+    """The (index, `Allocation.memory_peak_bytes`) pairs of the tasks that were evicted."""
+    expects_headroom: bool = False
+    """Whether to refuse the tasks that the node's headroom does not cover, because the home chose it for its headroom.
+
+    Several homes can choose one node at once. The queue leader then places the refused tasks, without this condition.
+    """
 
 
 class StartCommand(Item, frozen=True, tag="start command"):

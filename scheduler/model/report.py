@@ -104,6 +104,22 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The reason, the operator and the time of a cordon."""
     failing: tuple[int, int] | None = None
     """If an array recently avoided the node, its consecutive failures here and its successes in total."""
+    spare: tuple[int, int] | None = None
+    """The millicores and bytes of `headroom`. Nodes report them from cluster version 7 on."""
+    gpu_reserve: Resources | None = None
+    """The CPU and memory that jobs without GPUs should leave for each free GPU."""
+
+    @property
+    def headroom(self) -> Resources:
+        """The CPU and memory that new tasks can really use (see executor/headroom.py). It can be negative.
+
+        If the node reports no estimate, all its tasks count with at least their requests.
+        """
+        if self.spare is not None:
+            return Resources(*self.spare)
+        uncommitted_bytes = self.allocatable.memory_bytes - self.committed.memory_bytes
+        unused_bytes = self.capacity.memory_bytes - self.used.memory_bytes
+        return Resources(self.allocatable.cpu_milli - self.committed.cpu_milli, min(uncommitted_bytes, unused_bytes))
 
     @property
     def is_unfit(self) -> bool:

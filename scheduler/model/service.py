@@ -76,6 +76,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The latest instances that have been subtracted from `replicas`, so that no controller subtracts them again."""
     request_keys: tuple[str, ...] = ()
     """The idempotency keys of the latest restarts and rollbacks, so that no controller repeats them."""
+    memory_peak_bytes: int = 0
+    """The most memory that an instance used before an eviction, or 0. New instances are placed by it."""
 
     @property
     def key(self) -> str:

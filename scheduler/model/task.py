@@ -44,6 +44,8 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The digest of the earlier attempt's artifacts from which this attempt resumes, if any."""
     awaits_gang: bool = False
     """Whether the command starts only after the home has confirmed that all members of the gang are set up."""
+    memory_peak_bytes: int = 0
+    """The memory that an earlier attempt used before its eviction, or 0. It counts against the node's headroom."""
 
     @property
     def single(self) -> bool:
@@ -130,6 +132,13 @@ class Result(msgspec.Struct, frozen=True, gc=False):
         """Whether the attempt failed for a reason other than a request to stop it."""
         not_requested = not self.stopped or self.timed_out or self.oom_killed or bool(self.unhealthy)
         return not_requested and not self.success
+
+    @property
+    def evicted(self) -> bool:
+        """Whether the running attempt was stopped or killed because its node ran out of a resource."""
+        if self.oom_killed:
+            return self.unfit or bool(self.unhealthy)
+        return self.unfit and self.started_unix_s > 0
 
     @property
     def lost(self) -> bool:

@@ -1,8 +1,9 @@
 """Choose the nodes for tasks and gangs. Home nodes, the queue leader and forecasts all use this search.
 
 Mandatory constraints filter the nodes. Each preference in turn then narrows the remaining nodes, unless that would
-leave none. The placement policy chooses among the rest. The engine's indexes cover only the static properties of nodes,
-so the other rules are tested on each node that the engine proposes.
+leave none. The job's own preferences come before the built-in ones of `stages.py`. The placement policy chooses among
+the rest. The engine's indexes cover only the static properties of nodes, so the other rules are tested on each node
+that the engine proposes.
 """
 
 from __future__ import annotations
@@ -16,10 +17,12 @@ from msgspec.structs import replace
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.affinity import RUNNING_TAGS, counts_itself, is_satisfied
-from scheduler.placement.engine import NO_NODES, PlacementEngine, fit_count
+from scheduler.placement.engine import NO_NODES, fit_count
 from scheduler.placement.fit import first_unmet, fits, meets
+from scheduler.placement.memory_need import needed_bytes, prefer_headroom, surplus_bytes
 from scheduler.placement.node import Node
-from scheduler.placement.topology import choose_gang_nodes
+from scheduler.placement.stages import StagedSearch
+from scheduler.placement.topology import choose_gang_nodes, rule_in
 
 COMPARED_MAX = 64
 Rules = tuple[Constraint, ...]
@@ -32,7 +35,13 @@ def static_constraints(constraints: Rules) -> Rules:
 
 def unmet_preferences(constraints: Rules, node: Node) -> tuple[bool, ...]:
     """Return a sort key that orders nodes by a job's preferences. The smallest key is best."""
-    return tuple(not meets(rule, node.labels) for rule in constraints if rule.soft)
+    return tuple(not _node_meets(rule, node) for rule in constraints if rule.soft)
+
+
+def _node_meets(rule: Constraint, node: Node) -> bool:
+    if size_bytes := needed_bytes(rule):
+        return node.headroom.memory_bytes >= size_bytes
+    return meets(rule, node.labels)
 
 
 @dataclass(slots=True)
@@ -49,7 +58,7 @@ class _Excluded:
 class NodeChoice:
     """One search for nodes. Its rules count the tasks that it has already placed. It claims no capacity."""
 
-    engine: PlacementEngine
+    engine: StagedSearch
     nodes: Mapping[str, Node]
     request: Resources
     constraints: Rules
@@ -64,14 +73,24 @@ class NodeChoice:
     held: Collection[str] = NO_NODES
     """The usable nodes that have a reservation. They are the last preference, which saves the others for long jobs."""
     _placed: Counter[str] = field(default_factory=Counter)
+    _original: dict[str, tuple[Resources, int]] = field(default_factory=dict)
+    """The free capacity and the surplus that nodes had before this search tentatively placed tasks on them."""
 
     def place(self, count: int, per_node: int, values_of: Callable[[str], Iterable[str]]) -> dict[str, int]:
         """Return the number of tasks for each node. `values_of` lists a label's values on the feasible nodes."""
         if count == 1 and (names := self._few_candidates()):
             return {min(map(self.nodes.__getitem__, names), key=self._sort_key).name: 1}
+        try:
+            self._place_in_batches(count, per_node, values_of)
+        finally:
+            self._restore_nodes()
+        return dict(self._placed)
+
+    def _place_in_batches(self, count: int, per_node: int, values_of: Callable[[str], Iterable[str]]) -> None:
         static = static_constraints(self.constraints)
         dynamic = [rule for rule in self.constraints if rule not in static]
         is_spread = any(rule.operator is Operator.EVEN for rule in dynamic)
+        need_bytes = max(map(needed_bytes, dynamic), default=0)
         while count > 0:
             current = tuple(self._after_placed(rule, values_of) for rule in dynamic)
             rules = self._satisfiable(static, current, per_node)
@@ -88,9 +107,26 @@ class NodeChoice:
                 break
             for name, proposed in batch.items():
                 tasks = min(proposed, self._slots(name, per_node))
+                if need_bytes:
+                    tasks = min(tasks, max(1, self.nodes[name].headroom.memory_bytes // need_bytes))
                 self._placed[name] += tasks
                 count -= tasks
-        return dict(self._placed)
+                if count:
+                    self._take(self.nodes[name], tasks)
+
+    def _take(self, node: Node, tasks: int) -> None:
+        """Reduce a node's capacity tentatively, so that all stages account for the tasks placed so far."""
+        self._original.setdefault(node.name, (node.free, node.surplus_bytes))
+        node.free -= self.request * tasks
+        node.add_surplus(surplus_bytes(self.constraints, self.request.memory_bytes) * tasks)
+        self.engine.update_free(node)
+
+    def _restore_nodes(self) -> None:
+        for name, (free, surplus) in self._original.items():
+            node = self.nodes[name]
+            node.free = free
+            node.add_surplus(surplus - node.surplus_bytes)
+            self.engine.update_free(node)
 
     def best(self, count: int) -> list[str]:
         """Return up to `count` nodes on which one task fits, best first."""
@@ -122,18 +158,36 @@ class NodeChoice:
         # The topology ignores the order across domains, so it is applied to the preferred nodes alone if they suffice.
         for rule in self.constraints:
             if chosen and rule.soft:
-                preferred = [node for node in candidates if meets(rule, node.labels)]
+                preferred = [node for node in candidates if _node_meets(rule, node)]
                 better = choose_gang_nodes(preferred, count, self.constraints, self._has_capacity)
                 if better:
                     candidates = preferred
                     chosen = better
+        if chosen and not self.engine.has_one_stage:
+            chosen = self._gang_in_earliest_stage(candidates, chosen)
         return [node.name for node in chosen]
+
+    def _gang_in_earliest_stage(self, candidates: list[Node], chosen: list[Node]) -> list[Node]:
+        """Return nodes of an earlier stage than `chosen`, if they suit the job's topology and preferences as well."""
+        topology = rule_in(self.constraints)
+
+        def drawbacks(nodes: list[Node]) -> tuple[int, int]:
+            domains = {topology.domain_of(node.labels) for node in nodes}
+            return len(domains), sum(sum(unmet_preferences(self.constraints, node)) for node in nodes)
+
+        stages = {node.name: self.engine.stage_of(self.request, node) for node in candidates}
+        for stage in range(max(stages[node.name] for node in chosen)):
+            preferred = [node for node in candidates if stages[node.name] <= stage]
+            better = choose_gang_nodes(preferred, len(chosen), self.constraints, self._has_capacity)
+            if better and drawbacks(better) <= drawbacks(chosen):
+                return better
+        return chosen
 
     def _few_candidates(self) -> Collection[str]:
         """Return the candidates for one task if only their scores matter, and comparing them beats an index search."""
         if self.usable is None or self.avoid is not NO_NODES or not self.engine.ranks_by_level:
             return ()
-        names = self.held or self.usable
+        names = self.held if self.held and self.engine.has_one_stage else self.usable
         if len(names) > COMPARED_MAX or any(rule.soft for rule in self.constraints):
             return ()
         return names
@@ -143,14 +197,18 @@ class NodeChoice:
             return False
         return first_unmet(self.constraints, node.labels) is None
 
-    def _sort_key(self, node: Node) -> tuple[bool, int, int]:
-        return node.name not in self.held, *self.engine.sort_key(self.request, node, self.seed, self.images)
+    def _sort_key(self, node: Node) -> tuple[int, bool, int, int]:
+        stage, level, ring = self.engine.sort_key(self.request, node, self.seed, self.images)
+        return stage, node.name not in self.held, level, ring
 
     def _has_capacity(self, amount: Resources, node: Node) -> bool:
         return fits(amount, self._capacity(node.name))
 
     def _capacity(self, name: str) -> Resources:
-        return self.nodes[name].free if self.usable is None else self.usable.get(name, NOTHING)
+        """Return the capacity that the job could use on a node when the search began."""
+        if self.usable is not None:
+            return self.usable.get(name, NOTHING)
+        return self._original[name][0] if name in self._original else self.nodes[name].free
 
     def _slots(self, name: str, per_node: int) -> int:
         """Return the number of further tasks that a node can receive."""
@@ -160,14 +218,25 @@ class NodeChoice:
     def _satisfiable(self, static: Rules, dynamic: Rules, per_node: int) -> Rules:
         """Return the mandatory rules, and each preference that some node meets together with the earlier ones."""
         rules = tuple(rule for rule in dynamic if not rule.soft)
-        preferences = [rule for rule in dynamic if rule.soft]
-        if self.held:
-            preferences.append(Constraint("node", Operator.IN, tuple(self.held), soft=True))
-        for preference in preferences:
-            excluded = self._excluded((*rules, preference), per_node)
-            if self.engine.best(self.request, static, self.seed, self.images, count=1, avoid=excluded):
+        for preference in (rule for rule in dynamic if rule.soft):
+            if size_bytes := needed_bytes(preference):
+                # If no node covers the need, the one with the most headroom comes closest.
+                most_bytes = self.engine.most_headroom_bytes(self.request, static, self._excluded(rules, per_node))
+                rules += (prefer_headroom(min(size_bytes, most_bytes)),)
+            elif self._first_stage(static, (*rules, preference), per_node) is not None:
                 rules += (preference,)
+        if self.held:
+            on_held = (*rules, Constraint("node", Operator.IN, tuple(self.held), soft=True))
+            stage = self._first_stage(static, on_held, per_node)
+            if stage is not None and (stage == 0 or stage == self._first_stage(static, rules, per_node)):
+                return on_held
         return rules
+
+    def _first_stage(self, static: Rules, rules: Rules, per_node: int) -> int | None:
+        """Return the stage of the best node that meets the rules, or None if no node does."""
+        excluded = self._excluded(rules, per_node)
+        names = self.engine.best(self.request, static, self.seed, self.images, count=1, avoid=excluded)
+        return self.engine.stage_of(self.request, self.nodes[names[0]]) if names else None
 
     def _excluded(self, rules: Rules, per_node: int) -> _Excluded:
         def is_eligible(name: str) -> bool:
@@ -180,7 +249,7 @@ class NodeChoice:
     def _meets(self, rule: Constraint, node: Node) -> bool:
         if counts_itself(rule):
             return is_satisfied(rule, node.labels.get(RUNNING_TAGS, ""), self._placed[node.name])
-        return meets(rule, node.labels)
+        return _node_meets(rule, node)
 
     def _after_placed(self, rule: Constraint, values_of: Callable[[str], Iterable[str]]) -> Constraint:
         """Update a spread rule, which lists the label values with the fewest tasks, for the tasks placed so far.

@@ -20,12 +20,13 @@ from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.timeline import HomeIndex, Timeline
 from scheduler.placement.choice import NodeChoice, static_constraints
-from scheduler.placement.engine import NO_NODES, PlacementEngine
+from scheduler.placement.engine import NO_NODES
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import UNKNOWN, Membership, Node
 from scheduler.placement.reasons import RUNNERS_UP
 from scheduler.placement.requirements import FAILOVER_LABEL
 from scheduler.placement.score import Policy
+from scheduler.placement.stages import StagedSearch
 
 FEASIBLE_MAX = 10_000
 
@@ -48,7 +49,7 @@ class ClusterView:
         self.version = 0
         self.changes = 0
         self.changed: dict[str, None] = {me: None}
-        self._engine = PlacementEngine(policy, 1000 // near_equal_permille if near_equal_permille else 1_000_000)
+        self._engine = StagedSearch(policy, 1000 // near_equal_permille if near_equal_permille else 1_000_000)
         self._alive: SortedList[tuple[int, str]] = SortedList([(number, me)])
         self.leader = me
         self.removed: set[str] = set()
@@ -57,6 +58,7 @@ class ClusterView:
         self._homes = HomeIndex()
         self._homes.set(me, number, ())
         self._claims: dict[Hashable, tuple[str, Resources, tuple[str, ...]]] = {}
+        self._surpluses: dict[Hashable, int] = {}
         self._values: dict[tuple[str, Resources, tuple[Constraint, ...]], tuple[str, ...]] = {}
         self._feasible_cache: dict[tuple[Resources, tuple[Constraint, ...]], bool] = {}
         self._cache_version = -1
@@ -206,7 +208,7 @@ class ClusterView:
         if old is None or (old.accepting, old.labels) != (report.accepting, report.labels) or largest != node.largest:
             self.capacity_version += 1
             self._on_node_changed(node)
-        elif number != report.number:
+        elif number != report.number or old.gpu_reserve != report.gpu_reserve:
             self._on_node_changed(node)
         else:
             self.changes += 1
@@ -255,6 +257,14 @@ class ClusterView:
         self.changed[name] = None
         self._engine.update_free(node)
 
+    def add_surplus(self, key: Hashable, size_bytes: int) -> None:
+        """Count memory that a claim's tasks need beyond their requests against the headroom, until its release."""
+        if size_bytes > 0:
+            node = self._nodes[self._claims[key][0]]
+            self._surpluses[key] = self._surpluses.get(key, 0) + size_bytes
+            node.add_surplus(size_bytes)
+            self._engine.update_free(node)
+
     def occupied_by(self, name: str, request: Resources) -> Resources:
         """Return the amount to claim for tasks, which is the amount that their node will report as committed.
 
@@ -268,13 +278,17 @@ class ClusterView:
     def reduce_claim(self, key: Hashable, amount: Resources) -> None:
         if key in self._claims:
             name, _, tags = self._claims[key]
+            surplus_bytes = self._surpluses.get(key, 0)
             self.claim(key, name, amount, self._nodes[name].in_flight[key][0], tags)
+            self.add_surplus(key, surplus_bytes)
 
     def release(self, key: Hashable) -> None:
         name, amount, tags = self._claims.pop(key, ("", None, ()))
         if amount is not None:
             node = self._nodes[name]
             del node.in_flight[key]
+            if self._surpluses:
+                node.add_surplus(-self._surpluses.pop(key, 0))
             node.claimed = node.claimed - amount
             if tags:
                 node.claimed_tags = +(node.claimed_tags - Counter(tags))
@@ -346,7 +360,7 @@ class ClusterView:
     ) -> dict[str, int]:
         """Choose nodes for up to `count` identical tasks, and return the number of tasks for each node.
 
-        The best node by the policy comes first, and `seed` breaks ties. Nodes that have `images` are preferred (see
+        The best node (see `choice.py`) comes first, and `seed` breaks ties. Nodes that have `images` are preferred (see
         `scheduler.placement.image_locality`). A node gets at most `per_node` tasks, or as many as fit if that is 0.
         Nodes in `avoid` get none. The cost is O(log nodes) per chosen node.
 
@@ -354,7 +368,9 @@ class ClusterView:
         describes its reservations in `usable` and `held` (see `NodeChoice`).
         """
         if not gang_nodes and usable is None and (not constraints or constraints == static_constraints(constraints)):
-            return self._engine.place(request, constraints, count, seed, images, per_node=per_node, avoid=avoid)
+            placed = self._engine.place(request, constraints, count, seed, images, per_node, avoid)
+            if count == 1 or not placed or self._engine.has_one_stage or sum(placed.values()) == count:
+                return placed
         choice = NodeChoice(self._engine, self._nodes, request, constraints, seed, images, avoid, usable, held)
         if gang_nodes:
             return dict.fromkeys(choice.gang(gang_nodes), 1)
@@ -393,7 +409,7 @@ class ClusterView:
         choice = NodeChoice(self._engine, self._nodes, request, constraints, seed, images, usable=usable)
         return [name for name in choice.best(RUNNERS_UP + len(chosen)) if name not in chosen][:RUNNERS_UP]
 
-    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
+    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, ...]:
         """Return the sort key of a node on which a request fits. `place` prefers the smallest key."""
         return self._engine.sort_key(request, node, seed, images)
 

@@ -14,7 +14,8 @@ takes during one search. The caller is responsible for claims.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from operator import attrgetter
 
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
@@ -25,7 +26,7 @@ from scheduler.placement.image_locality import WEIGHT, locality
 from scheduler.placement.node import Node
 from scheduler.placement.residue import Residue
 from scheduler.placement.scale import Scale
-from scheduler.placement.score import Policy, mix_bits
+from scheduler.placement.score import POLICIES, Policy, mix_bits
 
 CANDIDATE_INDEXES_MAX = 64
 CHANGES_MAX = 100_000
@@ -37,6 +38,10 @@ RESIDUE_WEIGHT = 30
 Key = tuple[tuple[Constraint, ...], tuple[str, ...], tuple[bytes, ...]]
 
 Query = tuple[Resources, tuple[Constraint, ...]]
+
+Rank = Callable[[Node, Resources], int]
+"""Returns the level of a node, given its remaining capacity. Lower is better."""
+_FREE = attrgetter("free")
 
 
 class _CandidateIndex:
@@ -59,9 +64,23 @@ class PlacementEngine:
 
     `steps` is the number of score levels between an empty and a full node. Ties within a level are broken by the seed
     if `drawn` is true, and otherwise by node order.
+
+    `capacity_of` returns the part of a node's free capacity that tasks may take. A `rank` replaces the policy.
     """
 
-    def __init__(self, policy: Policy, steps: int, *, drawn: bool = True) -> None:
+    def __init__(
+        self,
+        policy: Policy,
+        steps: int,
+        *,
+        drawn: bool = True,
+        capacity_of: Callable[[Node], Resources] = _FREE,
+        rank: Rank | None = None,
+    ) -> None:
+        if rank is not None:
+            policy = POLICIES["spread"]  # Its search makes no assumption about the levels.
+        self._capacity_of = capacity_of
+        self._rank = rank
         self._policy = policy
         self._steps = steps
         self._drawn = drawn
@@ -102,7 +121,7 @@ class PlacementEngine:
         if size != self._sizes[slot]:
             self._scale.replace_size(self._sizes[slot], size)
             self._sizes[slot] = size
-        self._set(slot, node.free)
+        self._set(slot, self._capacity_of(node))
         self._changes[-1] = ~slot
 
     def update_free(self, node: Node) -> None:
@@ -111,7 +130,7 @@ class PlacementEngine:
         if slot is None:
             self.update_node(node)
         else:
-            self._set(slot, node.free)
+            self._set(slot, self._capacity_of(node))
 
     def remove_node(self, name: str) -> None:
         slot = self._slots.pop(name, None)
@@ -243,8 +262,8 @@ class PlacementEngine:
         """Undo the tentative use of capacity on the node with the number `slot`, and return the node's name."""
         node = self._nodes[slot]
         assert node is not None, "the index returned a removed node"
-        if self._free[slot] is not node.free:
-            self._set(slot, node.free)
+        if self._free[slot] is not node.free and self._free[slot] != (capacity := self._capacity_of(node)):
+            self._set(slot, capacity)
         return node.name
 
     def best(
@@ -278,10 +297,11 @@ class PlacementEngine:
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
         """Return the sort key of a node on which a request fits, using the full score. The smallest key is best."""
         ring = (mix_bits(node.number) - mix_bits(seed)) & RING_MASK if self._drawn else node.number
+        free = self._capacity_of(node)
         if self._policy.scorer is None and not self._policy.uses_residue:
-            return self._level(node.free, node.largest) - self._bonus(images, node), ring
+            return self._level(free, node) - self._bonus(images, node), ring
         request_shares, scale = self._scale.shares(request), self._scale
-        return -int(self._score(request, request_shares, node.free, scale.shares(node.free)) * self._steps), ring
+        return -int(self._score(request, request_shares, free, scale.shares(free)) * self._steps), ring
 
     # --- Indexes
 
@@ -352,7 +372,7 @@ class PlacementEngine:
             return
         for slot in slots:
             if (node := self._nodes[slot]) is not None:
-                level = self._level(free[slot], node.largest) - self._bonus(candidates.images, node)
+                level = self._level(free[slot], node) - self._bonus(candidates.images, node)
                 index.put(slot, amounts[slot], level, self._rings[slot])
 
     def _belongs(self, candidates: _CandidateIndex, slot: int, node: Node) -> bool:
@@ -364,15 +384,18 @@ class PlacementEngine:
             known = candidates.meets[slot] = (node.labels, meets)
         return known[1] and all(node.largest.get(name) > 0 for name in candidates.extras)
 
-    def _level(self, free: Resources, largest: Resources) -> int:
+    def _level(self, free: Resources, node: Node) -> int:
         """Return a node's quantized score under the placement policy, before the image bonus. Lower is better."""
         if not self._policy.worst_fit:
             return self._scale.level(free) >> FRACTION_BITS
+        if self._rank is not None:
+            return self._rank(node, free)
+        largest = node.largest
         shares = [free.get(dimension) * self._steps // maximum for dimension, maximum in largest.items() if maximum > 0]
         return -(sum(shares) // len(shares)) if shares else 0
 
     def _bonus(self, images: tuple[bytes, ...], node: Node) -> int:
-        return int(locality(images, node.images) * self._steps) if images else 0
+        return int(locality(images, node.images) * self._steps) if images and self._rank is None else 0
 
     # --- Searching
 

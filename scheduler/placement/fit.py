@@ -44,6 +44,11 @@ def fits(request: Resources, free: Resources) -> bool:
     return True
 
 
+def has_headroom(request: Resources, headroom: Resources) -> bool:
+    """Return whether `headroom` covers the CPU and memory of `request`."""
+    return fits(Resources(request.cpu_milli, request.memory_bytes), headroom)
+
+
 def first_unmet(constraints: tuple[Constraint, ...], labels: Mapping[str, str]) -> Constraint | None:
     """Return the first mandatory constraint that the labels do not satisfy, or None."""
     return next((each for each in constraints if not each.soft and not meets(each, labels)), None)

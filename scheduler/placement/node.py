@@ -49,6 +49,19 @@ class Node:
     """
     timelines: tuple[Timeline, ...] = ()
     """The timelines that the node is responsible for as a home."""
+    unbacked_milli: int = 0
+    """The free CPU minus the CPU headroom. Claims reduce both, so they do not change this difference."""
+    unbacked_bytes: int = 0
+    """The free memory minus the memory headroom."""
+    surplus_bytes: int = 0
+    """The memory that the claims are expected to need beyond their requests. It is part of `unbacked_bytes`."""
+    is_limited: bool = False
+    """Whether the headroom is less than the free capacity."""
+
+    @property
+    def headroom(self) -> Resources:
+        """The reported headroom minus the local claims."""
+        return Resources(self.free.cpu_milli - self.unbacked_milli, self.free.memory_bytes - self.unbacked_bytes)
 
     @property
     def alive(self) -> bool:
@@ -68,7 +81,20 @@ class Node:
         if old is None or old.labels != report.labels:
             self.labels = {"node": report.node, **dict(report.labels)}
         self.update_tags()
-        self.update_free()
+        free = report.free
+        headroom = report.headroom
+        self.free = free - self.claimed
+        self.unbacked_milli = free.cpu_milli - headroom.cpu_milli
+        self._set_unbacked_bytes(free.memory_bytes - headroom.memory_bytes + self.surplus_bytes)
+
+    def add_surplus(self, size_bytes: int) -> None:
+        """Reduce the memory headroom without reducing the free capacity. A negative size reverses that."""
+        self.surplus_bytes += size_bytes
+        self._set_unbacked_bytes(self.unbacked_bytes + size_bytes)
+
+    def _set_unbacked_bytes(self, size_bytes: int) -> None:
+        self.unbacked_bytes = size_bytes
+        self.is_limited = size_bytes > 0 or self.unbacked_milli > 0
 
     def update_tags(self) -> None:
         runs = merge_tags(self.report.runs if self.report is not None else "", self.claimed_tags)

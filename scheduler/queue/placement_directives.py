@@ -82,6 +82,10 @@ class PlacementDirectives(Component):
             self._unanswered.popitem(last=False)
         return number
 
+    def add_surplus(self, number: int, node: str, size_bytes: int) -> None:
+        """Count the memory that a directive's tasks need beyond their requests against their node's headroom."""
+        self._view.add_surplus(self._key(number, node), size_bytes)
+
     def record_response(self, now: float, number: int) -> None:
         """Measure the time until a node first responds to a directive."""
         if (issued_s := self._unanswered.pop(number, None)) is not None:

@@ -15,6 +15,7 @@ from operator import attrgetter
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.model.messages import PlaceGang, PlaceTasks
+from scheduler.placement.memory_need import surplus_bytes
 from scheduler.placement.reasons import backfilled_past, chosen_by_policy
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import QueuedJob
@@ -332,6 +333,10 @@ class SchedulingPass(Component):
         Capacity is no longer held, and tasks are no longer preempted, for the job on `nodes`.
         """
         entry.directives[number] = units
+        eq_class = entry.queued.eq_class
+        surplus = surplus_bytes(eq_class.constraints, eq_class.amount.memory_bytes)
         for node in nodes:
+            if surplus:
+                self._directives.add_surplus(number, node, surplus * units)
             self._holds.started(entry.queued.job, node)
             self._preemption.on_placed(entry.queued.job, node)

@@ -27,18 +27,20 @@ from scheduler.core.rollout import (
 )
 from scheduler.core.versioned_map import VersionedMap
 from scheduler.executor.executor import Executor
+from scheduler.home.job_constraints import with_memory_need
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.actions import Publish, ServiceChanged
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
+from scheduler.model.evictions import evictions
 from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Admit, StopInstance
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
 from scheduler.model.system_container import POWEROFF_EXIT_CODE
-from scheduler.model.task import Allocation
+from scheduler.model.task import Allocation, TaskRecord
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.requirements import IMAGES, PREFETCH, requirements
 from scheduler.services.definitions import SERVICE_KIND, Definitions
@@ -365,9 +367,18 @@ class ServiceController(Component):
         emit_service_event(fx, service, kind, failure or "an instance completed successfully and will not be restarted")
         return True
 
+    def _record_peak(self, fx: Effects, service: Service) -> bool:
+        """Store an evicted instance's peak in the definition, which outlives it. Return whether the peak rose."""
+        evicted = (eviction for job in self.local_jobs(service.key) for eviction in evictions(job.task(0)))
+        peak_bytes = max((eviction.memory_peak_bytes for eviction in evicted), default=0)
+        if peak_bytes <= service.memory_peak_bytes or not self._cluster_version.allows(7):
+            return False
+        self.definitions.write(fx, service.key, replace(service, memory_peak_bytes=peak_bytes), status_only=True)
+        return True
+
     def _advance_rollout(self, fx: Effects, service: Service) -> None:
         key, progress = service.key, self.progress(service.key)
-        if self._subtract_finished(fx, service, progress):
+        if self._subtract_finished(fx, service, progress) or self._record_peak(fx, service):
             return
         instances = self.observer.instances(service, self.local_jobs(key), fx.now)
         if progress.version != service.version:
@@ -535,7 +546,8 @@ class ServiceController(Component):
         predecessor's.
         """
         spec = instance_spec(service, service.version, constraints)
-        nodes = [vacated_nodes.pop(0)] if vacated_nodes else [*self._view.place(spec.request, requirements(spec), 1, 0)]
+        required = with_memory_need(spec, [TaskRecord()], requirements(spec))
+        nodes = [vacated_nodes.pop(0)] if vacated_nodes else [*self._view.place(spec.request, required, 1, 0)]
         return [Constraint("node", Operator.IN, tuple(nodes), soft=True)] if nodes else []
 
     def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance], reason: str = "") -> None:

@@ -88,7 +88,7 @@ def instance_spec(
         networking=replace(spec.networking, publish=()),
         placement=placement,
         life=life,
-        service=ServiceMember(service.name, version, service.born, published, port_check),
+        service=ServiceMember(service.name, version, service.born, published, port_check, service.memory_peak_bytes),
     )
 
 

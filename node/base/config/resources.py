@@ -40,6 +40,17 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
         trade_off="If it is too low, the agent and the kernel compete with tasks for memory on a full node.",
         low=0,
     )
+    gpu_reserve_cpu_milli: int = setting(
+        0,
+        "CPU to leave for each free GPU of this node. Jobs without GPUs use it only if no other node has headroom.",
+        low=0,
+        high=1_000_000_000,
+    )
+    gpu_reserve_memory_bytes: int = setting(
+        0,
+        "Memory to leave for each free GPU of this node. Jobs without GPUs use it only if no other node has headroom.",
+        low=0,
+    )
     reserve_disk_bytes: int = setting(
         128 << 20,
         "Minimum free space on the data directory's file system. Below it, the node accepts no new jobs or tasks.",
@@ -122,7 +133,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
         return (self.overcommit_memory_max if learns else self.overcommit_memory or 1.0) <= 1.0
 
     def overcommit_settings(self) -> dict[str, Any]:
-        """Return the overcommit settings as keyword arguments for `SchedulerConfig`."""
+        """Return the overcommit settings and the GPU reserve as keyword arguments for `SchedulerConfig`."""
         learns = self.overcommit == "auto"
         return {
             "cpu_ratio_permille": round((self.overcommit_cpu or 1.0) * 1000),
@@ -132,5 +143,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
             "overcommit_risk": self.overcommit_risk,
             "cpu_ratio_permille_max": round(self.overcommit_cpu_max * 1000),
             "memory_ratio_permille_max": round(self.overcommit_memory_max * 1000),
+            "gpu_reserve_cpu_milli": self.gpu_reserve_cpu_milli,
+            "gpu_reserve_memory_bytes": self.gpu_reserve_memory_bytes,
             "learning_step_s": self.overcommit_step_s,
         }

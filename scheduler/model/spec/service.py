@@ -21,3 +21,5 @@ class ServiceMember(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The service's published ports. Each `host_port` is opened on every node."""
     port_check: bool = False
     """Whether the spec's health check is an implicit port check, which the image's own check overrides."""
+    memory_peak_bytes: int = 0
+    """The service's `memory_peak_bytes` when the instance was created."""

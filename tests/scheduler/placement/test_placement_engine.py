@@ -197,11 +197,11 @@ def test_frequently_queried_index_is_never_rebuilt(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(finder, "CHANGES_MAX", 20)
     cluster = Cluster(1, "best-fit", 5)
     cluster.view.place(REQUESTS[0], (), 1, 0)
-    (index,) = cluster.view._engine._candidates.values()
+    (index,) = cluster.view._engine._cpu_job_stages[0].engine._candidates.values()
     for key in range(100):
         cluster.view.claim(key, "n9", Resources(1, 1))
         cluster.view.place(REQUESTS[0], (), 1, 0)
-        assert index.seen >= cluster.view._engine._log_offset
+        assert index.seen >= cluster.view._engine._cpu_job_stages[0].engine._log_offset
 
 
 @pytest.mark.parametrize("policy", POLICIES)

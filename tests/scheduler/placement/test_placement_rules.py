@@ -184,7 +184,7 @@ def test_placement_rules_of_many_jobs_share_one_index():
     view = view_of({f"n{number}": [] for number in range(1, 5)})
     for job in range(1, 50):
         place(view, spec(per_node=1), 1, job)
-    assert len(view._engine._candidates) == 1
+    assert len(view._engine._with_headroom.engine._candidates) == 1
 
 
 def test_affinity_rules_do_not_affect_feasibility():

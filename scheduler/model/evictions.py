@@ -1,0 +1,50 @@
+"""Derive a task's evictions and its memory peak from its durable record."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from scheduler.model.job import JobSpec
+from scheduler.model.resources import format_amount
+from scheduler.model.task import TaskRecord
+
+
+class Eviction(NamedTuple):
+    """An attempt that was stopped because its node ran out of a resource."""
+
+    attempt: int
+    node: str
+    reason: str
+    memory_peak_bytes: int
+
+    def describe(self) -> str:
+        peak = f" at a peak of {format_amount('memory', self.memory_peak_bytes)}" if self.memory_peak_bytes else ""
+        return f"attempt {self.attempt} was evicted from {self.node}{peak}: {self.reason}"
+
+
+def evictions(record: TaskRecord) -> list[Eviction]:
+    """Return the evictions among a task's recorded attempts, oldest first."""
+    attempts = {previous.attempt: (previous.node, previous.result) for previous in record.previous}
+    if record.state.final:
+        attempts.setdefault(record.attempt, (record.node, record.result))
+    return [
+        Eviction(attempt, node, result.describe(), result.memory_peak_bytes)
+        for attempt, (node, result) in attempts.items()
+        if result is not None and result.evicted
+    ]
+
+
+def evicted_peak_bytes(spec: JobSpec, record: TaskRecord) -> int:
+    """Return the most memory that a task, or another instance of its service, used before an eviction.
+
+    The result is between the task's request and its limit, or 0 if there was no eviction.
+    """
+    peaks = [eviction.memory_peak_bytes for eviction in evictions(record)]
+    if spec.service is not None and spec.service.memory_peak_bytes:
+        peaks.append(spec.service.memory_peak_bytes)
+    return bounded_memory_bytes(spec, max(peaks)) if peaks else 0
+
+
+def bounded_memory_bytes(spec: JobSpec, size_bytes: int) -> int:
+    """Return the nearest size that is between a task's memory request and its limit."""
+    return max(spec.request.memory_bytes, min(size_bytes, spec.limit.memory_bytes))

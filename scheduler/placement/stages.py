@@ -1,0 +1,226 @@
+"""The built-in preferences of placement: nodes with headroom come first, and nodes with GPUs come last.
+
+A search passes through stages, and the first stage in which the task fits decides. Each stage offers a part of the
+nodes' free capacity. The last one offers all of it, so no task waits because of these preferences.
+
+Each stage has its own `PlacementEngine`, which is created and updated only when a search reaches it. A cluster without
+GPUs whose headroom covers its free capacity needs only one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from dataclasses import dataclass, field
+
+from scheduler.model.allocated import GPU
+from scheduler.model.job import Constraint
+from scheduler.model.resources import Resources
+from scheduler.placement.engine import NO_NODES, PlacementEngine, Rank
+from scheduler.placement.fit import fits
+from scheduler.placement.node import Node
+from scheduler.placement.score import Policy
+
+_UNAVAILABLE = Resources(-1, -1)
+
+
+def count_gpus(amount: Resources) -> int:
+    """Return the number of GPUs in an amount, which may list them in total, by type, or both."""
+    return amount.get(GPU) or sum(count for name, count in amount.extra if name.startswith(f"{GPU}/"))
+
+
+def _within_headroom(node: Node) -> Resources:
+    free = node.free
+    if not node.is_limited:
+        return free
+    cpu_milli = free.cpu_milli - max(0, node.unbacked_milli)
+    return Resources(cpu_milli, free.memory_bytes - max(0, node.unbacked_bytes), free.extra)
+
+
+def _beside_gpu_reserve(node: Node) -> Resources:
+    capacity = _within_headroom(node)
+    if node.report is None or node.report.gpu_reserve is None:
+        return capacity
+    return capacity - node.report.gpu_reserve * max(0, count_gpus(node.free))
+
+
+def _within_memory_headroom(node: Node) -> Resources:
+    return node.free - Resources(0, max(0, node.unbacked_bytes))
+
+
+def _least_cpu_load(node: Node, capacity: Resources) -> int:
+    """Rank nodes by their CPU headroom as a share of their size, because all their tasks share an overload."""
+    size_milli = node.report.allocatable.cpu_milli if node.report is not None else 0
+    return (node.unbacked_milli - capacity.cpu_milli) * 100 // max(1, size_milli)
+
+
+def _most_memory_headroom(node: Node, capacity: Resources) -> int:
+    return (node.unbacked_bytes - capacity.memory_bytes) >> 20
+
+
+@dataclass(slots=True, eq=False)
+class _Stage:
+    capacity_of: Callable[[Node], Resources]
+    rank: Rank | None = None
+    """The order of the nodes, or None for the placement policy."""
+    engine: PlacementEngine | None = None
+    outdated: dict[str, Node] = field(default_factory=dict)
+    """The nodes whose capacity has changed since the engine's last search."""
+
+
+class StagedSearch:
+    """Finds nodes by the built-in preferences first, and by the placement policy second.
+
+    `PlacementEngine` describes the parameters of the methods.
+    """
+
+    def __init__(self, policy: Policy, steps: int) -> None:
+        self._policy = policy
+        self._steps = steps
+        self._nodes: dict[str, Node] = {}
+        self._gpu_nodes: set[str] = set()
+        self._reserving_nodes: set[str] = set()
+        self._limited_nodes: set[str] = set()
+        self._without_gpus = _Stage(self._unless_gpu_node)
+        self._beside_reserve = _Stage(_beside_gpu_reserve)
+        self._with_headroom = _Stage(_within_headroom)
+        # A CPU shortage only slows tasks down, whereas a memory shortage stops them.
+        self._short_of_cpu = _Stage(_within_memory_headroom, _least_cpu_load)
+        self._short_of_memory = _Stage(lambda node: node.free, _most_memory_headroom)
+        self._created: dict[_Stage, PlacementEngine] = {}
+        self._select_stages()
+        self.ranks_by_level = self._engine(self._with_headroom).ranks_by_level
+
+    # --- Updates
+
+    def update_node(self, node: Node) -> None:
+        self._nodes[node.name] = node
+        has_gpus = count_gpus(node.largest) > 0
+        has_reserve = has_gpus and node.report is not None and node.report.gpu_reserve is not None
+        _set_member(self._gpu_nodes, node.name, has_gpus)
+        _set_member(self._reserving_nodes, node.name, has_reserve)
+        _set_member(self._limited_nodes, node.name, node.is_limited)
+        self._select_stages()
+        for engine in self._created.values():
+            engine.update_node(node)
+
+    def update_free(self, node: Node) -> None:
+        name = node.name
+        if name not in self._nodes or node.is_limited != (name in self._limited_nodes):
+            self.update_node(node)
+        for stage in self._created:
+            stage.outdated[name] = node
+
+    def remove_node(self, name: str) -> None:
+        self._nodes.pop(name, None)
+        for names in (self._gpu_nodes, self._reserving_nodes, self._limited_nodes):
+            names.discard(name)
+        self._select_stages()
+        for stage, engine in self._created.items():
+            stage.outdated.pop(name, None)
+            engine.remove_node(name)
+
+    # --- Queries
+
+    @property
+    def has_one_stage(self) -> bool:
+        return len(self._cpu_job_stages) == 1
+
+    def place(
+        self,
+        request: Resources,
+        constraints: tuple[Constraint, ...],
+        count: int,
+        seed: int,
+        images: tuple[bytes, ...],
+        per_node: int,
+        avoid: Container[str],
+    ) -> dict[str, int]:
+        """Choose nodes in the first stage in which a task fits. Later stages may have capacity for further tasks."""
+        for stage in self._stages(request) if request.extra else self._cpu_job_stages:
+            placed = self._engine(stage).place(
+                request, constraints, count, seed, images, per_node=per_node, avoid=avoid
+            )
+            if placed:
+                return placed
+        return {}
+
+    def best(
+        self,
+        request: Resources,
+        constraints: tuple[Constraint, ...],
+        seed: int,
+        images: tuple[bytes, ...],
+        *,
+        count: int,
+        avoid: Container[str] = NO_NODES,
+    ) -> list[str]:
+        """Return up to `count` nodes on which one task fits, best first."""
+        names: list[str] = []
+        for stage in self._stages(request):
+            found = self._engine(stage).best(request, constraints, seed, images, count=count, avoid=avoid)
+            names = list(dict.fromkeys(names + found)) if names else found
+            if len(names) >= count:
+                break
+        return names[:count]
+
+    def most_headroom_bytes(
+        self, request: Resources, constraints: tuple[Constraint, ...], avoid: Container[str]
+    ) -> int:
+        """Return the largest memory headroom among the nodes on which a task fits, or 0 if it fits nowhere."""
+        names = self._engine(self._short_of_memory).best(request, constraints, 0, count=1, avoid=avoid)
+        return self._nodes[names[0]].headroom.memory_bytes if names else 0
+
+    def stage_of(self, request: Resources, node: Node) -> int:
+        """Return the position of the first stage in which a task fits on a node, given that it fits in the last."""
+        stages = self._stages(request)
+        position = 0
+        while position < len(stages) - 1 and not fits(request, stages[position].capacity_of(node)):
+            position += 1
+        return position
+
+    def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...]) -> tuple[int, int, int]:
+        """Return a node's stage, its score and its tie-breaker. The smallest key is best."""
+        position = self.stage_of(request, node)
+        stage = self._stages(request)[position]
+        engine = stage.engine or self._engine(stage)
+        return position, *engine.sort_key(request, node, seed, images)
+
+    # --- Stages
+
+    def _unless_gpu_node(self, node: Node) -> Resources:
+        return _UNAVAILABLE if node.name in self._gpu_nodes else _within_headroom(node)
+
+    def _select_stages(self) -> None:
+        """Omit the stages that cannot change a result in this cluster."""
+        stages = [self._with_headroom]
+        if self._limited_nodes:
+            stages += [self._short_of_cpu, self._short_of_memory]
+        self._gpu_job_stages = tuple(stages)
+        if self._reserving_nodes:
+            stages.insert(0, self._beside_reserve)
+        if 0 < len(self._gpu_nodes) < len(self._nodes):
+            stages.insert(0, self._without_gpus)
+        self._cpu_job_stages = tuple(stages)
+
+    def _stages(self, request: Resources) -> tuple[_Stage, ...]:
+        return self._gpu_job_stages if request.extra and count_gpus(request) else self._cpu_job_stages
+
+    def _engine(self, stage: _Stage) -> PlacementEngine:
+        """Return a stage's engine, after bringing it up to date."""
+        engine = stage.engine
+        if engine is None:
+            engine = PlacementEngine(self._policy, self._steps, capacity_of=stage.capacity_of, rank=stage.rank)
+            stage.engine = self._created[stage] = engine
+            for node in self._nodes.values():
+                engine.update_node(node)
+        outdated = stage.outdated
+        while outdated:
+            engine.update_free(outdated.popitem()[1])
+        return engine
+
+
+def _set_member(names: set[str], name: str, is_member: bool) -> None:
+    if is_member:
+        names.add(name)
+    else:
+        names.discard(name)
