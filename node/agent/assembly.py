@@ -382,7 +382,7 @@ class Assembly:
             node_services,
             meter,
             memory,
-            self.containers.disk_watch(base),
+            self.containers.disk_watch(base, services.output),
             notifier,
             load,
             files,

@@ -152,10 +152,16 @@ class NodeContainers:
         available = (lambda: total_bytes) if self._uses_part_of_host else available_bytes
         return MemoryWatch(base.runtime.throttler, total_bytes, available, limiter.spec)
 
-    def disk_watch(self, base: BaseParts) -> DiskWatch | None:
-        low_bytes = self._config.resources.low_disk_bytes
-        root, work, volumes = self._directory.root, self._directory.work, self._directory.user_volumes
-        return DiskWatch(base.runtime, root, low_bytes, work=work, volumes=volumes) if low_bytes else None
+    def disk_watch(self, base: BaseParts, output: OutputStore) -> DiskWatch:
+        return DiskWatch(
+            base.runtime,
+            self._directory.root,
+            self._config.resources.low_disk_bytes,
+            work=self._directory.work,
+            volumes=self._directory.user_volumes,
+            output=output,
+            reserve_bytes=self._config.resources.reserve_disk_bytes,
+        )
 
     @property
     def _uses_part_of_host(self) -> bool:

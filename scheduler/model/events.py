@@ -378,6 +378,12 @@ class DiskMeasured(Event, frozen=True, gc=False):
     """Whether the amounts count files instead of bytes."""
     volumes: tuple[VolumeGrowth, ...] = ()
     """The volumes that are still growing, with their growth since the free space fell below `minimum`."""
+    written: tuple[tuple[AllocationId, int], ...] = ()
+    """The bytes that each task wrote to any disk while `volumes` grew."""
+    growth: tuple[tuple[AllocationId, int], ...] | None = None
+    """Each container's part of the latest loss of free space. None means that all usage in `tasks` is new."""
+    other_growth: int = 0
+    """The part of that loss that no container explains, such as images, volumes and the files of host processes."""
 
 
 class ContainerStarted(ContainerEvent, frozen=True, gc=False):

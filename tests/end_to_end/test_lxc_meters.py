@@ -54,3 +54,19 @@ async def test_total_includes_a_task_that_was_never_sampled(lxc_runtime: LxcRunt
     ending = await lxc_runtime.wait("1.1.1")
     await lxc_runtime.remove("1.1.1")
     assert lxc_runtime.meter.total().cpu_ns - before_ns >= ending.cpu_ns > 0
+
+
+async def test_deleted_file_counts_once_and_only_on_the_disk(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    fill = "dd if=/dev/zero bs=1M count=8"
+    script = f"exec 3>/spill 4>/dev/shm/spill; rm /spill /dev/shm/spill; {fill} >&3; {fill} >&4; sleep 600 & echo; wait"
+    await start(lxc_runtime, busybox_image, script)
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 1).data)
+    assert (await lxc_runtime.meter.disk_usage())["1.1.1"] // MIB == 8
+    assert (await lxc_runtime.meter.written_bytes())["1.1.1"] >= 8 * MIB
+
+
+async def test_deleted_file_that_is_only_mapped_counts(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    program = "cp /bin/busybox /sh; dd if=/dev/zero bs=1M count=8 >>/sh"
+    await start(lxc_runtime, busybox_image, f"{program}; /sh -c 'rm /sh; echo; sleep 600; true'")
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 1).data)
+    assert 8 * MIB < (await lxc_runtime.meter.disk_usage())["1.1.1"] < 16 * MIB

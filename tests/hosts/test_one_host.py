@@ -131,6 +131,18 @@ def test_memory_and_process_limits_are_enforced(host: Host) -> None:
     assert "can't fork" in forks.stderr
 
 
+def test_meters_count_peaks_and_shared_memory_but_no_page_cache(host: Host) -> None:
+    writes = "dd if=/dev/zero of=/file bs=1M count=100; dd if=/dev/zero of=/dev/shm/file bs=1M count=20"
+    spike = "dd if=/dev/zero of=/dev/null bs=40M count=1"
+    job = Container(host, "--image busybox --cpu 100m --memory 256M", f"{writes}; {spike}; echo ready; sleep 900").job
+    try:
+        host.wait_until(f"fofoca logs {job} | grep ready")
+    finally:
+        host.run(f"fofoca cancel {job}")
+    line = host.wait_until(f"fofoca job {job} --json | grep -Eo '\"memory_peak_bytes\": *[1-9][0-9]*'")
+    assert 50 * MIB < int(line.rpartition(":")[2]) < 85 * MIB
+
+
 def test_every_cgroup_limit_is_set(limited: Container) -> None:
     assert limited.limits() == LIMIT_FILES
     limited.wait_for_line("cpu.stat", "nr_throttled [1-9].*")

@@ -44,7 +44,10 @@ from scheduler.views import JobView, TaskView
 PIECE_BYTES_DEFAULT = 1 << 20
 LINES_MAX = 1_000_000
 PREVIOUS = "previous"
-EVICTED = "the node retains only recent output and has deleted the output of this attempt, or its disk was full"
+EVICTED = (
+    "the node retains only recent output and has deleted the output of this attempt to free disk space, "
+    "or its disk was too full to store it"
+)
 
 
 @route(

@@ -4,19 +4,29 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
+import trio
+
+from node.base import logs
 from node.base.host.disk_usage import usage_by_directory
 from node.base.host.inventory import Pressure
+from node.base.host.open_files import deleted_file_usage, written_bytes
 from node.containers.runtime.directory import strip_removal_marker
 from node.containers.runtime.index import ContainerIndex
 from node.containers.runtime.protocol import TotalUsage, Usage
+
+OPEN_FILES_TIMEOUT_S = 20.0
+
+log = logs.get("disk")
 
 
 class Meter(ABC):
     def __init__(self, index: ContainerIndex) -> None:
         self._index = index
+        self._scans = trio.CapacityLimiter(1)
 
     def usage(self) -> Mapping[str, Usage]:
         """Return the current usage of all running containers, by name, and record when they were last seen."""
@@ -38,11 +48,46 @@ class Meter(ABC):
     async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
         """Return each container's disk usage by name, in bytes or as a number of files.
 
-        Containers that are being removed are included. This call scans all their files and can be slow. Raises OSError
-        on failure.
+        Containers that are being removed are included, and so are deleted files that are still in use. This call scans
+        all files and can be slow. Raises OSError on failure.
         """
-        amounts = await usage_by_directory(self._index.root, files=files)
-        return {strip_removal_marker(name): amount for name, amount in amounts.items()}
+        visible = await usage_by_directory(self._index.root, files=files)
+        amounts = Counter({strip_removal_marker(name): amount for name, amount in visible.items()})
+        amounts.update(await self._deleted_file_usage(files=files))
+        return amounts
+
+    async def _deleted_file_usage(self, *, files: bool) -> Mapping[str, int]:
+        """Scan the open files. One on an unreachable file server blocks its thread, so only one scan runs at a time."""
+        names = tuple(self._index.running)
+
+        def scan() -> Mapping[str, int]:
+            return deleted_file_usage(self._processes_by_name(names), self._index.root, files=files)
+
+        if self._scans.available_tokens:
+            with trio.move_on_after(OPEN_FILES_TIMEOUT_S):
+                return await trio.to_thread.run_sync(scan, abandon_on_cancel=True, limiter=self._scans)
+            log.warning("cannot measure the deleted files of tasks", why="a file system is not responding")
+        return {}
+
+    async def written_bytes(self) -> Mapping[str, int]:
+        """Return the bytes that each running container has written to any disk, including its volumes."""
+        names = tuple(self._index.running)
+
+        def scan() -> Mapping[str, int]:
+            return {name: written_bytes(pids) for name, pids in self._processes_by_name(names).items()}
+
+        return await trio.to_thread.run_sync(scan, abandon_on_cancel=True)
+
+    def _processes_by_name(self, names: Iterable[str]) -> dict[str, Iterable[int]]:
+        processes = {}
+        for name in names:
+            with suppress(OSError, KeyError):  # The container has been removed meanwhile.
+                processes[name] = self._processes(name)
+        return processes
+
+    @abstractmethod
+    def _processes(self, name: str) -> Iterable[int]:
+        """Return the pids of a container's processes. This call blocks."""
 
     def pressure(self) -> Pressure | None:
         """Return the resource pressure of all containers together, or None if the kernel does not report it."""

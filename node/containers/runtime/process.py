@@ -91,11 +91,14 @@ class _ProcessMeter(Meter):
     def total(self) -> TotalUsage:
         return self._sum.add(self.usage())
 
-    def _sample(self, name: str) -> Usage:
+    def _processes(self, name: str) -> list[int]:
         supervisor_pid = self._index.directory(name).supervisor_pid()
         if supervisor_pid is None:
             raise ProcessLookupError(name)
-        tree = _descendants(supervisor_pid)
+        return _descendants(supervisor_pid)
+
+    def _sample(self, name: str) -> Usage:
+        tree = self._processes(name)
         samples = [_stat(pid) for pid in tree]
         memory_bytes, cpu_ns = (sum(column) for column in zip(*samples, strict=True)) if samples else (0, 0)
         return Usage(memory_bytes, cpu_ns, len(tree))

@@ -316,7 +316,8 @@ def test_full_disk_stops_only_tasks_that_exceed_their_request():
     sizes = {calm: GIB // 2, requested: 50 * GIB, hog: 9 * GIB, next_: 2 * GIB}
 
     def measured(**changes):
-        return node.handle(DiskMeasured(GIB // 2, GIB, tuple(sizes.items()), **changes))
+        growth = tuple((id_, GIB // 4) for id_ in sizes)
+        return node.handle(DiskMeasured(GIB // 2, GIB, tuple(sizes.items()), growth=growth, **changes))
 
     (stop,) = of_type(measured(), StopContainer)
     assert (stop.id, stop.grace_s) == (hog, 0.0)

@@ -1,4 +1,4 @@
-"""Monitor the disk that containers write to, and measure their disk usage when free space is low.
+"""Monitor the disk that containers write to. When free space is low, delete old logs and report the tasks' usage.
 
 Checking the free space takes microseconds, and is done more often as the disk fills. `scheduler/executor/disk_guard.py`
 decides which task to stop.
@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -18,6 +19,8 @@ from msgspec.structs import replace
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.host.disk_usage import usage_by_directory
+from node.containers.allocations.monitoring.disk_growth import DiskGrowth
+from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime.runtime import Runtime
 from node.volumes.growth import GrowthMeter
 from scheduler.model.events import DiskMeasured, Event
@@ -34,12 +37,25 @@ LOW_FILES = 1 << 16
 """The number of inodes that should remain free."""
 THRESHOLD_DIVISOR = 4
 """The thresholds are capped at 1/THRESHOLD_DIVISOR of the disk's capacity."""
+RESERVE_MARGIN = 1.25
+"""Logs are deleted below this multiple of the node's reserve, so that they never make the node refuse work."""
 
 log = logs.get("disk")
 
 
+class _Space(NamedTuple):
+    """The bytes or the inodes of a disk. All amounts are 0 for a file system that does not count inodes."""
+
+    capacity: int
+    free: int
+    minimum: int
+
+
 class DiskWatch:
-    """Monitors the disk that holds `directory`. `low_bytes` is the amount that should remain free."""
+    """Monitors the disk that holds `directory`. `low_bytes` is the amount that should remain free.
+
+    If it is 0, tasks are not measured, and only logs are deleted.
+    """
 
     def __init__(
         self,
@@ -50,8 +66,17 @@ class DiskWatch:
         *,
         work: Path | None = None,
         volumes: Path | None = None,
+        output: OutputStore | None = None,
+        reserve_bytes: int = 0,
     ) -> None:
-        """`work` holds the tasks' work directories, which count toward their usage. `volumes` holds user volumes."""
+        """`work` holds the tasks' work directories, which count toward their usage. `volumes` holds user volumes.
+
+        `output` has the logs of finished tasks. With less than `reserve_bytes` free, the node refuses new work.
+        """
+        self._output = output
+        self._reserve_bytes = reserve_bytes
+        self._growth: dict[bool, DiskGrowth] = {}
+        """The growth in bytes (False) and in files (True)."""
         self._work, self._volumes = work, volumes
         self._runtime = runtime
         self._directory = directory
@@ -81,10 +106,13 @@ class DiskWatch:
         if shortage is None or self._volumes is None or not _is_on_disk_of(self._volumes, self._directory):
             return
         meter, scanned_at = GrowthMeter(self._volumes, files=shortage.counts_files), inf
+        first_written = Counter(await self._runtime.meter.written_bytes())
         while (now := self._shortage(self._statvfs(self._directory))) and now.counts_files == shortage.counts_files:
             if now.free < REMEASURE_SHARE * scanned_at:
                 scanned_at = now.free
-                post(replace(now, volumes=await meter.measure()))
+                volumes = await meter.measure()
+                written = Counter(await self._runtime.meter.written_bytes()) - first_written
+                post(replace(now, volumes=volumes, written=_by_id(written)))
             scanned_at = max(scanned_at, now.free)
             await trio.sleep(POLL_INTERVAL_S)
 
@@ -92,6 +120,7 @@ class DiskWatch:
         while True:
             started_s = trio.current_time()
             try:
+                await self._delete_old_logs()
                 disk = self._statvfs(self._directory)
                 pause_s = await self._poll(disk, post)
                 if pause_s >= IDLE_S:
@@ -113,28 +142,66 @@ class DiskWatch:
                 if now.f_bavail < REMEASURE_SHARE * before.f_bavail or now.f_favail < REMEASURE_SHARE * before.f_favail:
                     return
 
-    async def _poll(self, disk: os.statvfs_result, post: Callable[[Event], None]) -> float:
-        """Measure the containers if free space is low.
+    async def _delete_old_logs(self) -> None:
+        if self._output is None or not self._output.can_free_space or not self._needs_space():
+            return
+        before = self._statvfs(self._directory)
+        count = await trio.to_thread.run_sync(self._output.free_space, self._needs_space)
+        log.info("deleted the oldest logs of finished tasks, because the disk is low on space", attempts=count)
+        after = self._statvfs(self._directory)
+        for files, growth in self._growth.items():
+            growth.add_freed(max(0, self._space(after, files=files).free - self._space(before, files=files).free))
 
-        Return the earliest time, in seconds, at which it could become low.
+    def _needs_space(self) -> bool:
+        disk = self._statvfs(self._directory)
+        return self._shortage(disk) is not None or disk.f_bavail * disk.f_frsize < RESERVE_MARGIN * self._reserve_bytes
+
+    async def _poll(self, disk: os.statvfs_result, post: Callable[[Event], None]) -> float:
+        """Measure the containers if free space is low or has changed much.
+
+        Return 0 after a measurement, and otherwise the earliest time, in seconds, at which free space could be low.
         """
+        if not self._low_bytes:
+            return IDLE_S
         if shortage := self._shortage(disk):
             self._is_low.set()
-            post(replace(shortage, tasks=_by_id(await self._usage(files=shortage.counts_files))))
-        low, low_files = self._thresholds(disk)
-        by_files = (disk.f_favail - low_files) / FASTEST_FILES if disk.f_files else IDLE_S
-        return min(IDLE_S, max(0.0, min((disk.f_bavail * disk.f_frsize - low) / FASTEST_BYTES, by_files)))
+            tasks = await self._measure(disk, files=shortage.counts_files)
+            growth = self._growth[shortage.counts_files]
+            post(replace(shortage, tasks=tasks, growth=tuple(growth.of_tasks.items()), other_growth=growth.of_others))
+            return 0.0
+        pause_s = IDLE_S
+        for files, fastest in ((False, FASTEST_BYTES), (True, FASTEST_FILES)):
+            space = self._space(disk, files=files)
+            if self._growth_of(space, files=files).is_due(space.free, space.minimum):
+                await self._measure(disk, files=files)
+                return 0.0
+            if space.capacity:
+                pause_s = min(pause_s, (space.free - space.minimum) / fastest)
+        return pause_s
 
-    def _thresholds(self, disk: os.statvfs_result) -> tuple[int, int]:
-        """Return the bytes and the files that should remain free. Some file systems do not count inodes."""
-        low = min(self._low_bytes, disk.f_blocks * disk.f_frsize // THRESHOLD_DIVISOR)
-        return low, min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR)
+    async def _measure(self, disk: os.statvfs_result, *, files: bool) -> tuple[tuple[AllocationId, int], ...]:
+        """Return the usage of each task, and update the growth."""
+        before = self._space(disk, files=files)
+        tasks = _by_id(await self._usage(files=files))
+        after = self._space(self._statvfs(self._directory), files=files)
+        self._growth_of(before, files=files).update(dict(tasks), before.free, after.free, before.minimum)
+        return tasks
+
+    def _growth_of(self, space: _Space, *, files: bool) -> DiskGrowth:
+        return self._growth.setdefault(files, DiskGrowth(space.capacity))
+
+    def _space(self, disk: os.statvfs_result, *, files: bool) -> _Space:
+        if files:
+            return _Space(disk.f_files, disk.f_favail, min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR))
+        capacity = disk.f_blocks * disk.f_frsize
+        return _Space(capacity, disk.f_bavail * disk.f_frsize, min(self._low_bytes, capacity // THRESHOLD_DIVISOR))
 
     def _shortage(self, disk: os.statvfs_result) -> DiskMeasured | None:
-        (low, low_files), free = self._thresholds(disk), disk.f_bavail * disk.f_frsize
-        if free < low:
-            return DiskMeasured(free, low, ())
-        return DiskMeasured(disk.f_favail, low_files, (), counts_files=True) if disk.f_favail < low_files else None
+        for files in (False, True):
+            space = self._space(disk, files=files)
+            if space.free < space.minimum:
+                return DiskMeasured(space.free, space.minimum, (), counts_files=files)
+        return None
 
     async def _usage(self, *, files: bool) -> Mapping[str, int]:
         amounts = Counter(await self._runtime.meter.disk_usage(files=files))

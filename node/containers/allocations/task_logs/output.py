@@ -6,7 +6,8 @@
                          byte and the stream's size, followed by the bytes.
 
 The store is limited by count and total size, and evicts the oldest outputs first. It also keeps only the last few
-attempts of each task, so that a crash-looping service does not evict other outputs.
+attempts of each task, so that a crash-looping service does not evict other outputs. A disk that is low on space evicts
+more.
 
 `adopt` runs in a thread, one call at a time, while `read` runs on the event loop. An output appears under its name
 atomically, so a reader finds either all of it or nothing.
@@ -18,7 +19,7 @@ import os
 import shutil
 import threading
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -31,6 +32,8 @@ from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.steps import JobStep
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId
 
+SPARED_BYTES, SPARED_COUNT = 16 << 20, 256
+"""The newest output that survives a full disk. Deleting it would gain little, and clients may still be reading it."""
 _UNFINISHED = ".new"
 _encode_steps = msgspec.msgpack.Encoder().encode
 _decode_steps = msgspec.msgpack.Decoder(tuple[JobStep, ...]).decode
@@ -114,7 +117,7 @@ class OutputStore:
             return ()
 
     def forget(self, name: str) -> None:
-        """Delete the output stored under a name that a new container is about to use.
+        """Delete the output stored under a name, for example because a new container is about to use the name.
 
         A name can recur if the home node's ledger is older than the stored output.
         """
@@ -123,6 +126,32 @@ class OutputStore:
                 with self._adopting:
                     self._bytes -= self._sizes.pop(entry_name, 0)
                 _remove(self._directory / entry_name)
+
+    @property
+    def can_free_space(self) -> bool:
+        return self._bytes > SPARED_BYTES or len(self._sizes) > SPARED_COUNT
+
+    def free_space(self, is_low: Callable[[], bool]) -> int:
+        """Delete the oldest outputs while `is_low` returns true, and return their number. This call blocks."""
+        with self._adopting:
+            expendable = self._expendable()
+        deleted = 0
+        while expendable and is_low():
+            self.forget(expendable.pop())
+            deleted += 1
+        return deleted
+
+    def _expendable(self) -> list[str]:
+        """Return the outputs that a full disk may delete, newest first."""
+        names = []
+        spared_bytes = spared_count = 0
+        for name, size in reversed(self._sizes.items()):
+            if spared_bytes + size <= SPARED_BYTES and spared_count < SPARED_COUNT:
+                spared_bytes += size
+                spared_count += 1
+            else:
+                names.append(name)
+        return names
 
     def has(self, name: str) -> bool:
         return name in self._sizes

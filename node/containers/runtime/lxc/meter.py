@@ -32,6 +32,9 @@ class CgroupMeter(Meter):
         unified = self._cgroups.layout.unified
         return read_pressure(unified.mount / self._cgroups.root, ".pressure") if unified is not None else None
 
+    def _processes(self, name: str) -> set[int]:
+        return self._cgroups.payload_processes(self._warm.container_of(name))
+
     def _sample(self, name: str) -> Usage:
         counters = self._cgroups.counters
         group = f"{self._warm.container_of(name)}/{PAYLOAD}"

@@ -1,4 +1,4 @@
-"""Tests that the disk usage of containers is measured only while free space is low."""
+"""Tests that the disk usage of containers is reported only while free space is low."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Disk:
         )
 
 
-async def test_container_disk_usage_is_measured_only_when_space_is_low(tmp_path: Path) -> None:
+async def test_container_disk_usage_is_reported_only_when_space_is_low(tmp_path: Path) -> None:
     runtime, disk, measurements = ProcessRuntime(tmp_path, (sys.executable,)), Disk(), []
     for name in ("1001.0.1", ".2001.3.1.removed", ".spare.1", "kept.5001.0.1"):
         (tmp_path / "containers" / name / "fs").mkdir(parents=True)

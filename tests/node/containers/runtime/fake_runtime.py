@@ -315,6 +315,9 @@ class FakeRuntime:
         await trio.lowlevel.checkpoint()
         return dict.fromkeys(self.host.containers, 0)
 
+    async def written_bytes(self) -> Mapping[str, int]:
+        return await self.disk_usage()
+
     def steps_path(self, name: str) -> Path | None:
         return None
 
