@@ -234,7 +234,7 @@ class AgentClient(DocumentApi):
         if any(job["asked"].get("whole_node") for job in listed):
             self._add_node_sizes(listed)
         for job in listed:
-            if any(indices.endswith(",...") for indices in job.get("untried", {}).values()):
+            if job["asked"].get("array") and any(text.endswith(",...") for text in job.get("untried", {}).values()):
                 warn(f"job {job['id']} has too many ranges of elements that have not run: only the first are listed")
         failed: set[str] = set()  # each of them has already cost all retries
         for job in (each for each in listed if len(each["listed"]) >= TASKS_PER_PAGE):

@@ -104,9 +104,13 @@ class JobRow:
         self.result: PartialResultDocument = result or {}
         self.attempt, self.held, self.element_id = attempt, held, element_id
         self.task: PartialTaskDocument = task or {}
+        self.asked = self._changed_request() if task or result else job["asked"]
+        """The job's specification, including the changes that applied to this row's attempt."""
 
     def replace(self, **changed: Any) -> JobRow:
-        return JobRow(**{**vars(self), **changed})
+        arguments = vars(self) | changed
+        del arguments["asked"]
+        return JobRow(**arguments)
 
     @property
     def id(self) -> str:
@@ -130,9 +134,7 @@ class JobRow:
             return parse_ranges(self.waiting.partition("%")[0].removesuffix(",..."))
         return () if self.index is None else ((self.index, self.index),)
 
-    @property
-    def asked(self) -> AskedDocument:
-        """The job's specification, including the changes that applied to this row's attempt."""
+    def _changed_request(self) -> AskedDocument:
         spec: AskedDocument = self.job["asked"]
         if own := self.result.get("asked") or {**self.task.get("asked", {}), **self.task.get("resize", {})}:
             spec = cast("AskedDocument", {**spec, **own})
@@ -157,6 +159,8 @@ class JobRow:
     @property
     def requested_cpus(self) -> int:
         """The number of cores requested across all nodes. Fractions of a core are rounded up."""
+        if "nodes" not in self.asked and len(self.nodes) <= 1:
+            return max(1, -(-self.asked.get("cpu_milli", 0) // 1000))
         if sizes := self._resized_members():
             return sum(max(1, -(-int(each.get("cpu_milli", 0)) // 1000)) for each in sizes)
         per_node = self.asked.get("tasks_per_node") or 1

@@ -6,19 +6,20 @@ tasks are handed out in order.
 
 from __future__ import annotations
 
-from collections import deque
-
 from scheduler.model.ranges import Ranges, intersect_ranges, size, subtract_ranges, union_ranges
 
 
 class UntriedTasks:
     """The unattempted tasks of one job. Initially they are all open, or all locked."""
 
+    __slots__ = ("_open", "held", "locked", "open_count")
+
     def __init__(self, count: int, *, locked: bool) -> None:
         everything: Ranges = ((0, count - 1),)
         self.locked: Ranges = everything if locked else ()
         self.held: Ranges = ()
-        self._open: deque[tuple[int, int]] = deque(() if locked else everything)
+        self._open = [] if locked else list(everything)
+        """The open ranges in descending order. A deque would add 600 bytes to every job."""
         self.open_count = 0 if locked else count
 
     @property
@@ -27,9 +28,9 @@ class UntriedTasks:
 
     def take(self) -> int:
         """Remove and return the position of the first task that is ready for its first attempt."""
-        first, last = self._open.popleft()
+        first, last = self._open.pop()
         if first < last:
-            self._open.appendleft((first + 1, last))
+            self._open.append((first + 1, last))
         self.open_count -= 1
         return first
 
@@ -38,9 +39,9 @@ class UntriedTasks:
         taken = []
         self.open_count -= count
         while count:
-            first, last = self._open.popleft()
+            first, last = self._open.pop()
             if first + count <= last:
-                self._open.appendleft((first + count, last))
+                self._open.append((first + count, last))
                 last = first + count - 1
             taken.append((first, last))
             count -= last - first + 1
@@ -69,11 +70,11 @@ class UntriedTasks:
         Call this for tasks that were cancelled or have already been attempted.
         """
         self.locked, self.held = subtract_ranges(self.locked, positions), subtract_ranges(self.held, positions)
-        self._set_open(subtract_ranges(tuple(self._open), positions))
+        self._set_open(subtract_ranges(tuple(reversed(self._open)), positions))
 
     def _split_by_holds(self, waiting: Ranges, holds: Ranges) -> None:
         self.held = intersect_ranges(waiting, holds)
         self._set_open(subtract_ranges(waiting, holds))
 
     def _set_open(self, ranges: Ranges) -> None:
-        self._open, self.open_count = deque(ranges), size(ranges)
+        self._open, self.open_count = list(reversed(ranges)), size(ranges)

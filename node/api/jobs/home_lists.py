@@ -17,7 +17,7 @@ from scheduler.job_list import JobFilter
 
 FIRST_PAGE_BYTES = 256 << 10
 """The first page is small, so that the length of a list does not make its home node miss the timeout."""
-PAGE_BYTES = 4 << 20
+PAGE_BYTES = 1 << 20
 RETRY_S = 0.5
 
 Pages = list[bytes]

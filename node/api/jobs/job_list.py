@@ -19,6 +19,7 @@ from node.api.framework import node_documents
 from node.api.framework.archived_jobs import note_unread_ledgers
 from node.api.framework.forward import fan_out, from_records, issuing_home
 from node.api.framework.forwarded_requests import PREFIX
+from node.api.framework.http_caching import json_array
 from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
@@ -191,7 +192,7 @@ async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[
 
 async def _response(context: RequestContext, rows: Sequence[Row]) -> Response:
     async with context.services.job_list_cache.building:
-        return Response(join_rows(rows), media_type="application/json")
+        return json_array([encoded for _, _, encoded in rows])
 
 
 async def _fallback_lists(

@@ -14,8 +14,9 @@ from math import inf
 from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
-from node.base.terminal.streams import print_file, verbatim
+from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, current_user
+from node.slurm.brief_lists import fields_for
 from node.slurm.jobs import JobRow, ListedJob, read_states
 from node.slurm.options.job_selection import (
     by_job,
@@ -29,7 +30,7 @@ from node.slurm.options.job_selection import (
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, fields, records
-from node.slurm.output.columns import record_table
+from node.slurm.output.columns import Field, print_lines, record_table
 from node.slurm.output.job_columns import group_name
 from node.slurm.own_job import parse_current_job
 from node.slurm.step_fetcher import StepFetcher
@@ -46,6 +47,10 @@ OPTIONS = table_of(
     optional="json yaml",
 )
 IGNORED = frozenset({"flags", "file", "completion", "env-vars"})
+RECORD_FILTERS = frozenset(
+    {"nnodes", "ncpus", "timelimit-min", "timelimit-max", "reason", "constraints", "group", "gid"}
+)
+"""The options that `_passes_filters` applies."""
 NOT_ELIGIBLE = ("JobHeld", "BeginTime", "Dependency")
 """The reasons for which a pending job is not eligible to start."""
 _STEP = re.compile(r"(.*?)(?:\.(\w+))?")
@@ -65,7 +70,10 @@ def main(arguments: Sequence[str]) -> int:
         print("sacct: warning: --timelimit-max has no effect without --timelimit-min", file=sys.stderr)
     for name in sorted(parsed.values.keys() & IGNORED):
         print(f"sacct: warning: --{name} is not supported, and has no effect", file=sys.stderr)
-    selected = _select_records(parsed)
+    is_table = not parsed.values.keys() & {"batch-script", "json", "yaml"}
+    columns = _columns(parsed) if is_table else []
+    is_brief = is_table and not parsed.values.keys() & {"jobs", *RECORD_FILTERS}
+    selected = _select_records(parsed, fields_for(field.column for field in columns) if is_brief else None)
     shown = chain(list(islice(selected, 1)), selected)  # An error must come before the table's header.
     if "batch-script" in parsed:
         return _print_scripts({record.line.job["id"] for record in shown})
@@ -74,15 +82,17 @@ def main(arguments: Sequence[str]) -> int:
 
         print(jobs_document([record.line for record in shown if not record.step]))
         return 0
+    print_lines(record_table(columns, shown, parsed))
+    return 0
+
+
+def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
     named = parsed.lists.get("format") or [os.environ.get("SACCT_FORMAT", "")]
     default_format = BRIEF if "brief" in parsed else LONG if "long" in parsed else DEFAULT
     unit = parsed.get("units").upper()
     if unit not in ("", *UNITS):
         raise OptionError(f"error: Invalid units type {parsed.get('units')!r}; one of {', '.join(UNITS)}")
-    columns = fields(",".join(named) or default_format, unit)
-    for text in record_table(columns, shown, parsed):
-        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
-    return 0
+    return fields(",".join(named) or default_format, unit)
 
 
 def print_fields() -> int:
@@ -101,9 +111,9 @@ def _print_scripts(jobs: Iterable[int]) -> int:
     return 0
 
 
-def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
+def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[AccountingRecord]:
     wanted = [_parse_selector(word) for word in parsed.each("jobs")]
-    query: dict[str, QueryValue] = {"tasks": "all"}
+    query: dict[str, QueryValue] = {"tasks": "all", "fields": job_fields}
     if wanted:
         query["ids"] = ",".join(str(job) for job, _, _ in wanted)
         query["reruns"] = 1
@@ -127,27 +137,39 @@ def _select_records(parsed: ParsedOptions) -> Iterator[AccountingRecord]:
     query |= only_owner(given.get("user uid", ()))
     pages = agent.job_pages(**query)
     jobs = next(pages)  # Jobs that are selected by ID are all on this page.
-    named = _with_all_runs(jobs, wanted) if wanted else []
+    shown = records(chain(jobs, chain.from_iterable(pages)), steps_of, duplicates="duplicates" in parsed)
+    if given:
+        shown = (record for record in shown if is_selected(record.line, given, {}))
+    if wanted:
+        shown = _named_records(shown, _with_all_runs(jobs, wanted))
+    yield from _apply_options(parsed, shown, since_s, until_s)
+    agent.warn_about_history()
+
+
+def _apply_options(
+    parsed: ParsedOptions, shown: Iterator[AccountingRecord], since_s: float, until_s: float
+) -> Iterator[AccountingRecord]:
+    """Filter, truncate and expand records. An option that is not given costs nothing per record."""
+    shown = (record for record in shown if record.line.job["submitted_unix_s"] <= until_s)
+    if "allocations" in parsed:
+        shown = (record for record in shown if not record.step)
+    if parsed.values.keys() & RECORD_FILTERS:
+        shown = (record for record in shown if _passes_filters(parsed, record))
+    if "state" in parsed:
+        shown = (record for record in shown if _was_in_state(parsed, record.line, since_s, until_s))
+    if "truncate" in parsed:
+        shown = (record._replace(line=record.line.truncated(since_s, until_s)) for record in shown)
+    if "array" in parsed:
+        shown = (record._replace(line=line) for record in shown for line in one_row_per_element(record.line))
+    return shown
+
+
+def _named_records(shown: Iterable[AccountingRecord], named: Sequence[StepSelector]) -> Iterator[AccountingRecord]:
     selectors = by_job(named)
     elements = by_job((job, ranges) for job, ranges, _ in named)
-    for record in records(chain(jobs, chain.from_iterable(pages)), steps_of, duplicates="duplicates" in parsed):
-        if "allocations" in parsed and record.step:
-            continue
-        if (
-            record.line.job["submitted_unix_s"] <= until_s
-            and is_selected(record.line, given, {})
-            and _passes_filters(parsed, record)
-            and (
-                not wanted or any(_matches_selector(each, record) for each in selectors.get(record.line.job["id"], ()))
-            )
-            and _was_in_state(parsed, record.line, since_s, until_s)
-        ):
-            line = narrowed(record.line, elements)
-            line = line.truncated(since_s, until_s) if "truncate" in parsed else line
-            yield from (
-                record._replace(line=each) for each in (one_row_per_element(line) if "array" in parsed else [line])
-            )
-    agent.warn_about_history()
+    for record in shown:
+        if any(_matches_selector(selector, record) for selector in selectors.get(record.line.job["id"], ())):
+            yield record._replace(line=narrowed(record.line, elements))
 
 
 def _with_all_runs(jobs: Sequence[ListedJob], wanted: Sequence[StepSelector]) -> list[StepSelector]:

@@ -12,6 +12,7 @@ from fofoca.documents import SignalBody
 from fofoca.job_syntax import normalize_signal
 from node.base.errors import ApiProblem, InvalidValue
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
+from node.slurm.brief_lists import BRIEF_FIELDS
 from node.slurm.jobs import UNFINISHED, lines, read_states
 from node.slurm.options.job_selection import (
     JobSelector,
@@ -66,7 +67,7 @@ def _cancel_named(agent: AgentClient, parsed: ParsedOptions) -> int:
 
 def _cancel_filtered(agent: AgentClient, parsed: ParsedOptions) -> int:
     ids = [_job(word) for word in parsed.words]
-    query = {"state": "pending,running", "tasks": "live"}
+    query = {"state": "pending,running", "tasks": "live", "fields": BRIEF_FIELDS}
     if ids:
         query["ids"] = ",".join(str(job) for job, _ in ids)
         query["reruns"] = "1"

@@ -13,13 +13,12 @@ from typing import NamedTuple
 from fofoca.api import QueryValue
 from fofoca.documents import WaitingDocument
 from node.base.notation.task_ranges import parse_job
-from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.jobs import JobRow, lines
 from node.slurm.options.option_parser import table_of
-from node.slurm.output.columns import Column, by_letters, sort_items, table
+from node.slurm.output.columns import Column, by_letters, print_lines, sort_items, table
 
 OPTIONS = table_of(
     values="jobs/j format/o partition/p sort/S user/u clusters/M",
@@ -126,6 +125,5 @@ def main(arguments: Sequence[str]) -> int:
     if "sort" in parsed:
         keys = {each: partial(Factors.value, letter=each) for each in "YAFPQNyafpq"}
         rows = sort_items(rows, parsed.get("sort"), COLUMNS, keys)
-    for text in table(fields, rows, header="noheader" not in parsed):
-        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
+    print_lines(table(fields, rows, header="noheader" not in parsed))
     return 0

@@ -10,8 +10,8 @@ from typing import Any
 
 from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
-from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
+from node.slurm.brief_lists import fields_for
 from node.slurm.commands.heading import print_date
 from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
 from node.slurm.options.job_selection import (
@@ -25,7 +25,7 @@ from node.slurm.options.job_selection import (
     with_reruns,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
-from node.slurm.output.columns import by_letters, by_names, sort_items, table
+from node.slurm.output.columns import by_letters, by_names, print_lines, sort_items, table
 from node.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
 from node.slurm.own_job import parse_current_job
 from node.slurm.step_fetcher import StepFetcher
@@ -36,6 +36,7 @@ DEFAULT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 LONG = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
 ESTIMATE_COLUMNS = ("START_TIME", "END_TIME")
 """Columns that need the queue leader's start estimates for pending jobs."""
+STATE_ORDER = {state: position for position, state in enumerate(COMPACT)}
 STEPS = "%.15i %.8j %.9P %.8u %.9M %N"
 OPTIONS = table_of(
     values="account/A Format/O format/o jobs/j licenses/L clusters/M name/n partition/p qos/q reservation/R sort/S "
@@ -71,7 +72,12 @@ def _show(parsed: ParsedOptions) -> int:
     agent, as_json = AgentClient(), "json" in parsed or "yaml" in parsed
     fields = () if as_json else _fields(parsed)
     wanted = [_job(word) for word in _words(parsed, "jobs")]
-    jobs = agent.jobs(**_query(parsed, wanted))
+    query = _query(parsed, wanted)
+    if "steps" in parsed:
+        query["steps"] = 1
+    elif not (as_json or wanted or parsed.get("sort")):
+        query["fields"] = fields_for(field.column for field in fields)
+    jobs = agent.jobs(**query)
     missing = agent.missing
     if wanted and not jobs and not _known(agent, wanted):
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
@@ -97,8 +103,7 @@ def _show(parsed: ParsedOptions) -> int:
         print(jobs_document(shown, missing_jobs_warning(missing) if missing else ""))
         return 0
     print_date(parsed)
-    for text in table(fields, shown, header="noheader" not in parsed):
-        print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
+    print_lines(table(fields, shown, header="noheader" not in parsed))
     return 0
 
 
@@ -181,7 +186,7 @@ def _order(line: JobRow) -> tuple[object, ...]:
     """Return the default sort key: partition, state, and then descending priority."""
     return (
         line.partition,
-        list(COMPACT).index(line.state),
+        STATE_ORDER[line.state],
         -line.signed_priority,
         line.job["id"],
         line.index or 0,

@@ -51,6 +51,9 @@ def records(
     With `duplicates`, the job's earlier attempts come first.
     """
     for job in jobs:
+        if not job.get("listed"):  # No task has had an attempt.
+            yield from map(AccountingRecord, lines(job))
+            continue
         by_task = {report["task"]: report for report in steps_of(job)} if steps_of is not None else {}
         for line in lines(job):
             for attempt in earlier_attempts(line) if duplicates else ():
@@ -98,6 +101,8 @@ def _batch(line: JobRow) -> JobRow:
 
 def _exit_code(record: AccountingRecord) -> str:
     """Format the exit code. As in Slurm, the code is taken modulo 128."""
+    if not record.line.result:
+        return "0:0"
     if record.line.state == "OUT_OF_MEMORY":
         return "0:125"
     of_script = not record.step or (record.step == "batch" and record.line.crash)

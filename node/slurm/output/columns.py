@@ -10,9 +10,11 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from node.base.plain_text import printable
+from node.base.terminal.streams import verbatim
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 
 Item = TypeVar("Item")
@@ -20,6 +22,8 @@ Item = TypeVar("Item")
 NAMED_WIDTH = 20
 """The default width of a squeue or sinfo column that is selected by name."""
 WIDTH_MAX = 10_000
+CHUNK_ROWS = 250
+"""The number of rows that are formatted together, column by column. Most columns have few different values."""
 
 
 class Column(NamedTuple, Generic[Item]):
@@ -33,6 +37,10 @@ class Column(NamedTuple, Generic[Item]):
     def of(self, item: Item) -> str:
         """Return an item's value in printable form, because names and comments can contain any characters."""
         return printable(self.value(item))
+
+    def of_all(self, items: Iterable[Item]) -> list[str]:
+        values = list(map(self.value, items))
+        return values if "".join(values).isprintable() else list(map(printable, values))
 
 
 class Field(NamedTuple, Generic[Item]):
@@ -53,6 +61,11 @@ class Field(NamedTuple, Generic[Item]):
             value = value if self.column.is_whole and value != self.column.header else value[: self.width]
             value = value.rjust(self.width) if self.right else value.ljust(self.width)
         return f"{self.prefix}{value}{self.suffix}"
+
+    def texts(self, values: list[str], *, marks_truncation: bool = False) -> list[str]:
+        """Return the `text` of each value."""
+        by_value = {value: _truncate(self, value) if marks_truncation else self.text(value) for value in set(values)}
+        return [by_value[value] for value in values]
 
 
 ALL = "%all"
@@ -121,8 +134,24 @@ def normalize_name(name: str) -> str:
 def table(fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool) -> Iterable[str]:
     if header:
         yield "".join(each.text(each.column.header) for each in fields)
-    for item in items:
-        yield "".join(each.text(each.column.of(item)) for each in fields)
+    for chunk in _chunks(items):
+        yield from _join_columns([field.texts(field.column.of_all(chunk)) for field in fields], "", "")
+
+
+def print_lines(lines: Iterable[str]) -> None:
+    """Print a table. Its values are escaped, and the caller's format may contain control characters."""
+    for chunk in _chunks(lines):
+        print(verbatim("\n".join(chunk)))
+
+
+def _chunks(items: Iterable[Item]) -> Iterator[list[Item]]:
+    remaining = iter(items)
+    while chunk := list(islice(remaining, CHUNK_ROWS)):
+        yield chunk
+
+
+def _join_columns(columns: Sequence[list[str]], delimiter: str, end: str) -> list[str]:
+    return [delimiter.join(cells) + end for cells in zip(*columns, strict=True)]
 
 
 def sort_items(
@@ -178,12 +207,15 @@ def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: P
         end = "" if "parsable2" in parsed else delimiter
         if header:
             yield delimiter.join(each.column.header for each in fields) + end
-        yield from (delimiter.join(each.column.of(item) for each in fields) + end for item in items)
+        for chunk in _chunks(items):
+            yield from _join_columns([field.column.of_all(chunk) for field in fields], delimiter, end)
         return
     if header:
         yield "".join(f"{each.text(each.column.header)} " for each in fields)
         yield "".join("-" * each.width + " " for each in fields)
-    yield from ("".join(f"{_truncate(each, each.column.of(item))} " for each in fields) for item in items)
+    for chunk in _chunks(items):
+        columns = [field.texts(field.column.of_all(chunk), marks_truncation=True) for field in fields]
+        yield from _join_columns(columns, " ", " ")
 
 
 def _truncate(field: Field[Item], value: str) -> str:

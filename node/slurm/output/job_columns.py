@@ -194,7 +194,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("l", "timelimit", "TIME_LIMIT", lambda line: format_time(line.asked.get("time_limit_s"))),
     ("L", "timeleft", "TIME_LEFT", _time_left),
     ("m", "minmemory", "MIN_MEMORY", _min_memory),
-    ("M", "timeused", "TIME", lambda line: format_time(line.run_s())),
+    ("M", "timeused", "TIME", lambda line: format_time(line.run_s()) if line.start_unix_s else "0:00"),
     ("n", "reqnodes", "REQ_NODES", lambda line: line.requested_nodes()),
     ("N", "nodelist nodes", "NODELIST", lambda line: line.node_list),
     ("o", "command", "COMMAND", command),

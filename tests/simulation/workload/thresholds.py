@@ -26,6 +26,7 @@ THRESHOLDS = {
     "node.api.framework.http_caching.COMPRESS_BYTES_MIN": (100,),
     "node.api.framework.rolling_cache.CALLS_MAX": (2,),
     "node.api.jobs.history.EXPORTED_JOBS": (2,),
+    "node.api.framework.http_caching.CHUNK_ITEMS": (1, 3),
     "scheduler.job_rows.PART_TASKS": (1, 3),
     "node.driver.driver.OUTCOMES_PER_COMMIT_MAX": (2, 8),
     "node.driver.outbox.LOCAL_BATCH_MAX": (1,),

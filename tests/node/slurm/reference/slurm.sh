@@ -3,6 +3,7 @@
 # Of the size and names of a lab (node/lab), so that both answer alike. FOLDER has to be a path that users can enter.
 # Packages (apt): slurm-wlm slurmdbd munge mariadb-server. Root; it ends what it started, by pid.
 # SITE names a slurm.conf with other nodes and rules. Clusters can run together if their PORT differs by at least 20.
+# SCHEDULER replaces the SchedulerParameters.
 set -euo pipefail
 what=${1:?up or down}; top=$(realpath -m "${2:?a folder of your own}")
 if [ "$what" = down ]; then
@@ -81,7 +82,7 @@ PriorityType=priority/multifactor
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU_Memory
 SlurmdParameters=config_overrides
-SchedulerParameters=bf_interval=1,batch_sched_delay=0,sched_min_interval=0
+SchedulerParameters=${SCHEDULER:-bf_interval=1,batch_sched_delay=0,sched_min_interval=0}
 ReturnToService=2
 DefMemPerCPU=512
 MpiDefault=none
