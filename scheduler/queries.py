@@ -37,6 +37,7 @@ from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
+from scheduler.queue_view import queue_view
 from scheduler.settings.associations import has_qos
 from scheduler.settings.quotas import (
     describe_exceeded_quotas,
@@ -60,7 +61,6 @@ from scheduler.views import (
     chosen_tasks,
     held_task,
     job_view,
-    queue_view,
     startable_wait_s,
     task_states,
     with_running,
@@ -84,6 +84,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.job_rows = rows.in_batches
         self.archived_job_rows = rows.of_archived
         self.unfinished_reruns = partial(unfinished_reruns, parts.home.jobs)
+        self.queue_view = partial(queue_view, parts.leader)
         self.config = parts.config
         self.object_tables = tuple(parts.object_tables)
         self.usage = parts.home.usage.rows
@@ -190,7 +191,7 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         Jobs that exceed a quota or the cluster's capacity come last, with position -1.
         """
-        return queue_view(self._parts.leader, now, owner, count)
+        return list(self.queue_view(now, owner, count))
 
     def queue_length(self, now: float) -> QueueLength:
         """Return the number of waiting jobs and the longest waiting time, if this node is the leader."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -21,6 +23,7 @@ from scheduler.shares_view import SharesView
 from scheduler.views import WaitingView
 
 DEFAULT_COUNT, SHOWN_MAX = 1_000, 10_000
+BATCH_SIZE = 500
 SKIPPED_MAX = 10_000_000
 
 
@@ -39,7 +42,7 @@ async def show(context: RequestContext) -> Any:
     async def handle_locally() -> QueueDocument:
         principal, machine, now = context.principal, context.services.jobs.machine, trio.current_time()
         owner = None if principal.operator else principal.name
-        shown = [_row(job) for job in machine.waiting(now, owner, first + count)[first:]]
+        shown = await _rows(machine.queue_view(now, owner, count, first), context.services.job_list_cache.building)
         length, node = machine.queue_length(now), context.services.node
         return QueueDocument(leader=node, waiting=length.known, waiting_for_capacity=length.waiting, jobs=shown)
 
@@ -50,6 +53,16 @@ async def show(context: RequestContext) -> Any:
     # Only the home nodes have the jobs' specifications.
     jobs = await fetch_summaries(context, {row["job"]: row["home"] for row in queue["jobs"]})
     return {**queue, "jobs": [row | _details(jobs.get(row["job"])) for row in queue["jobs"]]}
+
+
+async def _rows(jobs: Iterator[WaitingView], turn: trio.Lock) -> list[WaitingDocument]:
+    rows: list[WaitingDocument] = []
+    while True:
+        async with turn:
+            batch = [_row(job) for job in islice(jobs, BATCH_SIZE)]
+        rows += batch
+        if len(batch) < BATCH_SIZE:
+            return rows
 
 
 def _details(job: JobSummaryDocument | None) -> dict[str, Any]:

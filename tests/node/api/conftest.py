@@ -259,8 +259,8 @@ class FakeJobs:
     def usage_of_jobs(self) -> Sequence[JobUsage]:
         return [JobUsage(job, "x", "", owner, UsageTotals(attempts=1)) for job, (owner, _) in self.specs.items()]
 
-    def waiting(self, now: float, owner: str | None, count: int) -> Sequence[WaitingView]:
-        return [each for each in self.queue if owner in (None, each.owner)][:count]
+    def queue_view(self, now: float, owner: str | None, count: int, first: int) -> Iterable[WaitingView]:
+        return iter([each for each in self.queue if owner in (None, each.owner)][first : first + count])
 
     def queue_length(self, now: float) -> QueueLength:
         inside = [each for each in self.queue if each.position >= 0]
