@@ -30,6 +30,9 @@ CHANGE_PERMILLE = 50
 TIMER = ("report", None)
 LOADS_MAX = 64
 """Maximum number of load-only updates between two full reports."""
+BURST_REPORTS = 8
+SUSTAINED_INTERVAL_S = 1.0
+"""In a cluster of any size, this interval applies after a burst, so that gossip does not grow with the rate of jobs."""
 
 
 class ReportGossip(Component):
@@ -44,6 +47,8 @@ class ReportGossip(Component):
         self._last_full: Report | None = None
         self._published: Report | None = None
         self._published_s = -inf
+        self._burst_restored_s = -inf
+        """The time at which a whole burst of reports is allowed again."""
         self._loads = 0
         self._label_split = LabelSplit()
 
@@ -61,6 +66,7 @@ class ReportGossip(Component):
             self._publish(fx, report)
         elif self._differs(report, self._published):
             due_s = self._published_s + busy_interval_s(self._config, self._view.alive_count)
+            due_s = max(due_s, self._burst_restored_s - (BURST_REPORTS - 1) * SUSTAINED_INTERVAL_S)
             if fx.now >= due_s:
                 self._publish(fx, report)
             elif (self._timers.due_s(TIMER) or inf) > due_s:
@@ -105,6 +111,9 @@ class ReportGossip(Component):
             published = msgspec.structs.replace(self._with_clock(fx), labels=self._label_split.inline)
             fx.act(Publish(REPORT_KEY, encode_bounded(published), load))
         self._published, self._published_s = report, fx.now
+        # Urgent reports ignore the limit, and must not delay later ones without bound.
+        restored_s = max(self._burst_restored_s, fx.now) + SUSTAINED_INTERVAL_S
+        self._burst_restored_s = min(restored_s, fx.now + BURST_REPORTS * SUSTAINED_INTERVAL_S)
         self._timers.set(TIMER, fx.now + idle_interval_s(self._config, self._view.alive_count))
 
     def _publish_labels(self, fx: Effects, report: Report) -> None:

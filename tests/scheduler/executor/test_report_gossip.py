@@ -73,6 +73,18 @@ def test_small_cluster_gossips_full_report_on_every_change():
     assert [update.key for _, update in node.updates] == ["report"] * 20
 
 
+def test_gossip_of_small_cluster_does_not_grow_with_the_rate_of_changes():
+    node = GossipingNode(8)
+    for step in range(1, 1001):
+        node.now += 0.02
+        used = Resources(step * 300 % 1100)
+        node.handle(ResourcesMeasured(CAPACITY, CAPACITY, used, unix_s=node.now + 1e9))
+    assert 20 <= len(node.updates) <= 28
+    node.now += 1
+    node.handle(Timer())
+    assert decode_gossip(node.updates[-1][1].value, Report).used == used
+
+
 def test_small_changes_are_gossiped_rarely():
     node = GossipingNode(100)
     node.work(400, swing_milli=10)
