@@ -11,6 +11,7 @@ import msgspec
 
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
+from scheduler.core.equal_parts import EqualParts
 from scheduler.core.records import JOBS, Rows, put_job, read_jobs
 from scheduler.home.archived import ArchivedKeys, submission_hash
 from scheduler.home.backlog import Backlog
@@ -110,6 +111,9 @@ class Intake(Component):
         self.idempotency_keys = IdempotencyKeys(shared.config.history_jobs)
         self._valid: JobSpec | None = None
         self.backlog = Backlog(shared.config)
+        self._equal_parts = EqualParts(
+            "request", "limit", "image", "image_digest", "constraints", "queueing", "script", "limits", "user"
+        )
         self._environments = Environments()
         self._size = 0
         """The encoded size of the most recently validated spec, in bytes."""
@@ -251,6 +255,7 @@ class Intake(Component):
         return msgspec.structs.replace(array, elements_have_ids=has_ids)
 
     def _register(self, job: Job, size: int) -> None:
+        job.record = msgspec.structs.replace(job.record, spec=self._equal_parts.share(job.spec))
         self._jobs.add(job)
         size += POINTER_BYTES * len(job.spec.env)
         self.backlog.add(job.id, job.record.owner, size, base_of(job.spec.env))

@@ -152,7 +152,7 @@ class Job:
     """The time since which all tasks have started."""
     waits_per_task: bool = False
     """Whether each task waits for the corresponding task of another job."""
-    resumed: set[int] = field(default_factory=set)
+    resumed: dict[int, None] = field(default_factory=dict)
     """The live tasks whose attempts were created before the agent's latest start."""
     stopping: set[int] | None = None
     """The cancelled tasks that may still be in their stop grace period. Dependent jobs wait for them."""
@@ -252,7 +252,7 @@ class Job:
             self.conditions.pop(index, None)
             self.resizes.pop(index, None)
             self.started_unix_s.pop(index, None)
-            self.resumed.discard(index)
+            self.resumed.pop(index, None)
         if record.result is not None:
             self._note_start(record.result.started_unix_s)
             self.last_end_unix_s = max(self.last_end_unix_s, record.result.ended_unix_s)
@@ -513,6 +513,8 @@ class Job:
 
     @property
     def state(self) -> State:
+        if not self.tasks and not self._cancelled_untried:  # Lists read this for every job of a backlog.
+            return State.CANCELLED if self.record.cancelled else State.PENDING
         if not self.finished:
             all_started = self._counts[Phase.RUNNING] or any(self._counts[phase] for phase in FINAL)
             return State.RUNNING if all_started else State.PENDING
@@ -543,7 +545,9 @@ class Job:
     @property
     def finished(self) -> bool:
         unattempted = 0 if self.record.cancelled else self.untouched
-        return unattempted == 0 and sum(self._counts[phase] for phase in FINAL) == len(self.tasks)
+        if unattempted or self.live:
+            return False
+        return not self.tasks or sum(self._counts.get(phase, 0) for phase in FINAL) == len(self.tasks)
 
     def counts(self) -> dict[State, int]:
         """Return the number of tasks in each state, including unattempted tasks."""

@@ -8,6 +8,7 @@ operator has defined). They advertise numeric maximums as `max.NAME`, which is a
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 from operator import attrgetter
 
 from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
@@ -198,6 +199,7 @@ def rlimit_maximum(name: str) -> str:
     return "core-file" if name == CORE else name
 
 
+@lru_cache(maxsize=1024)  # Every pending job holds several of these.
 def _has(label: str, value: str) -> Constraint:
     return Constraint(label, Operator.HAS, (value,))
 

@@ -15,6 +15,7 @@ from math import inf
 
 from msgspec.structs import asdict, replace
 
+from scheduler.core.equal_parts import EqualParts
 from scheduler.model.messages import PendingJob
 from scheduler.model.settings import Ranking
 from scheduler.placement.affinity import requires_other_tasks
@@ -64,6 +65,7 @@ class Waitlist(Component):
         self._is_feasible = is_feasible
         self.entries: dict[int, WaitlistEntry] = {}
         """The first entry of each job."""
+        self._equal_parts = EqualParts("request", "constraints", "images", "draws", "owner", "account")
         self._others: dict[int, WaitlistEntry] = {}
         """The entries for further partitions, by queue key."""
         self._selected: dict[int, str] = {}
@@ -161,6 +163,7 @@ class Waitlist(Component):
         Return the numbers of the placement directives that the report acknowledges, if it refers to the leader's
         current `epoch`.
         """
+        pending = self._equal_parts.share(pending)
         entry = self.entries.get(pending.job)
         # The first report of a home fixes its clock offset, so that its jobs keep their relative order.
         offset_s = self._clocks.setdefault((home, pending.boot_epoch), now - pending.clock_s)
