@@ -10,7 +10,7 @@ from typing import Any, BinaryIO
 
 from fofoca.errors import ClientError
 
-SECRET_BYTES_MAX = 32 * 1024
+SECRET_BYTES_MAX = 500 * 1024
 """The nodes' limit. It also stops the client from reading an endless file."""
 STORED = "stored:"
 

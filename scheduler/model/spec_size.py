@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
+from scheduler.model.spec.files import SEAL_BYTES
 
 STRING_BYTES_MAX = (128 << 10) - 1
 """Linux's limit on one argument or one NAME=VALUE."""
@@ -47,6 +49,17 @@ _NOUNS = {
 }
 """The parts that have their own limits."""
 
+_COUNTS_OF_VERSION_6 = {
+    "queueing.after": (100, "dependencies"),
+    "files.inputs": (200, "inputs"),
+    "files.volumes": (16, "volumes"),
+    "files.tmpfs": (16, "tmpfs mounts"),
+    "files.secrets": (32, "secrets"),
+    "files.configs": (32, "config files"),
+    "files.contents": (32, "mounted uploads"),
+    "networking.publish": (32, "published ports"),
+}
+
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -82,6 +95,14 @@ def require_version_for_size(spec: JobSpec, version: ActiveVersion) -> None:
     """Raise VersionTooLow if release 0.6 may still receive a spec that exceeds its limits."""
     if version.allows(7):
         return
+    for field, (count_max, noun) in _COUNTS_OF_VERSION_6.items():
+        if len(attrgetter(field)(spec)) > count_max:
+            version.require(7, f"more than {count_max} {noun}")
+    if spec.gang is not None and spec.gang.size > 4096:
+        version.require(7, "more than 4,096 tasks in a gang")
+    for files in (spec.files.secrets, spec.files.configs):
+        if any(max(len(file.content), len(file.sealed) - SEAL_BYTES) > 32 << 10 for file in files):
+            version.require(7, "a secret or config file of more than 32 KiB")
     if spec.script is not None:
         spec = replace(spec, script=replace(spec.script, text=""))
     if len(_encode(spec)) > OPTIONS_BYTES_MAX:

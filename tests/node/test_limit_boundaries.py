@@ -91,7 +91,7 @@ def test_one_user_owns_four_fifths_of_the_services() -> None:
 @pytest.mark.parametrize(
     ("owner", "limit", "message"),
     [
-        ("ana", 200, "ana has 200 volumes, and the limit is 200"),
+        ("ana", 1000, "ana has 1000 volumes, and the limit is 1000"),
         ("user{}", 50_000, "the cluster has 50,000 volumes, and the limit is 50,000"),
     ],
 )

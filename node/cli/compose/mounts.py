@@ -15,8 +15,10 @@ from fofoca.content_syntax import STORED
 from node.cli.compose.keys import check_declaration
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, interpolate, list_of, parse_bool, table_of
 from scheduler.model.instance_volumes import LIFETIME
-from scheduler.model.spec.files import SECRET_BYTES_MAX, SECRETS_TARGET, USER_ID_MAX
+from scheduler.model.spec.files import SECRETS_TARGET, USER_ID_MAX
 
+INLINE_BYTES_MAX = 32 << 10
+"""A mounted file up to this size is stored in the service, as a config."""
 TMPFS_SIZE = "64M"
 """The size of a tmpfs for which the file specifies none."""
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
@@ -157,7 +159,7 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
                     "Remove the mount if the service works without it.")  # fmt: skip
     if not parse_bool(mount.settings.get("create_host_path", "true")) and not local_path.exists():
         raise ComposeFieldError(f"{source} does not exist, and bind.create_host_path is false")
-    if local_path.is_file() and local_path.stat().st_size <= SECRET_BYTES_MAX:
+    if local_path.is_file() and local_path.stat().st_size <= INLINE_BYTES_MAX:
         file.ignored += [] if mount.read_only else [f"write access to {target}"]
         yield "config", f"{target}=@{local_path}"
         return
@@ -173,7 +175,7 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
             "volume on the cluster, use a volume name or a relative path such as ./data, or add --copy-folders."
         )
     elif not file.copy_directories:
-        kind = f"file larger than {SECRET_BYTES_MAX >> 10} KiB" if local_path.is_file() else "directory"
+        kind = f"file larger than {INLINE_BYTES_MAX >> 10} KiB" if local_path.is_file() else "directory"
         raise ComposeFieldError(f"Cannot mount {source}: it is a local {kind} that the nodes do not have. "
                     "Add its contents to the image, or use --copy-folders to copy it into a volume.")  # fmt: skip
     option, name = _copy(mount, file)

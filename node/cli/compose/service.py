@@ -44,9 +44,9 @@ from node.cli.options import project
 from node.cli.options.environment import read_lines, read_variables
 from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
+from scheduler.model.spec.networking import PORTS_MAX
 from scheduler.text_encoding import BadText
 
-PORTS_MAX = 32
 DEFAULT_MEMORY_LIMIT = "2G"
 """The memory limit of a service whose file sets none. Databases need more than the default request."""
 PROFILES = "COMPOSE_PROFILES"

@@ -22,9 +22,11 @@ from node.images.archive.platforms import Platform
 from node.images.config import ImageConfig, validate_config
 from node.images.errors import ArchiveError
 from node.images.reference import is_digest
-from scheduler.model.spec.files import MOUNTS_MAX, PATH_LENGTH_MAX
+from scheduler.model.spec.files import PATH_LENGTH_MAX
 from scheduler.model.spec.health import COUNT_MAX, PERIOD_S_MAX, PERIOD_S_MIN, Health, OnUnhealthy
 
+VOLUMES_MAX = 16
+"""Changing this number would change the digests of images with more volumes."""
 LAYERS_MAX = 256
 INDEX_DEPTH_MAX = 3
 
@@ -348,9 +350,9 @@ def declared_volumes(config_file: ArchiveFile) -> tuple[str, ...]:
 
 
 def _volumes(run: _RunConfig) -> tuple[str, ...]:
-    """Return the paths of the image's `VOLUME` instructions, up to the number that a job can mount."""
+    """Return the paths of the image's `VOLUME` instructions, up to `VOLUMES_MAX`."""
     paths = {posixpath.normpath(f"/{each.lstrip('/')}")[:PATH_LENGTH_MAX] for each in run.volumes or ()}
-    return tuple(sorted(paths - {"/"})[:MOUNTS_MAX])
+    return tuple(sorted(paths - {"/"})[:VOLUMES_MAX])
 
 
 def _health(healthcheck: _Healthcheck, shell: list[str]) -> Health | None:

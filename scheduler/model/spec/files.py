@@ -24,9 +24,9 @@ PERSONAL_VOLUMES_ROOT = "own"
 BUILD_CACHE_VOLUME = "build-cache"
 ROOT_TARGET = "/"
 """The target of the user volume that holds the writable layer of the root file system."""
-MOUNTS_MAX = 16
-SECRETS_MAX = 32
-SECRET_BYTES_MAX = 32 * 1024
+MOUNTS_MAX = 64
+SECRETS_MAX = 128
+SECRET_BYTES_MAX = 500 * 1024
 SEAL_BYTES = 28
 """The bytes that encryption adds to a secret: a nonce and an authentication tag."""
 SECRETS_TARGET = "/run/secrets"

@@ -20,7 +20,7 @@ HOST_NETWORK = "host"
 """The `JobSpec.network` mode in which tasks use the node's addresses."""
 SHARED = "shared"
 """The `JobSpec.network` mode in which a gang's tasks on the same node share a network namespace."""
-PORTS_MAX = 32
+PORTS_MAX = 256
 NETWORKS_MAX = 4
 SEGMENTS_MAX = 32
 HOSTS_MAX = 64

@@ -54,3 +54,17 @@ def test_exec_session_gets_the_environment(ana: User) -> None:
         assert output(ana, f"fofoca exec {job} -- sh -c '{CHECK}'") == DIGEST
     finally:
         ana.shell(f"scancel {job}")
+
+
+def test_container_gets_the_most_mounts_secrets_and_ports(ana: User) -> None:
+    ana.write("small", "x")
+    ana.write("large", "x" * (500 << 10))
+    options = ["--secret=large=@large", "--config=/c/large=@large"]
+    for number in range(127):
+        options += [f"--secret=s{number}=@small", f"--config=/c/{number}=@small"]
+    for number in range(64):
+        options += [f"--volume=v{number}:/many/v{number}", f"--tmpfs=/many/t{number}:1M"]
+    options += [f"--publish={port}" for port in range(5000, 5256)]
+    script = "cat /run/secrets/* /c/* | wc -c; grep -c ' /many/' /proc/mounts"
+    result = ana("run", "--image", "busybox", *options, "--", "sh", "-c", script)
+    assert result.out.split() == [str(2 * ((500 << 10) + 127)), "128"], result

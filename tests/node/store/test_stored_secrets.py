@@ -42,9 +42,12 @@ async def test_job_gets_its_owners_secret_on_any_node(tmp_path: Path) -> None:
 
 async def test_one_user_cannot_fill_the_store() -> None:
     store = StoredSecrets(lone_store(), SecretBox(RING, PURPOSE))
-    for number in range(7):
+    for number in range(4):
         await store.put("ana", f"s{number}", bytes(SECRET_BYTES_MAX), replace=False)
     with pytest.raises(Conflict, match="secrets of user ana would exceed"):
         await store.put("ana", "more", bytes(SECRET_BYTES_MAX), replace=False)
     await store.put("ana", "s0", bytes(SECRET_BYTES_MAX), replace=True)
-    await store.put("bob", "more", bytes(SECRET_BYTES_MAX), replace=False)
+    for number in range(61):
+        await store.put(f"user{number}", "more", bytes(SECRET_BYTES_MAX), replace=False)
+    with pytest.raises(Conflict, match="secrets of all users would exceed 32768 KiB"):
+        await store.put("bob", "more", bytes(SECRET_BYTES_MAX), replace=False)

@@ -29,7 +29,7 @@ from scheduler.placement.requirements import requirements
             {"publish": (Publish(port=80, host_port=9000), Publish(port=81, host_port=9000))},
             "9000/tcp.* each host port only once",
         ),
-        ({"publish": (Publish(port=80),) * 33}, "networking.publish"),
+        ({"publish": (Publish(port=80),) * 257}, "networking.publish"),
         ({"rate_in": 10}, "networking.rate_in"),
         ({"rate_out": -1}, "networking.rate_out"),
         ({"mac": "00:11:22:33:44:55"}, "networking.mac"),
