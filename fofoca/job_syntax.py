@@ -70,7 +70,7 @@ def parse_dependencies(text: str, unit: str = "s", parse_job: JobParser = _split
         if not (singleton and part == "singleton")
         for each in _dependencies(part, text, unit, parse_job)
     ]
-    after = [each for index, each in enumerate(dependencies) if each not in dependencies[:index]]
+    after = list({frozenset(dependency.items()): dependency for dependency in dependencies}.values())
     if singleton:
         return singleton | ({"after": after} if after else {})
     return {"after": after, "after_any": True} if "?" in text else {"after": after}

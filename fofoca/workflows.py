@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from fofoca.documents import WorkflowBody
 from fofoca.errors import ClientError
 
+NAMED_MAX = 20
 PLURALS = {"artifacts": "artifact", "uploads": "upload"}
 """Alternative keys for the options that usually have several values."""
 
@@ -56,7 +57,8 @@ def parse_workflow(document: Mapping[str, Any]) -> dict[str, Step]:
     steps = {name: _step(f"jobs.{name}", defaults | _options(f"jobs.{name}", table)) for name, table in tables.items()}
     for name, step in steps.items():
         for unknown in (each for each in step.needs if each not in steps):
-            raise WorkflowError(f"jobs.{name}.needs: There is no step {unknown!r}. The steps are {', '.join(steps)}.")
+            names = ", ".join(list(steps)[:NAMED_MAX]) + (" and others" if len(steps) > NAMED_MAX else "")
+            raise WorkflowError(f"jobs.{name}.needs: There is no step {unknown!r}. The steps are {names}.")
     try:
         TopologicalSorter({name: step.needs for name, step in steps.items()}).prepare()
     except CycleError as error:

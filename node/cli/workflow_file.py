@@ -20,6 +20,8 @@ from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from scheduler.text_encoding import BadText
 
+FILE_BYTES_MAX = 8 << 20
+
 
 def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
     """Submit a workflow and return the response. The command line's options in `given` are defaults for all steps.
@@ -27,7 +29,7 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
     Relative paths in a step start at the file's directory.
     """
     try:
-        steps = parse_workflow(read_toml(path))
+        steps = parse_workflow(read_toml(path, FILE_BYTES_MAX))
     except OSError as error:
         raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
     except (BadText, WorkflowError) as error:

@@ -14,7 +14,8 @@ from node.base.http.streams import BufferedStream, StreamPool
 from node.peers.minimal_http import take_body, take_head
 
 CONNECT_TIMEOUT_S = 5.0
-CONNECTIONS_MAX = 1_000
+CONNECTIONS_MAX = 5_000
+"""This exceeds the limit on long polls, which could otherwise block the scheduler's messages."""
 KEEP_ALIVE_S = 10.0
 """Maximum idle time of a pooled connection. It must be shorter than the server's (see node/api/framework/server.py)."""
 RPC_PATH = "/internal/v1/rpc"

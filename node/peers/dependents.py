@@ -34,6 +34,8 @@ class Query(msgspec.Struct, frozen=True):
 Labels = dict[str, list[str]]
 QUERY_METHOD = Method("dependents.query", msgpack(Query), msgpack(Labels))
 ARTIFACTS_METHOD = Method("dependents.artifacts", msgpack(list[str]), msgpack(Labels))
+UNKNOWN_JOBS_METHOD = Method("dependents.unknown_jobs", msgpack(tuple[str, list[int]]), msgpack(list[int]))
+"""Returns the IDs for which a home has no job of an owner. It exists from cluster version 7."""
 REENCRYPT_METHOD: Method[None, Labels] = Method("dependents.reencrypt", msgpack(None), msgpack(Labels))
 
 

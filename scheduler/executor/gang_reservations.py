@@ -12,6 +12,7 @@ from typing import NamedTuple
 from scheduler.core.effects import Effects
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
+from scheduler.model.messages import Admit
 from scheduler.model.task import AllocationId
 from scheduler.overcommit.node import Claim
 
@@ -38,9 +39,12 @@ class GangReservations(NodePart):
         if key not in self._reservations:
             self._reservations[key] = _Reservation(home, id_)
             self._capacity.reserve(("gang_reservation", id_), claim, end_s)
-        self._timers.set(
-            ("gang_reservation", id_), fx.now + min(reserve_s, GANG_RESERVE_FACTOR_MAX * self._config.reserve_s)
-        )
+        self._timers.set(("gang_reservation", id_), fx.now + reserve_s)
+
+    def duration_s(self, request: Admit) -> float:
+        """Return how long this node grants a requested reservation."""
+        factor = 1.0 if request.spec.gang is None else request.spec.gang.reservation_factor
+        return min(request.reserve_s, factor * GANG_RESERVE_FACTOR_MAX * self._config.reserve_s)
 
     def is_reserved(self, home: str, id_: AllocationId) -> bool:
         """Return whether capacity is reserved for exactly this attempt and home node."""

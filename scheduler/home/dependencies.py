@@ -18,6 +18,8 @@ from scheduler.model.job import State
 from scheduler.model.spec.queueing import After, Dependency
 
 NEVER_SATISFIED = "a dependency can never be satisfied:"
+NAMED_MAX = 5
+"""The number of dependencies that a pending reason names."""
 
 
 class DependencyState(enum.Enum):

@@ -1,6 +1,6 @@
 """Decide whether a job is eligible for the queue, based on holds, start times and dependencies.
 
-This module computes each job's pending reasons, and durably records released holds and satisfied dependencies. A job
+This module computes each job's pending reasons, and durably records holds and their release. A job
 with pending reasons is not sent to the leader or to any node. A job is re-evaluated only when an event concerns it,
 never by a scan of all jobs.
 """
@@ -17,14 +17,14 @@ from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
 from scheduler.home.dependencies import (
+    NAMED_MAX,
     NEVER_SATISFIED,
     DependencyState,
     combine,
     evaluate,
-    explain_dependency,
     format_dependency,
-    rerun_hint,
 )
+from scheduler.home.dependency_tracker import DependencyTracker
 from scheduler.home.job_table import JobTable
 from scheduler.home.job_watch import JobWatches
 from scheduler.home.jobs import Job
@@ -34,9 +34,10 @@ from scheduler.home.singletons import Singletons, singleton_name
 from scheduler.home.user_holds import OPERATOR, RESTORED, fields_after_hold, fields_after_release
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import HoldJob, ReleaseJob
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec, OnLost, PendingReason
 from scheduler.model.messages import SingletonQuery, SingletonResponse, WatchedJobStatus
-from scheduler.model.spec.queueing import After, Dependency, Unmet
+from scheduler.model.spec.queueing import Dependency, Unmet
 from scheduler.model.timeline import timeline_of
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Component, Shared
@@ -60,6 +61,7 @@ class Eligibility(Component):
         has lost.
         """
         self._to_cancel: dict[int, str] = {}
+        self._trackers: dict[int, DependencyTracker] = {}
         self._recheck_times: list[float] = []
         self.job_watches = JobWatches(shared, jobs, may_run)
         self.singletons = Singletons(shared, jobs)
@@ -79,7 +81,8 @@ class Eligibility(Component):
 
     def check_change(self, job: Job, spec: JobSpec) -> None:
         """Validate the dependencies that an update adds to a job. They must not form a cycle among this home's jobs."""
-        new = [each for each in spec.queueing.after if each not in job.spec.queueing.after]
+        former = set(job.spec.queueing.after)
+        new = [dependency for dependency in spec.queueing.after if dependency not in former]
         self.check(job.record.owner, new)
         to_visit, seen = [each.job for each in new], set[int]()
         while to_visit:
@@ -124,9 +127,6 @@ class Eligibility(Component):
         return f"its home node, {home}, lost the record of that job, which may still be running" if lost else ""
 
     def enter(self, fx: Effects, job: Job) -> None:
-        for position, each in enumerate(job.spec.queueing.after):
-            if _needs_status(job, position) and not job.finished:
-                self.job_watches.watch(fx, each.target, job.id, task_by_task=each.kind is After.CORRESPONDING)
         self.singletons.enter(fx, job)
         self.review(fx, job)
 
@@ -135,8 +135,8 @@ class Eligibility(Component):
             self.singletons.leave(fx, job)
         self._timers.cancel(("eligibility", job.id))
         self._to_cancel.pop(job.id, None)
-        for each in job.spec.queueing.after:
-            self.job_watches.unwatch(each.target, job.record.owner, job.id)
+        if job.id in self._trackers:
+            self._trackers.pop(job.id).close()
 
     def on_stopped(self, fx: Effects, job: Job) -> None:
         """Release the jobs that have waited for a job's cancelled tasks to exit."""
@@ -179,7 +179,8 @@ class Eligibility(Component):
         if states and (outcome := combine(states, queueing.after_any)) is not DependencyState.MET:
             prefix = NEVER_SATISFIED if outcome is DependencyState.NEVER else "depends on"
             unmet = (each for each, state in zip(queueing.after, states, strict=True) if state is outcome)
-            yield PendingReason("dependency", f"{prefix} {', '.join(map(format_dependency, unmet))}")
+            names = abbreviate_list(list(map(format_dependency, unmet)), NAMED_MAX)
+            yield PendingReason("dependency", f"{prefix} {names}")
 
     def changed(self, fx: Effects, job: Job) -> None:
         """Record a local job's start time if all its tasks have started, and notify the jobs that depend on it."""
@@ -209,7 +210,8 @@ class Eligibility(Component):
 
     def _update_holds(self, fx: Effects, job: Job, fields: dict[str, Any]) -> Job:
         before = job.record.holds
-        self._update_record(fx, job, **fields)
+        job.record = msgspec.structs.replace(job.record, **fields)
+        put_job(fx, job.record)
         if job.record.holds != before:
             job.apply_holds()
         return self.review(fx, job)
@@ -231,9 +233,12 @@ class Eligibility(Component):
         """Handle the status of a watched job. Re-evaluate and return the jobs that depend on it."""
         jobs = [self._jobs[each] for each in self.job_watches.on_watched_job_status(fx, sender, status)]
         for job in jobs:
-            corresponding = job.spec.queueing.corresponding
-            if corresponding is not None and corresponding.target == (status.job, status.task):
-                self._release(fx, job, corresponding, status)
+            tracker = self._trackers[job.id]
+            tracker.on_status((status.job, status.task))
+            is_final = tracker.release_tasks(fx, status)
+            if is_final and tracker.corresponding and job.spec.queueing.unmet is Unmet.CANCEL and job.never_released:
+                name = format_dependency(tracker.corresponding)
+                self._to_cancel[job.id] = f"{name}: the corresponding task did not succeed"
             self.review(fx, job)
         return jobs
 
@@ -273,87 +278,16 @@ class Eligibility(Component):
             yield from self._dependency_reasons(fx, job)
 
     def _dependency_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
-        queueing = job.spec.queueing
-        states = {each: self._evaluate(fx, job, at, each) for at, each in enumerate(queueing.after)}
-        job.failed_dependencies = tuple(
-            at for at, each in enumerate(queueing.after) if states[each] is DependencyState.NEVER
-        )
-        outcome = combine(states.values(), queueing.after_any)
-        if outcome is DependencyState.MET:
-            return
-        texts = [
-            explain_dependency(
-                each, self.job_watches.progress(each.target, job.record.owner), self.unavailable_reason(each)
-            )
-            for each, state in states.items()
-            if state is outcome
-        ]
-        if outcome is DependencyState.NEVER:
-            text = f"{NEVER_SATISFIED} {' and '.join(texts)}"
-            if queueing.unmet is Unmet.CANCEL:
+        if job.id not in self._trackers:
+            self._trackers[job.id] = DependencyTracker(fx, job, self.job_watches)
+        tracker = self._trackers[job.id]
+        tracker.update(fx)
+        if tracker.next_update_s < inf:
+            self._recheck_times.append(tracker.next_update_s)
+        if tracker.outcome is DependencyState.WAITS:
+            yield PendingReason("dependency", tracker.explain(self.unavailable_reason))
+        elif tracker.outcome is DependencyState.NEVER:
+            text = tracker.explain(self.unavailable_reason)
+            if job.spec.queueing.unmet is Unmet.CANCEL:
                 self._to_cancel[job.id] = text
-            for dependency, state in states.items():
-                progress = self.job_watches.progress(dependency.target, job.record.owner)
-                if state is outcome and progress is not None and progress.known and not progress.succeeded:
-                    text += rerun_hint(dependency.job)
-                    break
-            yield PendingReason("dependency", text, "never-met")
-        else:
-            yield PendingReason("dependency", f"waiting for {(' or ' if queueing.after_any else ' and ').join(texts)}")
-
-    def _evaluate(self, fx: Effects, job: Job, position: int, dependency: Dependency) -> DependencyState:
-        """Evaluate a dependency.
-
-        Record it durably once it is satisfied, because the other job may be dropped before this one starts.
-        """
-        if position in job.record.met:
-            return DependencyState.MET
-        progress = self.job_watches.progress(dependency.target, job.record.owner)
-        state = evaluate(dependency, progress, fx.now)
-        if (
-            progress is not None
-            and dependency.delay_s
-            and progress.begun_s is not None
-            and state is DependencyState.WAITS
-        ):
-            self._recheck_times.append(progress.begun_s + dependency.delay_s)
-        if state is DependencyState.MET and dependency.kind is not After.CORRESPONDING:
-            self._mark_satisfied(fx, job, position)
-        return state
-
-    def _mark_satisfied(self, fx: Effects, job: Job, position: int, **fields: object) -> None:
-        """Store that the dependency at `position` in the job's list is permanently satisfied.
-
-        `fields` are further changes to the job's record. The other job is no longer watched unless another dependency
-        needs it.
-        """
-        self._update_record(fx, job, met=tuple(dict.fromkeys((*job.record.met, position))), **fields)
-        after = job.spec.queueing.after
-        other = after[position].target
-        if not any(_needs_status(job, at) for at, each in enumerate(after) if each.target == other):
-            self.job_watches.unwatch(other, job.record.owner, job.id)
-
-    def _release(self, fx: Effects, job: Job, dependency: Dependency, status: WatchedJobStatus) -> None:
-        """For an `aftercorr` dependency, unblock each task whose counterpart in the other job has succeeded.
-
-        Once the other job has finished, the tasks that are still blocked are cancelled if the job's spec requests that.
-        """
-        job.release_tasks(status.ranges)
-        if status.known and self.job_watches.is_final(status.job, job.record.owner):
-            position = job.spec.queueing.after.index(dependency)
-            if position not in job.record.met or job.record.released != job.released_ranges:
-                self._mark_satisfied(fx, job, position, released=job.released_ranges)
-            if job.spec.queueing.unmet is Unmet.CANCEL and job.never_released:
-                self._to_cancel[job.id] = f"{format_dependency(dependency)}: the corresponding task did not succeed"
-
-    @staticmethod
-    def _update_record(fx: Effects, job: Job, **fields: object) -> None:
-        job.record = msgspec.structs.replace(job.record, **fields)
-        put_job(fx, job.record)
-
-
-def _needs_status(job: Job, position: int) -> bool:
-    """Return whether a dependency's job must be watched. A rerun can release the tasks that `aftercorr` has blocked."""
-    if position not in job.record.met:
-        return True
-    return job.spec.queueing.after[position].kind is After.CORRESPONDING and bool(job.never_released)
+            yield PendingReason("dependency", text + tracker.advice(), "never-met")

@@ -19,10 +19,22 @@ def member_is_ready(fx: Effects, job: Job, index: int) -> None:
     """Handle a member that waits at the barrier, and open the barrier if it was the last one."""
     if job.gang_barrier is GangBarrier.OPEN:
         _start(fx, job, index)
-    elif not job.waiting and all(_is_ready(job, member) for member in reversed(job.live)):
+    elif not job.waiting and _are_all_ready(job):
         job.gang_barrier = GangBarrier.OPEN
         for member in job.live:
             _start(fx, job, member)
+
+
+def _are_all_ready(job: Job) -> bool:
+    """Continue at the rank that was missing last time, so that a wide gang is not scanned for each of its members."""
+    for index in range(job.ready_members, len(job.indices)):
+        if index in job.live and not _is_ready(job, index):
+            job.ready_members = index
+            return False
+    # The earlier ranks may have been seen during a previous attempt.
+    missing = [index for index in job.live if not _is_ready(job, index)]
+    job.ready_members = min(missing, default=0)
+    return not missing
 
 
 def _is_ready(job: Job, index: int) -> bool:

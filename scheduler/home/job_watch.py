@@ -38,8 +38,11 @@ WatchKey = tuple[int, int | None, str]
 class _WatchedJob:
     """The watchers of a local job, and the status that they last received."""
 
-    homes: dict[tuple[str, Target], bool] = field(default_factory=dict)
-    """Maps (home, target) to whether that home needs per-task status. The target's ID can be an array element's."""
+    homes: dict[int | None, dict[tuple[str, Target], bool]] = field(default_factory=dict)
+    """For each watched task, or None for the whole job, maps (home, target) to whether it needs per-task status.
+
+    The target's ID can be an array element's.
+    """
     sent: tuple[bool, int, int] = (False, 0, 0)
 
 
@@ -50,7 +53,11 @@ class JobWatches(Component):
         super().__init__(shared)
         self._jobs = jobs
         self._watched: dict[int, _WatchedJob] = {}
-        self._dependents: dict[WatchKey, dict[int, bool]] = {}
+        self._dependents: dict[WatchKey, dict[int, None]] = {}
+        self._task_dependents: dict[WatchKey, dict[int, None]] = {}
+        """The dependents that need the status of each task."""
+        self._announced: dict[WatchKey, tuple[bool, ...]] = {}
+        """The facts that all dependents have evaluated. A status that repeats them causes no work for each."""
         self._progress: dict[WatchKey, JobProgress] = {}
         self._open: dict[WatchKey, int] = {}
         self._failed: dict[WatchKey, None] = {}
@@ -82,7 +89,9 @@ class JobWatches(Component):
         `task_by_task` also requests which of its tasks have succeeded, which an `aftercorr` dependency needs.
         """
         key = *target, self._jobs[dependent].record.owner
-        self._dependents.setdefault(key, {})[dependent] = task_by_task
+        self._dependents.setdefault(key, {})[dependent] = None
+        if task_by_task:
+            self._task_dependents.setdefault(key, {})[dependent] = None
         self._open[key] = NOTHING_YET
         if self._view.home_of(target[0]) == self._me and not self._jobs.must_recall(target[0]):
             resolved = self._resolve_for_owner(*key)
@@ -91,6 +100,8 @@ class JobWatches(Component):
             )
         elif key in self._failed:  # A rerun may have started since the last poll.
             self._progress.pop(key, None)
+        if self._announced.get(key) != self._facts(key):
+            self._announced.pop(key, None)
         self._poll(fx, [key])
         self._timers.set_if_unset(("job_watches", None), fx.now + self._config.follow_interval_s)
 
@@ -99,14 +110,17 @@ class JobWatches(Component):
         key = *target, owner
         dependents = self._dependents.get(key, {})
         dependents.pop(dependent, None)
+        self._task_dependents.get(key, {}).pop(dependent, None)
         if not dependents:
+            self._task_dependents.pop(key, None)
+            self._announced.pop(key, None)
             self._dependents.pop(key, None)
             self._progress.pop(key, None)
             self._open.pop(key, None)
             self._failed.pop(key, None)
 
     def on_watched_job_status(self, fx: Effects, sender: str | None, status: WatchedJobStatus) -> list[int]:
-        """Merge a status from the watched job's home, and return the local jobs that depend on that job.
+        """Merge a status from the watched job's home, and return the local jobs that must evaluate it.
 
         A `sender` of None stands for the last ledger of a removed home.
         """
@@ -129,7 +143,16 @@ class JobWatches(Component):
                 self._failed.pop(key, None)
                 if newer.known and not newer.succeeded:
                     self._failed[key] = None
+        if self._announced.get(key) == self._facts(key):
+            return list(self._task_dependents.get(key, ()))
+        self._announced[key] = self._facts(key)
         return list(self._dependents[key])
+
+    def _facts(self, key: WatchKey) -> tuple[bool, ...]:
+        progress = self._progress.get(key)
+        if progress is None:
+            return ()
+        return progress.known, progress.begun_s is None, progress.ended, progress.succeeded, progress.is_rerunning
 
     def on_watches_timer(self, fx: Effects) -> None:
         """Poll a batch of the watched jobs whose status can still change, least recently polled first."""
@@ -159,7 +182,10 @@ class JobWatches(Component):
 
         Its jobs may have changed, and it may have forgotten its watchers.
         """
-        self._poll(fx, [key for key in self._open if self._view.home_of(key[0]) == node])
+        keys = [key for key in self._open if self._view.home_of(key[0]) == node]
+        for key in keys:
+            self._announced.pop(key, None)  # The pending reasons may still describe the outage.
+        self._poll(fx, keys)
 
     def _poll(self, fx: Effects, keys: list[WatchKey]) -> None:
         for key in keys:
@@ -171,7 +197,7 @@ class JobWatches(Component):
         return home if home is not None and self._view.alive(home) else None
 
     def _request(self, key: WatchKey) -> WatchJob:
-        return WatchJob(key[0], key[2], any(self._dependents[key].values()), self._open[key], key[1])
+        return WatchJob(key[0], key[2], bool(self._task_dependents.get(key)), self._open[key], key[1])
 
     # --- The watched side
 
@@ -186,9 +212,11 @@ class JobWatches(Component):
             return
         status = self.status(watch, fx.now)
         if resolved is not None and (status.is_rerunning or not has_exited(resolved[0])):
-            job = resolved[0]
+            job, index = resolved
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
-            watched.homes[home, (watch.job, watch.task)] = watch.task_by_task
+            watched.homes.setdefault(index, {})[home, (watch.job, watch.task)] = watch.task_by_task
+            if index is not None and job.changed_tasks is None:
+                job.changed_tasks = set(job.stopping or ())
         fx.send(home, status)
 
     def deferred_ids(self) -> set[int]:
@@ -240,7 +268,8 @@ class JobWatches(Component):
             return
         if has_exited(job):
             self._timers.cancel(("watched_job", job.id))
-            self.on_watched_job_timer(fx, job.id)
+            self._notify(fx, job.id, only_changed=False)
+            job.changed_tasks = None
             del self._watched[job.id]
         else:
             pause_s = STATUS_DELAY_S + STATUS_DELAY_PER_TASK_S * len(job.tasks)
@@ -248,17 +277,24 @@ class JobWatches(Component):
 
     def _on_rerun_exited(self, fx: Effects, rerun: Job) -> None:
         for job_id in self._jobs.earlier_runs(rerun):
-            self.on_watched_job_timer(fx, job_id)
+            self._notify(fx, job_id, only_changed=False)
             if job_id not in self._jobs or has_exited(self._jobs[job_id]):
                 self._watched.pop(job_id, None)
 
     def on_watched_job_timer(self, fx: Effects, job_id: int) -> None:
+        self._notify(fx, job_id, only_changed=True)
+
+    def _notify(self, fx: Effects, job_id: int, *, only_changed: bool) -> None:
         job, watched = self._jobs.get(job_id), self._watched.get(job_id)
         if job is None or watched is None:
             return
         watched.sent = self._status_fingerprint(job)
-        for (home, (id_, task)), task_by_task in watched.homes.items():
-            fx.send(home, self.status(WatchJob(id_, job.record.owner, task_by_task, NOTHING_YET, task), fx.now))
+        indices = [None, *sorted(job.changed_tasks or ())] if only_changed else list(watched.homes)
+        if job.changed_tasks is not None:
+            job.changed_tasks = set(job.stopping or ())  # Their exit may not change their records.
+        for index in indices:
+            for (home, (id_, task)), task_by_task in watched.homes.get(index, {}).items():
+                fx.send(home, self.status(WatchJob(id_, job.record.owner, task_by_task, NOTHING_YET, task), fx.now))
 
     def _resolve_for_owner(self, id_: int, task: int | None, owner: str) -> tuple[Job, int | None] | None:
         resolved = self._jobs.find(id_, task)

@@ -140,14 +140,18 @@ class Job:
     avoided_nodes: dict[str, Streak] = field(default_factory=dict)
     """The `failing_nodes` that the job does not use at all (see `broken_nodes.py`)."""
     gang_barrier: GangBarrier = GangBarrier.UNKNOWN
+    ready_members: int = 0
+    """The number of leading ranks that have been seen at the gang's barrier."""
     refusals: int = 0
     exclusive_demand: ExclusiveDemand = AS_REQUESTED
     paused_until_s: float = 0.0
     """The time until which no task is placed, because an update is waiting for the job's starting tasks."""
     pending_reasons: tuple[PendingReason, ...] = ()
     """While this is not empty, none of the job's tasks can be placed."""
-    failed_dependencies: tuple[int, ...] = ()
+    failed_dependencies: dict[int, None] = field(default_factory=dict)
     """The positions of the dependencies that can never be satisfied."""
+    changed_tasks: set[int] | None = None
+    """The tasks that changed since their watchers were notified, or None if no job depends on a single task."""
     begun_s: float | None = None
     """The time since which all tasks have started."""
     waits_per_task: bool = False
@@ -242,6 +246,8 @@ class Job:
         if old is not None:
             self._counts[phase_of(old)] -= 1
         self.tasks[index] = record
+        if self.changed_tasks is not None:
+            self.changed_tasks.add(index)
         phase = phase_of(record)
         self._counts[phase] += 1
         if phase in LIVE:

@@ -75,6 +75,9 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
     members = [each for each in jobs.values() if each.spec.workflow == workflow] if workflow else [job]
     members = sorted((each for each in members if each.record.owner == owner), key=lambda each: each.id)
     names = {each.id: each.spec.name for each in members}
+    ids_by_name: dict[str, list[int]] = {}
+    for member in members:
+        ids_by_name.setdefault(member.spec.name, []).append(member.id)
     current = {each.spec.name: each for each in members}
     # An earlier partial rerun has lost dependencies and array indices, so a full rerun repeats the original jobs.
     templates = current if failed_only else {each.spec.name: each for each in reversed(members)}
@@ -90,7 +93,7 @@ def _plan_steps(jobs: JobTable, job: Job, failed_only: bool, new_workflow: str, 
             continue
         if not step.finished:
             raise OperationNotAllowed(f"Cannot rerun job {step.id} ({name}), because it has not finished.")
-        stale = {id_ for id_, other in names.items() if other in repeated}
+        stale = {id_ for other in repeated for id_ in ids_by_name[other]}
         spec = _repetition(jobs, templates[name], stale, failed_only)
         if failed_only and not repeated:
             spec = _without_covered_tasks(jobs, spec, step)
@@ -109,7 +112,7 @@ def _repetition(jobs: JobTable, step: Job, stale: set[int], failed_only: bool) -
 
     A stale array remains an input if only its failed tasks are repeated, because it has the other tasks' artifacts.
     """
-    spec, met = step.spec, step.record.met
+    spec, met = step.spec, set(step.record.met)
     if lacks_secrets(spec):
         raise OperationNotAllowed(
             f"Cannot rerun job {step.id}: it has been archived, and the archive does not store its secrets and "

@@ -19,7 +19,7 @@ import msgspec
 
 from scheduler.model import released_reasons
 from scheduler.model.environment import EnvironmentReference
-from scheduler.model.ranges import Ranges, RangeSequence, size, union_ranges
+from scheduler.model.ranges import Ranges, sequence_of, union_ranges
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
@@ -150,13 +150,13 @@ class ArrayRange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Whether the home assigned a job ID to each element (see `job_id.py`). Earlier releases did not."""
 
     def __len__(self) -> int:
-        return size(self.listed) if self.listed else (self.last - self.first) // self.step + 1
+        return len(self.indices()) if self.listed else (self.last - self.first) // self.step + 1
 
     def __contains__(self, index: object) -> bool:
         return isinstance(index, int) and index in self.indices()
 
     def indices(self) -> Sequence[int]:
-        return RangeSequence(self.listed) if self.listed else range(self.first, self.last + 1, self.step)
+        return sequence_of(self.listed) if self.listed else range(self.first, self.last + 1, self.step)
 
 
 class Origin(msgspec.Struct, frozen=True, gc=False):

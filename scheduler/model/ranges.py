@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate, chain
 from math import inf
 from typing import overload
 
+UNCACHED_RANGES_MAX = 100
 Ranges = tuple[tuple[int, int], ...]
 """Inclusive (first, last) pairs in ascending order. No two ranges overlap or are adjacent."""
 
@@ -119,4 +121,27 @@ class RangeSequence(Sequence[int]):
             position = self._ends[part] - (self._ranges[part][1] - number) - 1
             if start <= position < (len(self) if stop is None else stop):
                 return position
-        raise ValueError(f"{number} is not in {self._ranges}.")
+        raise ValueError(f"{number} is not in these ranges.")
+
+
+class _Identity:
+    """A cache key for ranges that does not need to read them."""
+
+    def __init__(self, ranges: Ranges) -> None:
+        self.ranges = ranges
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and self.ranges is other.ranges
+
+    def __hash__(self) -> int:
+        return id(self.ranges)
+
+
+def sequence_of(ranges: Ranges) -> RangeSequence:
+    """Return a sequence view. Those of long lists are cached, because each task of an array needs the same one."""
+    return _cached_sequence(_Identity(ranges)) if len(ranges) > UNCACHED_RANGES_MAX else RangeSequence(ranges)
+
+
+@lru_cache(maxsize=8)
+def _cached_sequence(key: _Identity) -> RangeSequence:
+    return RangeSequence(key.ranges)

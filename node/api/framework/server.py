@@ -28,7 +28,8 @@ from node.base.host.durable_file import closing_fd
 from node.base.http.connections import ServerConnections
 from node.base.http.streams import BufferedStream
 
-LOCAL_CONNECTIONS_MAX = 256
+LOCAL_CONNECTIONS_MAX = 2560
+"""srun needs up to two connections for each node of its job."""
 KEEP_ALIVE_S = 15.0
 GRACE_S = 3.0
 CONNECT_S = 1.0

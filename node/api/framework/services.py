@@ -50,20 +50,23 @@ class RequestLimits:
 class LongPolls:
     """Limits the number of concurrent long polls, in total and per user."""
 
-    def __init__(self, count_max: int = 2_000, per_user_max: int = 200) -> None:
+    def __init__(self, count_max: int = 4_000, per_user_max: int = 200) -> None:
         self._count_max = count_max
         self._per_user_max = per_user_max
         self._by_user: Counter[str] = Counter()
 
     @contextmanager
-    def by(self, user: str) -> Iterator[None]:
-        """Count a long poll for `user` while the block runs. Raises Busy if a limit is reached."""
+    def by(self, user: str, extra: int = 0) -> Iterator[None]:
+        """Count a long poll for `user` while the block runs. Raises Busy if a limit is reached.
+
+        `extra` is added to the limit for one user.
+        """
+        user_max = self._per_user_max + extra
         if self._by_user.total() >= self._count_max:
             raise Busy(f"This node has reached its limit of {self._count_max:,} concurrent long polls. Retry later.")
-        if self._by_user[user] >= self._per_user_max:
+        if self._by_user[user] >= user_max:
             raise Busy(
-                f"User {user} has reached the limit of {self._per_user_max:,} concurrent long polls on this node. "
-                "Retry later."
+                f"User {user} has reached the limit of {user_max:,} concurrent long polls on this node. Retry later."
             )
         self._by_user[user] += 1
         try:

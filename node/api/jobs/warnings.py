@@ -9,15 +9,17 @@ import os
 from collections.abc import Iterator, Sequence
 
 from cluster.ingress import host_name_problem
-from node.api.framework.forward import get_from, home_of, issuing_home, job_may_exist
+from node.api.framework.forward import FAN_OUT_TIMEOUT_S, get_from, home_of, issuing_home, job_may_exist
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.request import RequestContext
 from node.api.framework.services import Services
-from node.base.errors import WouldWait
+from node.base.errors import Busy, PeerError, WouldWait
 from node.base.notation.output_paths import private_directory_warnings
+from node.peers.dependents import UNKNOWN_JOBS_METHOD
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
 from scheduler.model.job import DEFAULT_PIDS_MAX, JobKind, JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code, warning_subject
+from scheduler.model.spec.gang import LISTED_PEERS_MAX
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.queueing import Dependency
 
@@ -54,14 +56,15 @@ async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec
     """Return the scheduler's warnings, except those about a removed home node whose job is still readable."""
     services = context.services
     warnings = list(services.jobs.warnings(owner, spec))
-    for dependency in spec.queueing.after:
+    readable = set()
+    for dependency in spec.queueing.after if warnings else ():
         home = issuing_home(services, dependency.job)
         if home not in services.hosts.records.removed():
             continue
         if await get_from(context, home, f"{PREFIX}jobs/{dependency.job}?count=0") is None:
             break  # Each further request could wait for a timeout.
-        warnings = [warning for warning in warnings if warning_subject(warning) != format_dependency(dependency)]
-    return warnings
+        readable.add(format_dependency(dependency))
+    return [warning for warning in warnings if warning_subject(warning) not in readable]
 
 
 def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarning]:
@@ -72,6 +75,9 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
         yield JobWarning(":loopback applies only to services, so other hosts can reach this job's published port", "")
     if spec.files.artifacts and spec.is_batch_script and spec.gang is not None and spec.gang.nodes > 1:
         yield JobWarning("--artifact stores only the files on the script's first node, so gather the results there", "")
+    if spec.gang is not None and spec.gang.size > LISTED_PEERS_MAX:
+        text = f"FOFOCA_PEERS is not set for more than {LISTED_PEERS_MAX:,} tasks"
+        yield JobWarning(f"{text}. The host name of rank N is job$FOFOCA_JOB_ID-N", "")
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
             yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
@@ -94,18 +100,29 @@ def _lost_files(spec: JobSpec) -> Iterator[JobWarning]:
 
 async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[str]:
     """Return the warnings about dependencies on jobs that other home nodes do not have."""
-    warnings = [await _dependency_warning(context, each) for spec in specs for each in spec.queueing.after]
-    return [each for each in warnings if each]
+    dependencies = [dependency for spec in specs for dependency in spec.queueing.after]
+    by_home: dict[str, dict[int, None]] = {}
+    for dependency in dependencies:
+        home = home_of(context.services, dependency.job)
+        if home is not None and home != context.services.node:
+            by_home.setdefault(home, {})[dependency.job] = None
+    missing = {id_ for home, ids in by_home.items() for id_ in await _missing_jobs(context, home, list(ids))}
+    return [_missing_job_warning(dependency) for dependency in dependencies if dependency.job in missing]
 
 
-async def _dependency_warning(context: RequestContext, dependency: Dependency) -> str:
-    """Return a warning if a dependency's job does not exist on its home node.
+async def _missing_jobs(context: RequestContext, home: str, ids: list[int]) -> list[int]:
+    """Return the first of the jobs that a home node does not have. An unreachable one may have all of them."""
+    services = context.services
+    if len(ids) > WARNINGS_MAX and services.jobs.machine.version.allows(7):
+        try:
+            ids = await services.peers.call(home, UNKNOWN_JOBS_METHOD, (context.principal.name, ids), FAN_OUT_TIMEOUT_S)
+        except (PeerError, Busy):
+            return []
+        ids = ids[:WARNINGS_MAX]
+    return [id_ for id_ in ids if not await job_may_exist(context, home, id_)]
 
-    An unreachable home node produces no warning.
-    """
-    home = home_of(context.services, dependency.job)
-    if home in (None, context.services.node) or await job_may_exist(context, home, dependency.job):
-        return ""
+
+def _missing_job_warning(dependency: Dependency) -> str:
     never = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
     # The sbatch of release 0.2 recognizes this warning by "no such job" and "not waited for".
     consequence = "the dependency can never be satisfied" if never else "the dependency is ignored"

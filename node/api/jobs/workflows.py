@@ -19,7 +19,7 @@ from node.api.jobs.admission import Work, admit
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.warnings import WARNINGS_MAX
-from node.api.schema.job_schema import JOBS_PER_REQUEST_MAX, JobBody, job_spec
+from node.api.schema.job_schema import JobBody, job_spec
 from node.base.errors import Conflict, InvalidValue
 from node.base.notation.task_ranges import parse_ranges
 from node.driver.home_service import HomeService
@@ -32,6 +32,7 @@ from scheduler.model.job_warning import warning_fields
 from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
 from scheduler.settings.resubmission import as_submitted
 
+STEPS_MAX = 10_000
 UPGRADE_WARNING = (
     "the cluster's upgrade is not complete: on a node with release 0.6, this rerun does not get the first job's "
     "SLURM_JOB_ID, array size and output files"
@@ -100,13 +101,13 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
 
 def _dependency_order(steps: dict[str, StepBody]) -> list[str]:
     """Return the names of the steps, each after those that it needs. Raises InvalidValue if there is no such order."""
-    if not 1 <= len(steps) <= JOBS_PER_REQUEST_MAX:
-        raise InvalidValue("jobs", f"{len(steps)} steps", f"A workflow must have 1 to {JOBS_PER_REQUEST_MAX:,} steps.")
+    if not 1 <= len(steps) <= STEPS_MAX:
+        raise InvalidValue("jobs", f"{len(steps)} steps", f"A workflow must have 1 to {STEPS_MAX:,} steps.")
     for name, step in steps.items():
         for unknown in (each for each in step.needs if each not in steps):
             raise InvalidValue(f"jobs.{name}.needs", unknown, f"There is no such step.{did_you_mean(unknown, steps)}")
         if len(step.needs) + len(step.job.queueing.after) > DEPENDENCIES_MAX:
-            expected = f"A step can have at most {DEPENDENCIES_MAX} dependencies. Combine similar steps into an array."
+            expected = f"A step can have at most {DEPENDENCIES_MAX:,} dependencies. Combine steps into an array."
             raise InvalidValue(f"jobs.{name}.needs", f"{len(step.needs)} steps", expected)
     try:
         return list(TopologicalSorter({name: step.needs for name, step in steps.items()}).static_order())

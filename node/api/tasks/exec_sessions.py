@@ -57,6 +57,7 @@ from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.events import SuspendTask
 from scheduler.model.job import State
+from scheduler.model.spec.gang import GANG_NODES_MAX
 from scheduler.model.task import AllocationId
 from scheduler.settings.user_bounds import check_freeze
 
@@ -205,7 +206,9 @@ async def read(context: RequestContext) -> Response:
     """Return the output after the given offsets, stdout before stderr, and the exit code if the command has exited."""
     stdout, stderr = context.integer("stdout"), context.integer("stderr")
     wait_s = context.wait_s()
-    with context.services.long_polls.by(context.principal.name):
+    # srun reads one session for each node of its job, through the local socket.
+    extra = GANG_NODES_MAX if context.principal.account is not None else 0
+    with context.services.long_polls.by(context.principal.name, extra):
         output = await _call_session(context, _READ, "read", offset=stdout, stderr=stderr, wait_s=wait_s)
     context.headers["x-stdout-bytes"] = str(len(output.stdout))
     if output.exit_code is not None:

@@ -22,8 +22,7 @@ ORIGINAL_JOB = "FOFOCA_ORIGINAL_JOB_ID"
 """The variable of a rerun that has the ID of the job which its Slurm variables describe."""
 TASKS_MAX = 1_000_000
 """The maximum number of tasks in a job."""
-PARTS_MAX = 5_000
-TEXT_LENGTH_MAX = 100_000
+PARTS_MAX = 100_000
 RANGES_EXPECTED = "Use numbers and ranges, such as 1-5,7 or 0-20:4."
 _PART = re.compile(r"(\d{1,10})(?:-(\d{1,10})(?::(\d{1,10}))?)?", re.ASCII)
 JOB_EXPECTED = "Use a job id such as 1001, 1001.3, 1001.0-24 or 1001_[0-24,30]."
@@ -80,7 +79,7 @@ def parse_ranges(text: str, field: str = "array") -> Ranges:
     Raises InvalidValue if the list is malformed or too long.
     """
     ranges: list[tuple[int, int]] = []
-    for part in text.split(",") if len(text) <= TEXT_LENGTH_MAX else [""]:
+    for part in text.split(",", PARTS_MAX + 1):
         match = _PART.fullmatch(part)
         first, last = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
         step = int(match[3] or 1) if match else 1

@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import os
 import queue
+import resource
 import shutil
 import signal
 import subprocess
@@ -47,6 +48,8 @@ STEPS_FILE = "/run/job/steps"
 PIECE_BYTES = 64 << 10
 PIECES_AHEAD = 4
 CONCURRENT_SESSIONS_MAX = 32
+FILES_PER_NODE = 3
+"""The open files for one node's input, output and signals."""
 SESSION_IDLE_S = 600
 """A step survives if agents are unreachable for less than this time."""
 WHOLE_NODE_CPUS = 1 << 20
@@ -307,6 +310,9 @@ def _parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
     """Start a part on each node. Remote sessions open concurrently because each takes some time."""
     words = [PROGRAM, "--part"]
     others = [node for node in nodes if node != containers.local_index]
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if FILES_PER_NODE * len(others) > soft_limit // 2:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     remote_parts: dict[int, StepPart] = {}
     try:
         if len(others) > 1:

@@ -93,14 +93,15 @@ class StepRequest(NamedTuple):
 
     @property
     def ranks(self) -> list[list[int]]:
-        """The ranks on each node, in block or cyclic distribution."""
-        by_node, first = [], self.first_rank
+        return [list(self.ranks_on(node_index)) for node_index in range(self.node_count)]
+
+    def ranks_on(self, node_index: int) -> range:
+        """Return the ranks on one node, in block or cyclic distribution."""
         if self.cyclic:
-            return [list(range(first + at, first + self.tasks, self.node_count)) for at in range(self.node_count)]
-        for count in self.tasks_per_node:
-            by_node.append(list(range(first, first + count)))
-            first += count
-        return by_node
+            return range(self.first_rank + node_index, self.first_rank + self.tasks, self.node_count)
+        count, remainder = divmod(self.tasks, self.node_count)
+        first = self.first_rank + node_index * count + min(node_index, remainder)
+        return range(first, first + count + (node_index < remainder))
 
 
 def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequest:
@@ -280,7 +281,7 @@ def _texts(
     parsed: ParsedOptions, request: StepRequest, step: int, node_index: int, environment: Mapping[str, str]
 ) -> Iterator[str]:
     yield from (f"V{name}={value}" for name, value in environment.items())
-    yield from (f"r{rank}" for rank in request.ranks[node_index])
+    yield from (f"r{rank}" for rank in request.ranks_on(node_index))
     yield from (f"W{word}" for word in parsed.words)
     yield from (f"n{request.rank_count}", f"s{step}", f"N{node_index}")
     for letter, name in (("i", "input"), ("o", "output"), ("e", "error"), ("w", "wait")):

@@ -9,7 +9,10 @@ from scheduler.model.spec.part import Part, require
 
 GANG_NODES_MAX = 999
 TASKS_PER_NODE_MAX = 1000
-GANG_TASKS_MAX = 4096
+GANG_TASKS_MAX = 65_536
+LISTED_PEERS_MAX = 4096
+"""A wider gang has no FOFOCA_PEERS, which could exceed Linux's limit on one variable."""
+TASKS_PER_RESERVATION = 2048
 COMPONENTS_MAX = 128
 AMOUNT_MAX = 1 << 52
 WAIT_S_MAX = 1e9
@@ -57,6 +60,11 @@ class Gang(Part, frozen=True):
     """The names of nodes that must be among the gang's nodes."""
 
     @property
+    def reservation_factor(self) -> float:
+        """How much longer than usual the nodes reserve capacity, because the home must first record every member."""
+        return max(1.0, self.size / TASKS_PER_RESERVATION)
+
+    @property
     def size(self) -> int:
         return self.nodes * self.tasks_per_node
 
@@ -69,7 +77,9 @@ def check(gang: Gang, request: Resources) -> None:
         gang.tasks_per_node,
         f"Use a number from 1 to {TASKS_PER_NODE_MAX}.",
     )
-    require(gang.size <= GANG_TASKS_MAX, "gang", gang.size, f"A gang can have at most {GANG_TASKS_MAX} tasks in total.")
+    require(
+        gang.size <= GANG_TASKS_MAX, "gang", gang.size, f"A gang can have at most {GANG_TASKS_MAX:,} tasks in total."
+    )
     for field in ("within", "prefer_within"):
         label = getattr(gang, field)
         expected = "Use the name of a node label, such as rack, or a list of features, such as r2|r3."

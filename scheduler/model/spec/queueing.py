@@ -13,7 +13,7 @@ import msgspec
 
 from scheduler.model.spec.part import Part, require
 
-DEPENDENCIES_MAX = 100
+DEPENDENCIES_MAX = 10_000
 DELAY_MAX_S = 366 * 86_400.0
 UNIX_MAX_S = 1e11
 NICE_MAX = 1_000_000
@@ -138,7 +138,7 @@ def _check_after(queueing: Queueing) -> None:
         len(after) <= DEPENDENCIES_MAX,
         "queueing.after",
         len(after),
-        f"A job can have at most {DEPENDENCIES_MAX} dependencies.",
+        f"A job can have at most {DEPENDENCIES_MAX:,} dependencies. Depend on a whole array instead.",
     )
     require(len(set(after)) == len(after), "queueing.after", len(after), "List each dependency only once.")
     for each in after:

@@ -12,7 +12,8 @@ TRANSFERS = "transfers"
 """The entry in the `files` label of nodes that support uploads and artifacts."""
 UPLOADS_MAX = 64
 ARTIFACTS_MAX = 64
-INPUTS_MAX = 200
+INPUTS_MAX = 20_000
+"""Twice the dependencies, because a partial rerun receives artifacts from both runs of a step."""
 PATH_LENGTH_MAX = 1024
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 DIGEST_EXPECTED = "Use the digest of an uploaded archive, which is `sha256:` and 64 lowercase hexadecimal digits."
@@ -36,7 +37,7 @@ def check(uploads: tuple[str, ...], artifacts: tuple[str, ...], inputs: tuple[In
         ("artifacts", len(artifacts), ARTIFACTS_MAX),
         ("inputs", len(inputs), INPUTS_MAX),
     ):
-        require(count <= count_max, f"files.{name}", count, f"A job can list at most {count_max} {name}.")
+        require(count <= count_max, f"files.{name}", count, f"A job can list at most {count_max:,} {name}.")
     for digest in uploads:
         require(DIGEST.fullmatch(digest), "files.uploads", digest, DIGEST_EXPECTED)
     expected = "Use a path relative to the task's work directory, without '..' or a leading '/'."

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from cluster import KeyRing
 from node.api.schema.job_schema import read_submission
 from node.api.schema.setting_fields import setting
+from node.api.schema.syntax import parse_array
 from node.base.errors import InvalidValue
 from node.base.security.job_secrets import JobSecrets
 from scheduler.model.errors import InvalidSpec, Overloaded
@@ -28,6 +29,7 @@ from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.spec.placement import Placement
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.spec.script import Script
+from scheduler.model.spec.transfers import Input
 from scheduler.model.validate import validate
 from scheduler.settings.store import ClusterSettings
 from tests.scheduler.schedules.test_schedules import ScheduleCluster
@@ -67,29 +69,30 @@ def set_settings(count: int) -> None:
 
 
 def gang_of(tasks: int) -> None:
-    nodes = next(each for each in range(16, 100) if tasks % each == 0)
-    submit(gang=Gang(nodes, tasks // nodes))
+    submit(gang=Gang(-(-tasks // 128), 128))
 
 
 LIMITS: dict[str, tuple[int, Callable[[int], object]]] = {
     "settings": (10_000, set_settings),
     "partition constraint": (65_536, lambda n: setting("partition", {"constraints": ["node=a".ljust(n)]})),
     "instances": (1000, lambda n: check_service("web", replace(SPEC, kind=JobKind.SERVICE), n, 1)),
-    "schedule size": (256 << 10, set_schedule),
+    "schedule size": (672 << 10, set_schedule),
     "array tasks": (1_000_000, lambda n: submit(array=ArrayRange(1, n))),
     "gang nodes": (999, lambda n: submit(gang=Gang(n))),
-    "gang tasks": (4096, gang_of),
+    "gang tasks": (65_536, gang_of),
     "jobs in a submission": (1000, lambda n: read_submission(json.dumps([{"argv": ["x"]}] * n).encode())),
     "script size": (4 << 20, lambda n: submit(argv=(), script=Script(text="#!".ljust(n, "x")))),
-    "job size": (64 << 10, lambda n: validate(padded(n, lambda text: replace(SPEC, argv=("x", text))))),
-    "volumes": (16, lambda n: submit(files=Files(volumes=times(n, lambda i: Volume("data", f"/v{i}"))))),
-    "secrets": (32, lambda n: submit(files=Files(secrets=times(n, lambda i: Secret(f"s{i}", b"x"))))),
-    "empty configs": (32, lambda n: submit(files=Files(configs=times(n, lambda i: Config(f"/c{i}"))))),
-    "secret size": (32 << 10, lambda n: submit(files=Files(secrets=(Secret("s", b"x" * n),)))),
-    "config size": (32 << 10, lambda n: submit(files=Files(configs=(Config("/c", b"x" * n),)))),
-    "ports": (32, lambda n: submit(networking=Networking(publish=times(n, lambda i: Publish(port=i))))),
+    "argument size": ((128 << 10) - 1, lambda n: submit(argv=("x" * n,))),
+    "array parts": (100_000, lambda n: parse_array(",".join(times(n, str)))),
+    "inputs": (20_000, lambda n: submit(files=Files(inputs=times(n, Input)))),
+    "volumes": (64, lambda n: submit(files=Files(volumes=times(n, lambda i: Volume("data", f"/v{i}"))))),
+    "secrets": (128, lambda n: submit(files=Files(secrets=times(n, lambda i: Secret(f"s{i}", b"x"))))),
+    "empty configs": (128, lambda n: submit(files=Files(configs=times(n, lambda i: Config(f"/c{i}"))))),
+    "secret size": (500 << 10, lambda n: submit(files=Files(secrets=(Secret("s", b"x" * n),)))),
+    "config size": (500 << 10, lambda n: submit(files=Files(configs=(Config("/c", b"x" * n),)))),
+    "ports": (256, lambda n: submit(networking=Networking(publish=times(n, lambda i: Publish(port=i))))),
     "networks": (4, lambda n: submit(networking=Networking(networks=times(n, "net{}".format)))),
-    "dependencies": (100, lambda n: submit(queueing=Queueing(after=times(n, lambda i: Dependency(After.OK, i))))),
+    "dependencies": (10_000, lambda n: submit(queueing=Queueing(after=times(n, lambda i: Dependency(After.OK, i))))),
     "placement rules": (8, lambda n: submit(placement=Placement(near=times(n, "id:{}".format)))),
 }
 

@@ -320,7 +320,7 @@ def test_requeue_restarts_task_after_stop_without_counting_toward_attempt_limit(
         (Queueing(after=(Dependency(kind=After.ANY, job=1, delay_s=1),)), "queueing.after.delay_s"),
         (Queueing(after=(Dependency(kind=After.AFTER, job=1, delay_s=-1),)), "queueing.after.delay_s"),
         (Queueing(after=(Dependency(kind=After.ANY, job=1),) * 2), "queueing.after"),
-        (Queueing(after=tuple(Dependency(kind=After.ANY, job=job) for job in range(1, 102))), "queueing.after"),
+        (Queueing(after=tuple(Dependency(kind=After.ANY, job=job) for job in range(1, 10_002))), "queueing.after"),
         (
             Queueing(after=tuple(Dependency(kind=After.CORRESPONDING, job=job) for job in (1, 2))),
             "queueing.after",
