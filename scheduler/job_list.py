@@ -18,7 +18,9 @@ from scheduler.model.job import State
 
 TASKS_LISTED_MAX = 10_000
 """The maximum number of tasks that a job list shows for one job."""
-SCAN_BATCH_SIZE = 200
+SCAN_BATCH_SIZE = 100
+DEPENDENCIES_PER_TASK = 10
+"""Describing this many dependencies costs about as much as describing a task."""
 
 
 class ShownTasks(enum.StrEnum):
@@ -89,12 +91,15 @@ def select_in_batches(jobs: JobTable, job_filter: JobFilter, tasks_max: int) -> 
     """
     candidates = _candidates(jobs, job_filter)
     remaining = len(candidates) if job_filter.limit is None else job_filter.limit
+    has_tasks = job_filter.tasks is not ShownTasks.NONE
     first = 0
     while first < len(candidates) and remaining > 0:
         examined = candidates[first : first + SCAN_BATCH_SIZE]
-        if job_filter.tasks is not ShownTasks.NONE:
-            totals = list(accumulate([len(job.tasks) for job in examined]))
-            examined = examined[: max(1, bisect_right(totals, tasks_max))]
+        sizes = [
+            len(job.record.spec.queueing.after) // DEPENDENCIES_PER_TASK + has_tasks * len(job.tasks)
+            for job in examined
+        ]
+        examined = examined[: max(1, bisect_right(list(accumulate(sizes)), tasks_max))]
         first += len(examined)
         batch = list(islice(filter(job_filter.matches, examined), remaining))
         remaining -= len(batch)

@@ -46,10 +46,11 @@ NODES = dict(zip(("n1", "n2", "n3"), reference.PARTITIONS, strict=True))
 """The partition of each node."""
 CPUS = 64
 MEMORY_MIB = 256 << 10
-JOBS_PER_REQUEST = 100
+JOBS_PER_REQUEST = 20
 SUBMITTERS = 4
 REPEATS = 3
-IDLE_SAMPLES = 5
+REPEAT_BUDGET_S = 5.0
+IDLE_SAMPLES = 3
 CANCEL_SETTLE_S = 3.0
 """The time after a cancellation in which the servers' work still counts, because Slurm stores it later."""
 TIMEOUT_S = 300.0
@@ -103,6 +104,18 @@ class System:
         servers_s = self.servers_cpu_s() - before_s - self.idle_cores * (time.monotonic() - began_s)
         client_s = sum(map(float, done.stderr.split()[-2:]))
         return Cost(client_s, max(0.0, servers_s)), done.stdout.count("\n")
+
+    def median_cost(self, command: str, host: str, rows_min: int) -> Cost:
+        costs: list[Cost] = []
+        while len(costs) < REPEATS and sum(map(sum, costs)) < REPEAT_BUDGET_S:
+            cost, lines = self.run(command, host)
+            if lines <= rows_min:
+                raise SystemExit(f"The output of `{command}` is incomplete ({host}).")
+            costs.append(cost)
+        return sorted(costs, key=sum)[(len(costs) - 1) // 2]
+
+    def memory(self) -> str:
+        return f"{self.servers[0].memory_info().rss >> 20} MiB"
 
     def wait_for_lines(self, command: str, expected: int) -> None:
         deadline_s = time.monotonic() + TIMEOUT_S
@@ -234,11 +247,13 @@ def fill(system: System, backlog: Backlog, owner: str) -> None:
         list(pool.map(system.submit, backlog, backlog.values()))
 
 
-def measure(system: System, backlog: Backlog) -> Iterator[tuple[str, str, str]]:
+def measure(system: System, backlog: Backlog, blocker: str) -> Iterator[tuple[str, str, str]]:
     """Yield the row, the column and the text of each result."""
     users = list(backlog)
     main_host = next(iter(system.hosts))
     jobs = sum(map(len, backlog.values())) + len(NODES)
+    yield "Memory before the backlog", main_host, system.memory()
+    fill(system, backlog, blocker)
     system.measure_idle()
     yield "The first `squeue`", main_host, str(system.run("squeue")[0])
     system.wait_for_lines("sacct -anX", jobs)
@@ -247,12 +262,8 @@ def measure(system: System, backlog: Backlog) -> Iterator[tuple[str, str, str]]:
     lines_of = {"squeue": jobs, "squeue -u USER": len(backlog[users[0]]), "sacct -aX": jobs, "sacct -a": jobs}
     for command, lines_min in (lines_of | {"sinfo": len(NODES)}).items():
         for host in system.hosts:
-            runs = [system.run(command.replace("USER", users[0]), host) for _ in range(REPEATS)]
-            if any(lines <= lines_min for _, lines in runs):
-                raise SystemExit(f"The output of `{command}` is incomplete ({host}).")
-            costs = sorted((cost for cost, _ in runs), key=sum)
-            yield f"`{command}`", host, str(costs[REPEATS // 2])
-    yield "Memory of the home or slurmctld", main_host, f"{system.servers[0].memory_info().rss >> 20} MiB"
+            yield f"`{command}`", host, str(system.median_cost(command.replace("USER", users[0]), host, lines_min))
+    yield "Memory of the home or slurmctld", main_host, system.memory()
     for host, user in zip(system.hosts, users, strict=False):
         yield "`scancel -u USER`", host, str(system.run(f"scancel -u {user}", host, CANCEL_SETTLE_S)[0])
         system.wait_for_lines(f"squeue -h -u {user}", 0)
@@ -278,8 +289,7 @@ def main() -> None:
         for name in [options.only] if options.only else systems:
             with systems[name](Path(directory)) as system:
                 columns += system.hosts
-                fill(system, backlog, users[0])
-                for row, column, text in measure(system, backlog):
+                for row, column, text in measure(system, backlog, users[0]):
                     print(f"[{time.monotonic() - began_s:3.0f} s] {column}: {row}: {text}", file=sys.stderr)
                     table.setdefault(row, {})[column] = text
     print(f"| {options.jobs:,} pending jobs | {' | '.join(columns)} |\n|---|{'---|' * len(columns)}")

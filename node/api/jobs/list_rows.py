@@ -106,10 +106,13 @@ async def collect(batches: Batches, turn: trio.Lock, page_bytes: int = 0) -> lis
             batch = next(batches, None)
         if batch is None:
             return rows
+        if not page_bytes:
+            rows += batch
+            continue
         for row in batch:
             rows.append(row)
             size_bytes += len(row[2])
-            if 0 < page_bytes <= size_bytes:
+            if size_bytes >= page_bytes:
                 return rows
 
 
@@ -133,8 +136,10 @@ def select_fields(rows: Sequence[Row], fields: frozenset[str]) -> list[Row]:
 @lru_cache(maxsize=32)
 def _selecting_decoder(fields: frozenset[str]) -> msgspec.json.Decoder[Any]:
     """Return a decoder that skips all other fields, and leaves the values of these encoded."""
-    types: dict[str, Any] = {name: msgspec.Raw for name in (*ALWAYS_SENT, *sorted(fields)) if "." not in name}
-    asked = {name.removeprefix("asked."): msgspec.Raw for name in sorted(fields) if "." in name}
+    # The decoder is fastest if it has the fields in the order of the row.
+    selected = fields.union(ALWAYS_SENT)
+    types: dict[str, Any] = {name: msgspec.Raw for name in JobSummaryDocument.__struct_fields__ if name in selected}
+    asked = {name: msgspec.Raw for name in AskedDocument.__struct_fields__ if f"asked.{name}" in selected}
     if asked:
         types.setdefault("asked", _optional_fields(asked))
     return msgspec.json.Decoder(_optional_fields(types))

@@ -62,7 +62,7 @@ def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS
         lines = (
             f"#!{python} -IS",
             "import gc, sys",
-            "gc.set_threshold(100_000)",  # most commands exit before a collection pays off
+            "gc.set_threshold(500_000)",  # most commands exit before a collection pays off
             f"sys.path += {search_path!r}",
             f"from {module} import {function}",
         )

@@ -13,12 +13,13 @@ from node.cli.commands import control
 
 
 def test_hold_continues_after_refusal_and_reports_it(fofoca: Callable[..., Any], agent: Any) -> None:
-    agent.prepare("POST", "/v1/jobs/1/hold", {"id": 1, "state": "pending"})
-    agent.prepare("POST", "/v1/jobs/2/hold", ApiProblem(409, {"detail": "job 2 has ended"}))
-    agent.prepare("POST", "/v1/jobs/3/hold", {"id": 3, "state": "pending"})
+    refused = {"job": "2", "problem": {"status": 409, "code": "conflict", "detail": "job 2 has ended"}}
+    agent.prepare(
+        "POST", "/v1/job-actions", [{"job": "1", "state": "pending"}, refused, {"job": "3", "state": "pending"}]
+    )
     result = fofoca("hold", "1", "2", "3")
     assert (result.code, result.out, result.err) == (1, "", "fofoca: job 2 has ended\n")
-    assert [path for _, path, _ in agent.requests] == [f"/v1/jobs/{job}/hold" for job in (1, 2, 3)]
+    assert [path for _, path, _ in agent.requests] == ["/v1/job-actions"]
 
 
 @pytest.mark.parametrize("command", ["hold", "cancel", "cordon", "service rm"])
@@ -36,15 +37,15 @@ def test_unknown_target_does_not_stop_remaining_targets(fofoca: Callable[..., An
     result = fofoca(*command.split(), *names)
     assert (result.code, result.err.count("\n")) == (2, 1)
     assert path.format(names[1]) in result.err
-    assert [requested_path for method, requested_path, _ in agent.requests if method == verb] == [
+    assert [requested_path for method, requested_path, _ in agent.requests if method == verb][-3:] == [
         path.format(name) for name in names
     ]
 
 
 def test_release_of_unheld_job_explains_why_it_is_pending(fofoca: Callable[..., Any], agent: Any) -> None:
-    waits = {"waits_for": "begin", "untried": {"waiting": "0"}, "listed": []}
-    part = {"waits_for": "resources", "untried": {"waiting": "0", "held": "1-9"}, "listed": []}
-    agent.prepare("GET", "/v1/jobs", [waits], [{**waits, "waits_for": "hold"}], [part])
+    waits = {"id": 1, "waits_for": "begin", "untried": {"waiting": "0"}, "listed": []}
+    part = {"id": 3, "waits_for": "resources", "untried": {"waiting": "0", "held": "1-9"}, "listed": []}
+    agent.prepare("GET", "/v1/jobs", [waits, {**waits, "id": 2, "waits_for": "hold"}, part])
     agent.prepare(
         "GET", "/v1/jobs/1/explain", {"summary": "1 task waiting: not to begin before noon", "pending_tasks": 1}
     )
