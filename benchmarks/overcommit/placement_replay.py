@@ -6,13 +6,13 @@ Usage: the CPU and memory series are recorded, from 1,600 jobs of Google's 2011 
 one value for every five minutes of a day. Everything else is generated: arrivals, run times, sizes and requests. A task
 requests its series' peak, padded so that tasks use a given share of their requests on average. It reaches its recorded
 usage one step after it starts. Its node reports once per step, and evicts its youngest tasks at the memory guard's
-threshold. An evicted task is placed again in the next step. The cluster view and the headroom estimate are the agents'
-own code. The guard is a model, and there is no network.
+threshold. An evicted task is placed again at once, on another node. The cluster view and the headroom estimate are the
+agents' own code. The guard is a model, and there is no network.
 
 GPUs: the pods of Alibaba's openb trace arrive in random order on its nodes and never finish. Shared GPUs are rounded up
 to whole ones. With "CPU pods x4", each pod without GPUs arrives four times.
 
-A decision is what a home does for a single task: choose a node, find the runners-up, and claim the capacity.
+A decision is what a home does for a new task: choose a node, find the runners-up, and claim the capacity.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from scheduler.executor.memory_guard import CRITICAL_FREE
 from scheduler.model.report import Report
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.engine import NO_NODES
 from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
 
@@ -52,11 +53,11 @@ NODE_SIZES = [Resources(cores * 1000, cores * 2 * GIB) for cores in (16, 32, 64)
 TASK_GIB = (1, 2, 4, 8)
 STEP_S = 60
 SAMPLE_S = 300
-STEPS = 600
+STEPS = 360
 WARM_UP_STEPS = 120
 MEAN_RUN_STEPS = 120
-SCENARIOS = ((2, 0.7, 0.45), (2, 0.7, 0.5), (2, 0.7, 0.6), (1, 0.4, 0.5))
-"""The overcommit ratio, the share of the cluster's memory in use, and the share of its request that a task uses."""
+SCENARIOS = ((2, 0.72, 0.45), (2, 0.72, 0.5), (2, 0.72, 0.55), (1, 0.4, 0.5))
+"""The overcommit ratio, the share of all memory that tasks need, and the share of its request that a task uses."""
 
 Series = list[tuple[float, ...]]
 Measures = dict[str, float]
@@ -69,6 +70,7 @@ class Task:
     series: Series
     scale: float
     end_step: float
+    avoided: frozenset[str] = NO_NODES
 
     def usage(self, step: int) -> Resources:
         cpu, memory = self.series[step * STEP_S // SAMPLE_S % len(self.series)]
@@ -105,6 +107,7 @@ class Host:
             youngest = self.tasks[-1]
             self.stop(youngest)
             used -= youngest.usage(step)
+            youngest.avoided = frozenset({f"n{self.number}"})
             evicted.append(youngest)
         fields: dict[str, Any] = {"cpu_ratio_permille": self.ratio * 1000, "memory_ratio_permille": self.ratio * 1000}
         if self._estimator is not None:
@@ -125,13 +128,14 @@ class Home:
             self.view.set_membership(f"n{number}", Membership.ALIVE, number)
             self.view.update_report(Report(f"n{number}", number, 1, 0, size, size, **fields))
 
-    def place(self, number: int, request: Resources) -> str | None:
+    def place(self, number: int, request: Resources, avoid: frozenset[str] = NO_NODES) -> str | None:
         began_s = time.process_time()
-        placed = self.view.place(request, (), 1, number)
+        placed = self.view.place(request, (), 1, number, avoid=avoid)
         for name in placed:
             self.view.runners_up(request, (), number, (), placed)
             self.view.claim(number, name, request)
-        self.costs_us.append((time.process_time() - began_s) * 1e6)
+        if avoid is NO_NODES:
+            self.costs_us.append((time.process_time() - began_s) * 1e6)
         return next(iter(placed), None)
 
 
@@ -159,7 +163,9 @@ def arrivals(recordings: list[Series], load: float, use: float, seed: int) -> It
             gib = draw.choice(TASK_GIB)
             request = Resources(gib * draw.choice((250, 500)), gib * GIB)
             end_step = step + draw.expovariate(1 / MEAN_RUN_STEPS)
-            live.append(Task(number, request, draw.choice(recordings), min(1, scale * draw.uniform(0.5, 1.5)), end_step))
+            live.append(
+                Task(number, request, draw.choice(recordings), min(1, scale * draw.uniform(0.5, 1.5)), end_step)
+            )
         yield live[former:]
 
 
@@ -175,12 +181,12 @@ def replay_usage(steps: Iterator[list[Task]], ratio: int) -> Measures:
         for host in hosts.values():
             report, evicted = host.advance(step)
             home.view.update_report(report)
-            waiting += evicted
+            ready += evicted
             if step > WARM_UP_STEPS:
                 evictions += len(evicted)
                 reports.append(report)
         for task in ready:
-            if name := home.place(task.number, task.request):
+            if name := home.place(task.number, task.request, task.avoided):
                 hosts[name].start(task, step)
             else:
                 waiting.append(task)

@@ -18,7 +18,7 @@ SETTLE_S = 60.0
 """The run time after which a task's measured usage replaces its request."""
 PEAK_SETTLE_S = 3600.0
 """The same for a task with a peak from an earlier attempt. It may take long to reach that peak again."""
-GROWTH_PERCENT = 15
+GROWTH_PERCENT = 10
 """The margin by which the measured usage is expected to grow."""
 NOISE_PERCENT = 2
 """An excess below this share of the node is ignored, so that it does not prevent an exact fit."""

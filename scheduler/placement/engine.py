@@ -291,7 +291,9 @@ class PlacementEngine:
             if slot < 0:
                 break
             full.add(slot)
-            names.append(self._restore_slot(slot))
+            node = self._nodes[slot]
+            assert node is not None, "the index returned a removed node"
+            names.append(node.name)
         return names
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:

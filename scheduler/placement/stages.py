@@ -3,8 +3,8 @@
 A search passes through stages, and the first stage in which the task fits decides. Each stage offers a part of the
 nodes' free capacity. The last one offers all of it, so no task waits because of these preferences.
 
-Each stage has its own `PlacementEngine`, which is created and updated only when a search reaches it. A cluster without
-GPUs whose headroom covers its free capacity needs only one.
+Each stage has its own `PlacementEngine`, and a cluster without GPUs whose headroom covers its free capacity needs only
+the main one. The other engines are created and updated only when a search reaches them.
 """
 
 from __future__ import annotations
@@ -82,13 +82,14 @@ class StagedSearch:
         self._limited_nodes: set[str] = set()
         self._without_gpus = _Stage(self._unless_gpu_node)
         self._beside_reserve = _Stage(_beside_gpu_reserve)
-        self._with_headroom = _Stage(_within_headroom)
+        self._main = PlacementEngine(policy, steps, capacity_of=_within_headroom)
+        self._with_headroom = _Stage(_within_headroom, engine=self._main)
         # A CPU shortage only slows tasks down, whereas a memory shortage stops them.
         self._short_of_cpu = _Stage(_within_memory_headroom, _least_cpu_load)
         self._short_of_memory = _Stage(lambda node: node.free, _most_memory_headroom)
         self._created: dict[_Stage, PlacementEngine] = {}
         self._select_stages()
-        self.ranks_by_level = self._engine(self._with_headroom).ranks_by_level
+        self.ranks_by_level = self._main.ranks_by_level
 
     # --- Updates
 
@@ -100,6 +101,7 @@ class StagedSearch:
         _set_member(self._reserving_nodes, node.name, has_reserve)
         _set_member(self._limited_nodes, node.name, node.is_limited)
         self._select_stages()
+        self._main.update_node(node)
         for engine in self._created.values():
             engine.update_node(node)
 
@@ -107,6 +109,7 @@ class StagedSearch:
         name = node.name
         if name not in self._nodes or node.is_limited != (name in self._limited_nodes):
             self.update_node(node)
+        self._main.update_free(node)
         for stage in self._created:
             stage.outdated[name] = node
 
@@ -115,6 +118,7 @@ class StagedSearch:
         for names in (self._gpu_nodes, self._reserving_nodes, self._limited_nodes):
             names.discard(name)
         self._select_stages()
+        self._main.remove_node(name)
         for stage, engine in self._created.items():
             stage.outdated.pop(name, None)
             engine.remove_node(name)
@@ -180,6 +184,8 @@ class StagedSearch:
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...]) -> tuple[int, int, int]:
         """Return a node's stage, its score and its tie-breaker. The smallest key is best."""
+        if len(self._cpu_job_stages) == 1:
+            return 0, *self._main.sort_key(request, node, seed, images)
         position = self.stage_of(request, node)
         stage = self._stages(request)[position]
         engine = stage.engine or self._engine(stage)

@@ -411,6 +411,12 @@ class FastQueue(JobResolver):
         if held and (overlapping := [other for other in ahead if now_s + kind.estimate_s > other.shadow_s]):
             usable = [index for index in held if self._fits_beside(now_s, shape, index, overlapping)]
         usable.sort(key=free.__getitem__)
+        gpu_bit = self._nodes.gpu_bit
+        if usable and free[usable[-1]] >= gpu_bit:
+            # The preference for nodes without GPUs precedes the preference for held nodes.
+            candidates = usable + self._nodes.best_fit(amount, mask, shape.nodes, all_held)
+            if len(candidates) >= shape.nodes:
+                return sorted(candidates, key=lambda index: free[index] >= gpu_bit)[: shape.nodes]
         if len(usable) >= shape.nodes:
             return usable[: shape.nodes]
         others = self._nodes.best_fit(amount, mask, shape.nodes - len(usable), all_held)

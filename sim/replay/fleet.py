@@ -39,6 +39,9 @@ class Fleet(Protocol):
     def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
         """Set a node's free capacity, regardless of the tasks placed on it."""
 
+    def has_gpus_for(self, number: int, demand: Demand) -> bool:
+        """Return whether a demand fits on a node, apart from its CPU and memory."""
+
     def nodes(self) -> list[Node]:
         """Return the nodes with their free capacity."""
 
@@ -97,6 +100,9 @@ class ScoredFleet:
     def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
         self._nodes[number].cpu_milli, self._nodes[number].memory_mib = cpu_milli, memory_mib
         self._mark_changed(number)
+
+    def has_gpus_for(self, number: int, demand: Demand) -> bool:
+        return self._nodes[number].fits(demand._replace(cpu_milli=0, memory_mib=0))
 
     def _blocking_demand(self, number: int) -> Demand:
         # Exceed the capacity by one, so that even a task with an empty request does not fit.
@@ -163,6 +169,9 @@ class IndexedFleet:
     def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
         cpu, memory = self._index.free(number)
         self._index.change(number, cpu_milli - cpu, memory_mib - memory)
+
+    def has_gpus_for(self, number: int, demand: Demand) -> bool:
+        return not demand.gpus
 
     def open(self, number: int) -> None:
         spec = self._specs[number]

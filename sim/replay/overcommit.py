@@ -3,7 +3,7 @@
 With `overcommit`, tasks arrive and leave at the times in a trace. With `fill`, a new task arrives whenever there is
 free capacity. The fleet places tasks by their requests, up to each node's permitted capacity. That capacity is either a
 fixed multiple of the physical capacity or learned by a rule (`overcommit_rules.py`). Actual usage comes from a separate
-source (`usage.py`):
+source (`usage.py`). With overcommit, nodes with headroom are preferred (`headroom.py`).
 
 - If a node's tasks use more memory than it has, the OOM killer kills the task that exceeds its request the most, or the
   largest task if none does. The task restarts with exponential backoff. A node that learns its memory ratio evicts a
@@ -24,9 +24,12 @@ from itertools import count
 from math import inf
 from typing import NamedTuple
 
+from scheduler.executor.headroom import SETTLE_S
+from scheduler.model.resources import Resources
 from scheduler.overcommit.relief import EvictionCandidate, choose_victim
 from sim.errors import BadValue
 from sim.replay.fleet import Placement, make_fleet
+from sim.replay.headroom import HeadroomFleet
 from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.outages import Outage
 from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, NodeLimits, UsageGossip
@@ -223,6 +226,12 @@ class _Run:
             for spec in specs
         ]
         self.fleet = make_fleet(permitted_specs, demands, policy, seed)
+        self._permitted_specs = permitted_specs
+        self._by_headroom: HeadroomFleet | None = None
+        if ratios != NO_OVERCOMMIT:
+            self._by_headroom = HeadroomFleet(
+                self.fleet, specs, self._free_capacity, self._used, overcommits_cpu=ratios.cpu != 1
+            )
         learns = any(isinstance(ratio, str) for ratio in ratios)
         self.limits = [NodeLimits(spec, *ratios) for spec in specs] if learns else []
         self.gossip = UsageGossip(self.limits) if AUTO in ratios else None
@@ -315,18 +324,38 @@ class _Run:
         self._at(self.now_s + STEP_S, self._learn)
 
     def _update_free_capacity(self, node: int) -> None:
-        """Update a node's permitted free capacity.
+        if self._by_headroom is not None:
+            self._by_headroom.changed.add(node)
+
+    def _free_capacity(self, node: int) -> Resources | None:
+        """Return a node's permitted free capacity, or None while it is down.
 
         A node that learns its memory ratio accepts nothing while nearly full.
         """
-        if self.limits and not self._closed[node]:
+        if self._closed[node]:
+            return None
+        if self.limits:
             short = self.ratios.memory == AUTO and self.memory_used[node] > NEARLY_FULL * self.specs[node].memory_mib
-            self.fleet.set_free(node, *((0, 0) if short else self.limits[node].free()))
+            return Resources() if short else Resources(*self.limits[node].free())
+        permitted = self._permitted_specs[node]
+        cpu_milli, _, memory_mib, *_ = self.node_meters[node].values
+        return Resources(permitted.cpu_milli - round(cpu_milli), permitted.memory_mib - round(memory_mib))
+
+    def _used(self, node: int) -> Resources:
+        return Resources(round(min(self.cpu_used[node], self.specs[node].cpu_milli)), round(self.memory_used[node]))
 
     # --- Tasks
 
+    def _place(self, task: _Task) -> Placement | None:
+        if self._by_headroom is None:
+            return self.fleet.place(task.demand)
+        placement = self._by_headroom.place(self.now_s, task.number, task.demand)
+        if placement is not None:
+            self._at(self.now_s + SETTLE_S, partial(self._update_free_capacity, placement[0]))
+        return placement
+
     def _try_start(self, task: _Task) -> bool:
-        placement = self.fleet.place(task.demand)
+        placement = self._place(task)
         if placement is None:
             return False
         task.placement = placement
@@ -339,7 +368,6 @@ class _Run:
             self._record_placement(task, self.specs[placement[0]].name)
         if self.limits:
             self.limits[placement[0]].reserve(task.number, task.demand, relatives_of(self.usage, task.number))
-            self._update_free_capacity(placement[0])
         task.steps = self.usage.of(task.number, self.now_s)
         task.next = next(task.steps)
         self._at(task.leave_s, partial(self._leave, task, task.starts))
@@ -363,7 +391,8 @@ class _Run:
         node = task.placement[0]
         self._set_usage(task, node, 0.0, 0.0)
         del self.on_node[node][task.number]
-        if self.limits:
+        if self._by_headroom is not None:
+            self._by_headroom.remove(node, task.number)
             self.fleet.set_free(node, 0, 0)  # Keep the release within the fleet's capacity.
         self.fleet.release(task.demand, task.placement)
         self._commit(node, task.demand, -1)
@@ -371,7 +400,6 @@ class _Run:
         task.stopped_s = self.now_s
         if self.limits:
             self.limits[node].release(task.number, task.demand)
-            self._update_free_capacity(node)
         self._schedule_retry()
 
     def _restart(self, task: _Task) -> None:
@@ -435,6 +463,7 @@ class _Run:
         self._relieve_memory_pressure(node)
 
     def _set_usage(self, task: _Task, node: int, cpu: float, memory: float) -> None:
+        self._update_free_capacity(node)
         self.cpu_used[node] += cpu - task.cpu
         self.memory_used[node] += memory - task.memory
         meter, whole = self.node_meters[node], self.meter
@@ -504,6 +533,7 @@ class _Run:
         self._closed[outage.node] += 1
         if self._closed[outage.node] == 1:
             self.fleet.close(outage.node)
+            self._update_free_capacity(outage.node)
         self._at(outage.up_s, partial(self._recover_node, outage.node))
 
     def _recover_node(self, node: int) -> None:

@@ -7,6 +7,7 @@ From the lowest bits to the highest, a node's integer has these fields:
   wide enough to subtract two requests without borrowing from the next field.
 - One bit per partition, which is set if the node belongs to it.
 - The best-fit level, which is the sum of the free shares of all resources. The fullest node therefore sorts first.
+- One bit that is set if the node has GPUs, so that such nodes sort last.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
 from scheduler.model.resources import Resources
+from scheduler.placement.stages import count_gpus
 from sim.replay.job_shapes import Host
 
 LEVEL_BITS = 64
@@ -49,6 +51,10 @@ class PackedNodes:
         for name, members in self.members.items():
             for index in members:
                 self.free[index] += self._flags[name]
+        self.gpu_bit = 1 << max(self.free, default=0).bit_length()
+        for index, capacity in enumerate(capacities):
+            if count_gpus(capacity):
+                self.free[index] += self.gpu_bit
         self._by_capacity: Counter[int] = Counter()
         for index, free in enumerate(self.free):
             self._by_capacity[free - index] |= 1 << index

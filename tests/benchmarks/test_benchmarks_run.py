@@ -141,6 +141,15 @@ def test_benchmark_that_needs_other_software_or_hours_of_history_starts(script):
     assert "usage:" in run(f"{script} --help")
 
 
+@needs_traces
+def test_placement_replay_runs(tmp_path):
+    (tmp_path / "openb").symlink_to(TRACES / "openb")
+    (tmp_path / "series").write_text("10 20\n30 25\n")
+    shutil.make_archive(str(tmp_path / "GCD_VMs"), "gztar", tmp_path, "series")
+    command = "overcommit/placement_replay.py --seeds 1 --json"
+    assert "evictions" in run(command, {"FOFOCA_TRACES": str(tmp_path)}, STEPS=4, WARM_UP_STEPS=2)
+
+
 def test_overcommit_benchmark_runs(recordings):
     run(f"overcommit/rules.py {recordings} --days 1 --ours", CORES=1)
 

@@ -59,9 +59,9 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     )
     low_disk_bytes: int = setting(
         1 << 30,
-        "When free space on the data directory's file system falls below this size, the node stops the task that has "
-        "written the most beyond its request, provided that the excess is at least this size. 0 disables this. "
-        "The threshold is capped at a quarter of the disk.",
+        "When free space on the data directory's file system falls below this size, the node deletes the oldest logs "
+        "of finished tasks. It then stops a task that is filling the disk and exceeds its request by at least this "
+        "size. With 0, no task is stopped. The threshold is capped at a quarter of the disk.",
         trade_off="If it is too low, a fast writer can make other tasks fail before it is stopped.",
         low=0,
     )
