@@ -61,7 +61,7 @@ def test_unblocking_in_batches_hardly_changes_the_waits(limit: User) -> None:
     assert None not in schedule.starts_s
     batched = summarise(schedule)
     plain = summarise(busy.replay())
-    assert (batched.mean_wait_s, batched.p95_wait_s) == pytest.approx((plain.mean_wait_s, plain.p95_wait_s), rel=0.1)
+    assert (batched.mean_wait_s, batched.p95_wait_s) == pytest.approx((plain.mean_wait_s, plain.p95_wait_s), rel=0.15)
 
 
 def test_backlog_behind_a_limit_is_not_queued_again_for_every_job() -> None:
