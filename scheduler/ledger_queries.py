@@ -32,6 +32,18 @@ class LedgerQueries:
     def jobs_of(self, owner: str) -> list[Job]:
         return list(self._home.jobs.by_owner.get(owner, {}).values())
 
+    def task_locations(self, owner: str, job_id: int) -> dict[str, list[int]]:
+        """Return the indices of the tasks that may be running, by node. Another owner's job has none."""
+        job = self._home.jobs.by_owner.get(owner, {}).get(job_id)
+        if job is None:
+            return {}
+        locations: dict[str, list[int]] = {}
+        for index in (*job.live, *(job.stopping or ())):
+            locations.setdefault(job.tasks[index].node, []).append(index)
+        for bound in job.ranges.values():
+            locations.setdefault(bound.node, []).extend(bound.left)
+        return locations
+
     def finished_jobs(self) -> list[FinishedJob]:
         return [self._home.with_usage(job) for job in self._home.jobs.values() if job.finished]
 

@@ -11,17 +11,18 @@ from pathlib import Path
 import msgspec
 import trio
 
+from cluster.address_book import TaskAddresses
 from node.base import logs
 from node.base.supervision import start_supervised
 from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
-from node.network.dns.names import NameQuery, Requester, TaskAddresses
+from node.network.dns.names import NameQuery, Requester
 from node.network.dns.server import HostNameservers, Resolver, open_sockets
 from node.network.dns.service_names import ServiceNames
 from node.network.dns.snapshot import Snapshot, read_snapshot, write_snapshot
 from node.network.dns.standby import run_standby, take_sockets
-from node.network.peer_networks import PeerNetworks
 from node.network.records import Attachment
+from node.network.remote.task_names import TaskNames
 from scheduler import Scheduler
 from scheduler.model.service import Service
 from scheduler.model.task import AllocationId
@@ -43,10 +44,10 @@ class NodeDns:
     """The DNS service of one node. `root` is the data directory."""
 
     def __init__(
-        self, network: ContainerNetwork, peers: PeerNetworks, machine: Scheduler, root: Path, bridges: list[str]
+        self, network: ContainerNetwork, tasks: TaskNames, machine: Scheduler, root: Path, bridges: list[str]
     ) -> None:
         self._network = network
-        self._peers = peers
+        self._tasks = tasks
         self._machine = machine
         self._directory = root / DIRECTORY
         self._bridges = bridges
@@ -60,7 +61,10 @@ class NodeDns:
         self._previous = self._empty_snapshot()
         self._caught_up_s = 0.0
         self._containers_changed = trio.Event()
-        self._written: bytes | None = None
+        self._definitions = machine.service_definitions
+        self._saving = trio.Lock()
+        self._saved_inputs: object = None
+        self._saved_bytes = 0
         self._aliases: dict[str, dict[str, str]] = {}
         self._alias_sources: object = None
         """The service versions from which `_aliases` was computed."""
@@ -70,7 +74,7 @@ class NodeDns:
         gateways = self._network.gateways
         try:
             sockets = await trio.to_thread.run_sync(self._take_over) or open_sockets(gateways)
-            await trio.to_thread.run_sync(self._network.set_dns_port, sockets[0].getsockname()[1])
+            self._network.set_dns_port(sockets[0].getsockname()[1])
         except (OSError, NetworkError) as error:
             log.error("DNS for tasks is disabled: cannot listen on the bridge", why=str(error))
             return False
@@ -97,7 +101,7 @@ class NodeDns:
     async def _serve(self, sockets: Sequence[socket.socket]) -> None:
         upstream = HostNameservers(self._network.gateways)
         previous = self._previous.service_names()
-        resolver = Resolver(self._requester_at, self._tasks_of, upstream, self._services, previous)
+        resolver = Resolver(self._requester_at, self._tasks_of, upstream, self._services, previous, self._tasks.refresh)
         with ExitStack() as cleanup:
             for bound in sockets:
                 cleanup.enter_context(bound)
@@ -120,8 +124,8 @@ class NodeDns:
 
     def _tasks_of(self, query: NameQuery) -> Iterable[TaskAddresses]:
         if trio.current_time() >= self._caught_up_s:
-            return self._peers.tasks_of(query)
-        tasks = list(self._peers.tasks_of(query))
+            return self._tasks.tasks_of(query)
+        tasks = self._tasks.tasks_of(query)
         reported = {task.index for task in tasks}
         return tasks + [task for task in self._previous.remote_tasks.get(query.job, ()) if task.index not in reported]
 
@@ -133,27 +137,38 @@ class NodeDns:
     async def _keep_snapshot(self) -> None:
         while True:
             self._containers_changed = trio.Event()
-            await self._update_aliases()
-            content = msgspec.msgpack.encode(self._snapshot()) if self._network.attachments() else b""
-            pause_s = PAUSE_S + len(content) / SNAPSHOT_BYTES_PER_S
+            size_bytes = await self.save_snapshot()
+            await trio.sleep(RETRY_S if size_bytes is None else PAUSE_S + size_bytes / SNAPSHOT_BYTES_PER_S)
+            with trio.move_on_after(SNAPSHOT_INTERVAL_S if self._network.attachments() else inf):
+                await self._containers_changed.wait()
+
+    async def save_snapshot(self) -> int | None:
+        """Update the stored snapshot if its inputs have changed. Return its size in bytes, or None on failure."""
+        async with self._saving:
+            snapshot = self._snapshot_of_services() if self._network.attachments() else self._empty_snapshot()
+            versions = [(service.key, service.version, service.versions) for service in self._definitions()]
+            is_caught_up = trio.current_time() >= self._caught_up_s
+            inputs = (self._network.book.revision, is_caught_up, versions, msgspec.msgpack.encode(snapshot))
+            if inputs == self._saved_inputs:
+                return self._saved_bytes
+            await self._update_aliases(versions)
+            self._add_containers(snapshot)
+            content = msgspec.msgpack.encode(snapshot) if snapshot.requesters else b""
             try:
-                if content != self._written:
-                    await trio.to_thread.run_sync(write_snapshot, self._directory, content)
-                    self._written = content
+                await trio.to_thread.run_sync(write_snapshot, self._directory, content)
             except OSError as error:
                 log.warning("cannot store the names for the standby DNS resolver; retrying", why=str(error))
-                pause_s = RETRY_S
-            await trio.sleep(pause_s)
-            with trio.move_on_after(SNAPSHOT_INTERVAL_S if content else inf):
-                await self._containers_changed.wait()
+                return None
+            self._saved_inputs = inputs
+            self._saved_bytes = len(content)
+            return self._saved_bytes
 
     def _empty_snapshot(self) -> Snapshot:
         return Snapshot(node=self._machine.node, routed=self._network.routed, bridges=self._bridges)
 
-    def _snapshot(self) -> Snapshot:
-        snapshot = self._empty_snapshot()
-        snapshot.local_tasks = _by_job(self._peers.local_tasks())
-        snapshot.remote_tasks = _by_job(self._peers.remote_tasks())
+    def _add_containers(self, snapshot: Snapshot) -> None:
+        snapshot.local_tasks = _by_job(self._network.book.local_tasks())
+        snapshot.remote_tasks = _by_job(self._tasks.remote_tasks())
         if trio.current_time() < self._caught_up_s:
             snapshot.remote_tasks = self._previous.remote_tasks | snapshot.remote_tasks
         for attachment in list(self._network.attachments().values()):
@@ -162,7 +177,10 @@ class NodeDns:
             if scope in self._aliases:
                 snapshot.scopes[attachment.name] = scope
         snapshot.aliases = self._aliases
-        for service in self._machine.service_definitions():
+
+    def _snapshot_of_services(self) -> Snapshot:
+        snapshot = self._empty_snapshot()
+        for service in self._definitions():
             serving = self._machine.serving_instances(service.key)
             if not self._machine.are_instances_known():
                 serving = self._previous.services.get(service.name, {}).get(service.owner, serving)
@@ -177,10 +195,8 @@ class NodeDns:
             return ""
         return repr((attachment.owner, spec.project, spec.networking.segments, spec.networking.isolated))
 
-    async def _update_aliases(self) -> None:
+    async def _update_aliases(self, sources: object) -> None:
         """Compute the aliases of new scopes, or of all scopes if a service has changed."""
-        definitions = self._machine.service_definitions
-        sources = [(service.key, service.version, service.versions) for service in definitions()]
         known = self._aliases if sources == self._alias_sources else {}
         aliases: dict[str, dict[str, str]] = {"": {}}
         for attachment in list(self._network.attachments().values()):
@@ -188,7 +204,7 @@ class NodeDns:
             if scope in known:
                 aliases[scope] = known[scope]
             elif scope not in aliases:
-                aliases[scope] = self._aliases_of(attachment.name, definitions(attachment.owner))
+                aliases[scope] = self._aliases_of(attachment.name, self._definitions(attachment.owner))
                 await trio.lowlevel.checkpoint()
         self._aliases = aliases
         self._alias_sources = sources

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 
@@ -21,11 +21,15 @@ from node.network.host_networks import bridge_in_use
 from node.network.nftables import Nftables
 from node.network.peer_networks import KEY, PeerNetworks
 from node.network.pools import AddressRange
+from node.network.remote.exchanges import Exchanges
+from node.network.remote.task_names import TaskNames, serve_locations
 from node.network.repair import NetworkRepairer
 from node.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 from scheduler import Scheduler
+
+FINAL_EXCHANGE_TIMEOUT_S = 2.0
 
 
 async def open_configured(config: AgentConfig, runtime: Runtime, root: Path) -> ContainerNetwork | None:
@@ -116,24 +120,35 @@ async def join_cluster(
     gossip: GossipService,
     machine: Scheduler,
     nursery: trio.Nursery,
-) -> None:
-    """Start the DNS server, publish this node's network to its peers, and track their networks."""
-    peer_networks = PeerNetworks(
-        network,
-        peers,
-        gossip.set_state,
-        gossip.address[0],
-        routed=config.network.mode == "routed",
-        boot_epoch=gossip.boot_epoch,
-    )
+) -> Callable[[], Awaitable[None]]:
+    """Start the DNS server, publish this node's network to its peers, and track their networks.
+
+    Call the returned function before a planned stop. It prepares the connections and names of all running containers.
+    """
+    serve_locations(peers, machine.task_locations)
+    exchanges = Exchanges(network, peers, nursery)
+    address = gossip.address[0]
+    peer_networks = PeerNetworks(network, peers, exchanges, gossip.set_state, address, boot_epoch=gossip.boot_epoch)
+    if network.routed:
+        await nursery.start(peer_networks.start_exchanges, machine.version)
     gossip.subscribe(peer_networks.on_member, peer_networks.on_state)
     for member in gossip.members():
         status = gossip.state_of(member.name).get(KEY)
         if status is not None and member.name != peers.name:
             peer_networks.apply_status(member.name, status)
-    network.subscribe(peer_networks.on_containers_changed)
+    tasks = TaskNames(network.book, exchanges, peers, nursery)
+    node_dns = dns.NodeDns(network, tasks, machine, config.data_dir, list(network.links))
     if network.names:
-        bridges = [bridge for bridge, _ in settings_of(config).networks.values()]
-        network.names = await dns.NodeDns(network, peer_networks, machine, config.data_dir, bridges).start(nursery)
+        network.names = await node_dns.start(nursery)
     nursery.start_soon(peer_networks.run)
+    nursery.start_soon(peer_networks.forget_departed_peers)
     nursery.start_soon(NetworkRepairer(network, peer_networks).run)
+
+    async def prepare_for_stop() -> None:
+        if network.attachments():
+            with trio.move_on_after(FINAL_EXCHANGE_TIMEOUT_S):
+                await exchanges.refresh(network.book.peers)
+        if network.names:
+            await node_dns.save_snapshot()
+
+    return prepare_for_stop

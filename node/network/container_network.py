@@ -20,8 +20,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace as replace_fields
 
+from cluster.address_book import AddressBook, TaskAddresses
 from node.base import logs
-from node.network import known_cluster, rules
+from node.network import known_cluster, remote_rules, rules
 from node.network.bridges import (
     NetworkError,
     bridge_mtu,
@@ -41,12 +42,14 @@ from node.network.interface import NetworkSpec, host_end
 from node.network.known_cluster import KnownCluster
 from node.network.listening_ports import listening_ports
 from node.network.nftables import Nftables, Script
+from node.network.packet_queue import PacketQueue
 from node.network.pools import AddressPool, AddressRange, PortKey, PortPool
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
+from node.network.saved_peers import SavedPeers
 from node.network.services.service_addresses import POOL, AddressRoutes, ServiceAddresses
 from node.network.services.service_ports import SYN_TIMEOUTS, Backend, Routes, udp_backends
 from scheduler.model.spec.networking import HOST_NETWORK, MTU_MIN, SHARED, Networking, Publish
-from scheduler.model.task import NO_ENDPOINT, Allocation, Endpoint
+from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
 
 DEFAULT_NETWORK = ""
 """The name of the network that every container joins."""
@@ -127,7 +130,13 @@ class ContainerNetwork:
         self._rule_loader = rule_loader
         # Cluster updates arrive on another thread, possibly while all rules are being reloaded.
         self._rules_lock = threading.Lock()
-        self._remotes: set[rules.RemoteContainer] = set()
+        self._needs_reload = False
+        self._saved_peers = SavedPeers(directory / "peers")
+        self.book = AddressBook(tuple(self.local_pools), time.time_ns(), self._saved_peers.load())
+        for attachment in held:
+            self._enter_in_book(attachment)
+        self._gang_nodes: set[str] = set()
+        self.packet_queue: PacketQueue | None = None
         self._separated = known_cluster.read_separation(directory)
         self._ingress = known_cluster.read_ingress(directory)
         self._saved_cluster, self._routes, self._addresses = known_cluster.read(directory)
@@ -142,6 +151,7 @@ class ContainerNetwork:
             blocked_ports=settings.blocked_ports,
             internal_port=settings.internal_port,
             services=settings.services,
+            has_fences=settings.routed and self._saved_peers.exists(),
         )
         self._context = self._context_for(self._saved_cluster)
         self.names = settings.names
@@ -196,7 +206,7 @@ class ContainerNetwork:
             if not living:
                 self._forget(each.name)
             elif living != each.containers:
-                self._records.shrink(_without(each, set(each.containers) - wanted_names))
+                self._remove_members(each, set(each.containers) - wanted_names)
         self.load_rules()
 
     def attach(self, allocation: Allocation, owner_mark: int) -> NetworkSpec | None:
@@ -259,6 +269,8 @@ class ContainerNetwork:
         if attachment is not None:
             attachment = msgspec.structs.replace(attachment, members=(*attachment.members, str(allocation.id)))
             self._records.put(attachment)
+            self._enter_in_book(attachment)
+            self._gang_nodes.update(allocation.gang_nodes)
             self._notify_subscribers()
         return attachment
 
@@ -283,7 +295,7 @@ class ContainerNetwork:
         if attachment is None:
             return
         if attachment.containers != (name,):
-            self._records.shrink(_without(attachment, {name}))
+            self._remove_members(attachment, {name})
             self._notify_subscribers()
             return
         self._forget(attachment.name)
@@ -342,17 +354,54 @@ class ContainerNetwork:
         except OSError as error:
             log.warning("cannot save the cluster's network state", why=str(error))
 
-    def update_remotes(self, removed: Set[rules.RemoteContainer], added: Set[rules.RemoteContainer]) -> None:
-        """Allow traffic with remote containers whose owners also have containers here.
+    def commit_peers(self, nodes: Iterable[str]) -> None:
+        """Apply the address book's changes to the firewall, and store these peers. Raises NetworkError or OSError."""
+        for node in nodes:
+            self._saved_peers.store(node, self.book.peers.get(node))
+        removed, added = self.book.take_changes()
+        if removed or added:
+            try:
+                self._rule_loader.run(remote_rules.entries_changed(self.table, removed, added))
+            except NetworkError as error:
+                log.warning("cannot update the rules for other nodes' containers, reloading all rules", why=str(error))
+                self._needs_reload = True
+        if self._needs_reload:
+            self.load_rules()
 
-        Raises NetworkError on failure.
-        """
-        with self._rules_lock:
-            removed, added = removed & self._remotes, added - self._remotes
-            if removed or added:
-                self._rule_loader.run(rules.remotes_changed(self._context.table, removed, added))
-                self._remotes -= removed
-                self._remotes |= added
+    def open_packet_queue(self) -> None:
+        """Open `packet_queue` and enforce fences from now on, if the kernel supports that. Idempotent."""
+        if self.packet_queue is not None:
+            return
+        try:
+            self.packet_queue = PacketQueue()
+            with self._rules_lock:
+                self._context = replace(self._context, has_fences=True)
+            self.load_rules()
+        except (OSError, NetworkError) as error:
+            log.warning(
+                "cannot queue packets, so every container start causes work on other nodes; "
+                "install the kernel modules nfnetlink_queue and nft_queue, and restart the agent",
+                why=str(error),
+            )
+            if self.packet_queue is not None:
+                self.packet_queue.close()
+            self.packet_queue = None
+            self._try_reload_rules()
+
+    def _add_queue_rule(self, queue: PacketQueue) -> None:
+        try:
+            self._rule_loader.run(remote_rules.queue_rule(self.table, queue.number))
+        except NetworkError as refusal:
+            try:
+                queue.add_xtables_rule(self.table, remote_rules.QUEUE_CHAIN)
+            except OSError as error:
+                raise refusal from error
+
+    def take_gang_nodes(self) -> list[str]:
+        """Return the nodes of the gangs that have attached a container since the last call."""
+        nodes = sorted(self._gang_nodes)
+        self._gang_nodes.clear()
+        return nodes
 
     def update_services(self, routes: Routes, addresses: AddressRoutes) -> None:
         """Route the services' published ports and virtual addresses to their instances.
@@ -481,9 +530,13 @@ class ContainerNetwork:
             containers = [*self._records.attachments.values()]
             self.load_count += 1
             services = self._routes, self._addresses
-            text = rules.all_rules(self._context, containers, self._remotes, *services)
+            text = rules.all_rules(self._context, containers, self.book.entries(), *services)
             text += f"\n{rules.ingress_changed(self.table, self._ingress)}"
             self._rule_loader.run(f"{text}\n{rules.separation_changed(self.table, frozenset(), self._separated)}")
+            self.book.take_changes()
+            self._needs_reload = False
+            if self.packet_queue is not None:
+                self._add_queue_rule(self.packet_queue)
         self._redirect_udp(udp_backends(services[0]) | _udp_ports(containers))
 
     def _attach(
@@ -515,6 +568,8 @@ class ContainerNetwork:
                 internal=requested.internal,
             )
             self._records.put(attachment)
+            self._enter_in_book(attachment, is_service=allocation.spec.service is not None)
+            self._gang_nodes.update(allocation.gang_nodes)
             if add_rules:
                 self._add_rules(attachment)
         except (NetworkError, OSError):
@@ -523,7 +578,19 @@ class ContainerNetwork:
             raise
         return attachment
 
+    def _enter_in_book(self, attachment: Attachment, *, is_service: bool = False) -> None:
+        """Add or update an attachment's tasks. A service's instance counts as long-running from its start."""
+        ids = map(AllocationId.parse, attachment.containers)
+        tasks = tuple(TaskAddresses(attachment.owner, id_.job, id_.index, attachment.addresses) for id_ in ids)
+        self.book.attach(attachment.name, attachment.owner_mark, tasks, -inf if is_service else time.monotonic())
+
+    def _remove_members(self, attachment: Attachment, names: set[str]) -> None:
+        remaining = _without(attachment, names)
+        self._records.shrink(remaining)
+        self._enter_in_book(remaining)
+
     def _add_rules(self, *attachments: Attachment) -> None:
+        self.commit_peers([])
         try:
             self._rule_loader.run(rules.add_attachments(self.table, attachments))
         except NetworkError as error:
@@ -568,6 +635,7 @@ class ContainerNetwork:
         if attachment is not None:
             self._ports.release(port.key for port in attachment.ports)
         self._records.drop(name)
+        self.book.detach(name)
         self._exited.discard(name)
 
     def _spec(self, allocation: Allocation, attachment: Attachment) -> NetworkSpec:

@@ -84,6 +84,22 @@ def query_netlink(family: int, kind: int, flags: int, body: bytes) -> Iterator[b
                 return
 
 
+def message(kind: int, body: bytes, flags: int = REQUEST) -> bytes:
+    return HEADER.pack(HEADER.size + len(body), kind, flags, 0, 0) + body
+
+
+def raise_reported_error(connection: socket.socket) -> None:
+    """Check the outcome of a netfilter request. The kernel executes it during `send`, and responds only to errors."""
+    try:
+        response = connection.recv(HEADER.size + 4, socket.MSG_DONTWAIT | socket.MSG_PEEK)
+    except BlockingIOError:
+        return
+    if HEADER.unpack_from(response)[1] == _ERROR:
+        connection.recv(1)
+        number = -struct.unpack_from("=i", response, HEADER.size)[0]
+        raise OSError(number, os.strerror(number))
+
+
 def attribute(kind: int, value: bytes) -> bytes:
     return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 

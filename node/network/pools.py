@@ -17,7 +17,7 @@ QUARANTINE_S = 10.0
 QUARANTINE_MIN_S = 3.0
 """The minimum quarantine, which applies even if no other address is free.
 
-By then other nodes have learned that the previous holder is gone (node/network/known_cluster.py).
+By then the previous holder's packets have arrived, and polling nodes have usually learned that it is gone.
 """
 
 

@@ -18,13 +18,15 @@ the pair (mark, destination) is allowed. The mark is cleared before the packet c
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 import msgspec
 
+from cluster.address_book import Entry
 from node.base.host.preflight.firewall import FORWARDED_MARK
+from node.network import remote_rules
 from node.network.nftables import Script
 from node.network.pools import AddressRange
 from node.network.records import Attachment, Interface
@@ -84,6 +86,8 @@ class RuleContext:
     """Whether the kernel can expire unanswered connections early."""
     has_early_reject: bool = False
     """Whether the kernel can reject packets before routing."""
+    has_fences: bool = False
+    """Whether the chains of `remote_rules.py` apply."""
     services: str = POOL
     """The subnet of the services' virtual addresses."""
     pools4: tuple[str, ...] = ()
@@ -93,25 +97,17 @@ class RuleContext:
     hosts6: tuple[str, ...] = ()
 
 
-class RemoteContainer(msgspec.Struct, frozen=True):
-    """A container on another node whose owner also has containers here. `mark` is that owner's mark on this node."""
-
-    mark: int
-    address: str
-    address6: str = ""
-
-
 def all_rules(
     context: RuleContext,
     attachments: Sequence[Attachment],
-    remotes: Iterable[RemoteContainer],
+    remotes: Collection[Entry],
     routes: Routes | None = None,
     addresses: AddressRoutes | None = None,
 ) -> str:
     begin = [f"table {family} {context.table} {{}}\ndelete table {family} {context.table}" for family in FAMILIES]
     contents = [
         add_attachments(context.table, attachments),
-        remotes_changed(context.table, (), remotes),
+        remote_rules.entries_changed(context.table, (), remotes),
         services_changed(context, ({}, {}), (routes or {}, addresses or {})),
     ]
     return "\n".join([*begin, _bridge(context), _inet(context), *map(str, contents)])
@@ -147,10 +143,6 @@ def _inverse(command: str) -> str:
 def unpublish_ports(table: str, attachment: Attachment) -> str:
     """Return a script that removes only a container's published ports."""
     return "\n".join(map(_inverse, _published(table, attachment)))
-
-
-def remotes_changed(table: str, departed: Iterable[RemoteContainer], arrived: Iterable[RemoteContainer]) -> Script:
-    return ElementChange(table, [*_remote_elements(departed)], [*_remote_elements(arrived)])
 
 
 def services_changed(
@@ -406,7 +398,8 @@ def _inet(context: RuleContext) -> str:
     meta l4proto {{ tcp, udp }} th dport {ports} accept
     drop
   }}"""
-    chains = INET.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
+    chains = INET + remote_rules.SETS + (remote_rules.CHAINS if context.has_fences else "")
+    chains = chains.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
     chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
     version = "6" if ":" in context.services else "4"
     chains = chains.replace("ASKING", DNS_RATE_LIMIT).replace("SERVICE_TYPE", f"ipv{version}_addr")
@@ -498,13 +491,6 @@ def _port_elements(interface: Interface) -> Iterator[Element]:
     yield Element("bridge", "macs", port.concatenate(Value.mac(interface.mac)))
     for address in filter(None, (interface.address, link_local(interface.mac), interface.address6)):
         yield Element("bridge", f"bound{_version(address)}", port.concatenate(Value.address(address)))
-
-
-def _remote_elements(remotes: Iterable[RemoteContainer]) -> Iterator[Element]:
-    for remote in remotes:
-        mark = Value.mark(remote.mark)
-        for address in filter(None, (remote.address, remote.address6)):
-            yield Element("inet", f"peers{_version(address)}", mark.concatenate(Value.address(address)))
 
 
 def link_local(mac: str) -> str:

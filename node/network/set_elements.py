@@ -1,19 +1,17 @@
 """Add and delete the elements of nftables sets, as a script or directly through netlink.
 
-Every container start and exit changes elements on its own node and on its owner's other nodes. libnftables reads the
-host's tables, chains and sets before each script, which costs many times more than such a change. The messages are
-defined in linux/netfilter/nf_tables.h.
+Every container start and exit changes elements on its node. libnftables reads the host's tables, chains and sets before
+each script, which costs many times more than such a change. The messages are defined in linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
 
-import os
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from node.network.netlink import HEADER, NESTED, NETFILTER, REQUEST, attribute
+from node.network.netlink import NESTED, NETFILTER, attribute, message, raise_reported_error
 
 ELEMENTS_MAX = 1000
 """The number of elements that fit into one netlink attribute, whose length has 16 bits."""
@@ -99,7 +97,7 @@ class ElementWriter:
             self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER)
         try:
             self._socket.send(_encode_batch(change))
-            _raise_reported_error(self._socket)
+            raise_reported_error(self._socket)
         except OSError:
             self._close()  # The batch may have further errors.
             raise
@@ -110,23 +108,16 @@ class ElementWriter:
             self._socket = None
 
 
-def _raise_reported_error(connection: socket.socket) -> None:
-    """Check the outcome of a batch. The kernel executes it during `send`, and responds only to errors."""
-    try:
-        response = connection.recv(HEADER.size + 4, socket.MSG_DONTWAIT)
-    except BlockingIOError:
-        return
-    number = -struct.unpack_from("=i", response, HEADER.size)[0]
-    raise OSError(number, os.strerror(number))
+def batch(messages: Iterable[bytes]) -> bytes:
+    """Return nftables messages as one transaction."""
+    subsystem = struct.pack("!BBH", 0, 0, _SUBSYSTEM)
+    return b"".join([message(_BATCH_BEGIN, subsystem), *messages, message(_BATCH_END, subsystem)])
 
 
 def _encode_batch(change: ElementChange) -> bytes:
-    subsystem = struct.pack("!BBH", 0, 0, _SUBSYSTEM)
-    messages = [_message(_BATCH_BEGIN, subsystem)]
-    messages += _set_messages(_DELETE, change.table, change.deleted)
-    messages += _set_messages(_ADD, change.table, change.added)
-    messages.append(_message(_BATCH_END, subsystem))
-    return b"".join(messages)
+    deletions = _set_messages(_DELETE, change.table, change.deleted)
+    additions = _set_messages(_ADD, change.table, change.added)
+    return batch([*deletions, *additions])
 
 
 def _set_messages(kind: int, table: str, elements: Iterable[Element]) -> Iterator[bytes]:
@@ -140,8 +131,4 @@ def _set_messages(kind: int, table: str, elements: Iterable[Element]) -> Iterato
     for (family, set_name), items in by_set.items():
         body = struct.pack("!BBH", FAMILY_NUMBERS[family], 0, 0)
         body += attribute(_TABLE, f"{table}\0".encode()) + attribute(_SET, f"{set_name}\0".encode())
-        yield _message(kind, body + attribute(_ELEMENTS | NESTED, b"".join(items)))
-
-
-def _message(kind: int, body: bytes) -> bytes:
-    return HEADER.pack(HEADER.size + len(body), kind, REQUEST, 0, 0) + body
+        yield message(kind, body + attribute(_ELEMENTS | NESTED, b"".join(items)))

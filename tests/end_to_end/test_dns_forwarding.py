@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 import trio
 
+from cluster.address_book import TaskAddresses
 from node.network.dns import forwarder as dns_forwarder
 from node.network.dns import messages, server
-from node.network.dns.names import Requester, TaskAddresses
+from node.network.dns.names import Requester
 from node.network.dns.server import QUERIES_MAX, STREAMS_MAX, Resolver
 from node.network.dns.service_names import ServiceNames
 

@@ -20,6 +20,7 @@ from node.base.errors import first_leaf
 from node.base.security.keys import ClusterKeys, read_keys
 from tests.simulation.edges.disk import Disk
 from tests.simulation.edges.etcd_server import EtcdServer, SimulatedEtcdProcess
+from tests.simulation.edges.firewall import Firewall
 from tests.simulation.edges.process import Process, acting_as
 from tests.simulation.edges.programs import SimulatedCaddy, SimulatedRestic
 from tests.simulation.edges.runtime import Workloads, open_runtime
@@ -74,6 +75,7 @@ class Host:
         self.boot_count = 0
         self.kernel = Process(self)
         """The owner of the tasks that outlive the agent."""
+        self.firewall = Firewall()
         self.etcd_server: EtcdServer | None = None
         self._agent: Process | None = None
         self._is_enabled = False
@@ -137,6 +139,7 @@ class Host:
             self.is_powered = True
             self.boot_count += 1
             self.kernel = Process(self)
+            self.firewall = Firewall()
         self._start_if_enabled()
 
     def heal(self) -> None:

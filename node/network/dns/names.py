@@ -21,6 +21,8 @@ from collections.abc import Iterable
 
 import msgspec
 
+from cluster.address_book import TaskAddresses
+
 DOMAIN = "fofoca"
 _NAME = re.compile(rf"(?:(?:task|rank)-(\d{{1,10}})\.)?job-(\d{{1,18}})\.{DOMAIN}")
 _SERVICE = re.compile(
@@ -83,15 +85,6 @@ class ServiceQuery(msgspec.Struct, frozen=True):
     job: int = 0
     port: str = ""
     protocol: str = ""
-
-
-class TaskAddresses(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """A running task on any node: its owner, its job, and its addresses."""
-
-    owner: str
-    job: int
-    index: int
-    addresses: tuple[str, ...]
 
 
 def is_cluster_name(name: str) -> bool:

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import ip_address
 
 import trio
 
+from cluster.address_book import TaskAddresses
 from node.network.dns import messages
 from node.network.dns.fair_slots import FairSlots
 from node.network.dns.forwarder import PORT, Forwarder, receive_message, send_message
@@ -27,7 +28,6 @@ from node.network.dns.names import (
     NameQuery,
     Requester,
     ServiceQuery,
-    TaskAddresses,
     find,
     is_cluster_name,
     parse,
@@ -61,6 +61,7 @@ class Resolver:
 
     `requester_at` returns the local container with a given address. `tasks_of` yields running tasks, including at least
     those that match a query. `previous` has the previous agent's services, which apply until `services` is ready.
+    `refresh` updates the tasks for a query.
     """
 
     def __init__(
@@ -70,7 +71,9 @@ class Resolver:
         upstream: Callable[[], Sequence[str]],
         services: ServiceNames,
         previous: ServiceNames | None = None,
+        refresh: Callable[[NameQuery, Requester], Awaitable[None]] | None = None,
     ) -> None:
+        self._refresh = refresh
         self._previous = previous
         self._services = services
         self._requester_at = requester_at
@@ -155,7 +158,11 @@ class Resolver:
 
     async def _addresses(self, query: NameQuery, requester: Requester) -> list[str]:
         deadline = trio.current_time() + (WAIT_S if requester.may_exist_soon(query) else 0.0)
+        refresh_deadline = trio.current_time() + WAIT_S
         while True:
+            if self._refresh is not None:
+                with trio.move_on_at(refresh_deadline):
+                    await self._refresh(query, requester)
             addresses = find(query, requester.owner, self._tasks_of(query))
             if addresses or trio.current_time() >= deadline:
                 return addresses

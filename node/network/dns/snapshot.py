@@ -6,7 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from node.network.dns.names import NameQuery, Requester, TaskAddresses
+from cluster.address_book import TaskAddresses
+from node.network.dns.names import NameQuery, Requester
 from node.network.dns.service_names import ServiceNames
 from scheduler.model.service import Instance
 

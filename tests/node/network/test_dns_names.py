@@ -10,6 +10,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.address_book import TaskAddresses
 from node.network.dns.messages import (
     AAAA,
     NO_ERROR,
@@ -22,7 +23,7 @@ from node.network.dns.messages import (
     build_srv_response,
     parse,
 )
-from node.network.dns.names import NameQuery, Requester, ServiceQuery, TaskAddresses, find, parse_service
+from node.network.dns.names import NameQuery, Requester, ServiceQuery, find, parse_service
 from node.network.dns.names import parse as parse_name
 from node.network.dns.server import Resolver, upstream_of
 from node.network.dns.service_names import ServiceNames

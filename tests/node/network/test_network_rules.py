@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from cluster.address_book import Admitted
 from node.network.bridges import has_ipv6
 from node.network.host_networks import HostRoute
 from node.network.listening_ports import listening_ports
@@ -24,7 +25,6 @@ from node.network.rates import script
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.routes import changes, usable, without_conflicts
 from node.network.rules import (
-    RemoteContainer,
     RuleContext,
     all_rules,
     link_local,
@@ -38,16 +38,20 @@ LOAD = """
 import sys
 from node.network.nftables import Nftables
 SOURCE
-from node.network.rules import remotes_changed, remove_all
-tables, remote = Nftables(), (RemoteContainer(100_000, "10.77.2.2", "fd77:1::2"),)
+from node.network.rules import remove_all
+from node.network.remote_rules import entries_changed
+from cluster.address_book import Admitted, Cleared, Fenced
+tables = Nftables()
+remote = [Admitted(100_000, "10.77.2.2"), Admitted(100_000, "fd77:1::2"), Fenced(7, "10.77.1.2")]
+remote += [Cleared(7, "10.77.2.0/24"), Cleared(7, "fd77:1::/64"), Cleared(8, "10.77.3.0/24")]
 import subprocess
 listing = lambda: subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
 tables.run(all_rules(SETTING, [], []))
 empty = listing()
 tables.run(add_attachments("fofoca_test", [ANN]))
-tables.run(remotes_changed("fofoca_test", (), remote))
+tables.run(entries_changed("fofoca_test", (), remote))
 full = listing()
-tables.run(remotes_changed("fofoca_test", remote, ()))
+tables.run(entries_changed("fofoca_test", remote, ()))
 tables.run(remove_attachments("fofoca_test", [ANN]))
 assert listing() == empty, listing()
 tables.run(all_rules(SETTING, [ANN], remote))
@@ -92,7 +96,7 @@ def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
 SOURCE = f"""
 from node.network.pools import AddressRange
 from node.network.records import Attachment, Interface, PublishedPort
-from node.network.rules import RemoteContainer, RuleContext, add_attachments, all_rules, remove_attachments
+from node.network.rules import RuleContext, add_attachments, all_rules, remove_attachments
 INTERFACE = {INTERFACE!r}
 PORT = {PORT!r}
 ANN = {ANN!r}
@@ -121,9 +125,9 @@ except RulesRefused:
     assert listing() == full, listing()
 tables.run(str(remove))
 for count in (500, 3000):
-    many = [RemoteContainer(7, f"10.1.{number >> 8}.{number & 255}", f"fd01::{number}") for number in range(count)]
-    tables.run(remotes_changed("fofoca_test", (), many))
-    tables.run(remotes_changed("fofoca_test", many, ()))
+    many = [Admitted(7, f"10.1.{number >> 8}.{number & 255}") for number in range(count)]
+    tables.run(entries_changed("fofoca_test", (), many))
+    tables.run(entries_changed("fofoca_test", many, ()))
 assert listing() == empty, listing()
 """
 
@@ -137,7 +141,7 @@ def test_direct_element_changes_equal_scripts_and_are_atomic() -> None:
 
 
 def test_rules_refer_only_to_agent_tables() -> None:
-    text = all_rules(SETTING, [ANN], [RemoteContainer(100_000, "10.77.2.2")])
+    text = all_rules(SETTING, [ANN], [Admitted(100_000, "10.77.2.2")])
     assert {line.split()[2] for line in text.splitlines() if line.startswith(("table", "delete", "flush"))} <= {
         "fofoca_test",
         "set",

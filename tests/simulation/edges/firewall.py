@@ -1,7 +1,115 @@
-"""The firewall of a simulated host."""
+"""The firewall of a simulated host: the sets that isolate users on different nodes, and the packet queue.
+
+The sets outlive the agent, as the kernel's do. `tests/end_to_end/test_address_reuse.py` tests the real rules.
+"""
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+import itertools
+import re
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-SUBSTITUTES = {"node.network.nftables:Nftables": lambda: SimpleNamespace(run=lambda _: None)}
+import trio
+
+from cluster.address_book import is_within
+from node.network.nftables import Script
+from node.network.packet_queue import HeldPacket
+from node.network.set_elements import ElementChange
+from tests.simulation.edges.clock import Waiter
+from tests.simulation.edges.process import current_host, current_process
+
+if TYPE_CHECKING:
+    from tests.simulation.host import Host
+
+SETS = ("owner4", "peers4", "cleared4", "fenced4")
+_COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : (\d+))? }}$", re.MULTILINE)
+
+
+class Firewall:
+    def __init__(self) -> None:
+        self.queue: Queue | None = None
+        self._sets: dict[str, dict[str, str]] = {name: {} for name in SETS}
+        self._has_fences = False
+
+    def run(self, script: Script) -> None:
+        current_process()
+        if isinstance(script, ElementChange):
+            for action, elements in (("delete", script.deleted), ("add", script.added)):
+                for family, name, key, data in elements:
+                    if family == "inet" and name in SETS:
+                        self._change(action, name, key.text, data.text if data else "")
+            return
+        if "delete table bridge" in script:
+            self._sets = {name: {} for name in SETS}
+            self._has_fences = "chain enforce" in script
+        for command in _COMMAND.findall(script):
+            self._change(*command)
+
+    def _change(self, action: str, name: str, key: str, data: str) -> None:
+        if action == "add":
+            self._sets[name][key] = data
+        else:
+            self._sets[name].pop(key, None)
+
+    def lets_out(self, source: str, destination: str) -> bool:
+        marks = [mark for pool, mark in self._sets["cleared4"].items() if is_within(destination, [pool])]
+        return not self._has_fences or any(f"{mark} . {source}" not in self._sets["fenced4"] for mark in marks)
+
+    def lets_in(self, source: str, destination: str) -> bool:
+        return f"{self._sets['owner4'].get(destination)} . {source}" in self._sets["peers4"]
+
+    async def passes(self, check: Callable[[str, str], bool], source: str, destination: str) -> bool:
+        if not check(source, destination) and self.queue is not None:
+            await self.queue.hold(source, destination)
+        return check(source, destination)
+
+
+class Queue:
+    """Takes the place of `PacketQueue`."""
+
+    number = 1
+
+    def __init__(self) -> None:
+        self._firewall = current_host().firewall
+        self._firewall.queue = self
+        self._ids = itertools.count()
+        self._unread: deque[HeldPacket] = deque()
+        self._readable = Waiter()
+        self._released: dict[int, trio.Event] = {}
+        current_process().resources[self] = self.close
+
+    def close(self) -> None:
+        if self._firewall.queue is self:
+            self._firewall.queue = None
+        for event in self._released.values():
+            event.set()
+
+    async def hold(self, source: str, destination: str) -> None:
+        packet = HeldPacket(next(self._ids), source, destination)
+        self._released[packet.id] = trio.Event()
+        self._unread.append(packet)
+        self._readable.wake()
+        await self._released[packet.id].wait()
+
+    async def receive(self) -> HeldPacket:
+        while not self._unread:
+            await self._readable.wait()
+        return self._unread.popleft()
+
+    def release(self, packet: HeldPacket) -> None:
+        self._released.pop(packet.id).set()
+
+
+async def send_packet(sender: Host, source: str, receiver: Host, destination: str) -> bool:
+    """Return whether a packet passes both firewalls. Partitions do not stop it, since they may affect only agents."""
+    if not await sender.firewall.passes(sender.firewall.lets_out, source, destination):
+        return False
+    return await receiver.firewall.passes(receiver.firewall.lets_in, source, destination)
+
+
+SUBSTITUTES = {
+    "node.network.nftables:Nftables": lambda: current_host().firewall,
+    "node.network.packet_queue:PacketQueue": Queue,
+}

@@ -251,6 +251,10 @@ class TrioSocket(trio.socket.SocketType):
         await trio.lowlevel.checkpoint()
         self._plain.bind(address)
 
+    async def sendto(self, data: bytes, address: Address) -> None:
+        await trio.lowlevel.checkpoint()
+        self._plain.sendto(data, address)
+
     async def connect(self, address: Address) -> None:
         plain = self._plain
         network = plain.network

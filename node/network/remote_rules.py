@@ -1,0 +1,84 @@
+"""Generate the part of the `inet` table that enforces the address book on packets between two nodes' containers.
+
+The same check runs twice. The first run sends a packet that fails it to the packet queue, so that the agent can
+exchange listings with the other node. The second run drops the packet if it still fails.
+
+UDP packets are checked even in an established flow, because such a flow can outlast the owner of an address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from cluster.address_book import Admitted, Cleared, Entry
+from node.network.nftables import Script
+from node.network.set_elements import Element, ElementChange, Value
+
+QUEUE_CHAIN = "to_agent"
+HOLD_RATE_LIMIT = "limit rate over 100/second burst 2000 packets"
+"""Limits the work that one container's forbidden packets cause in the agent."""
+SETS = """
+  map cleared4 { type ipv4_addr : mark; flags interval; }
+  map cleared6 { type ipv6_addr : mark; flags interval; }
+  set fenced4 { type mark . ipv4_addr; }
+  set fenced6 { type mark . ipv6_addr; }"""
+_HOLD = f"""
+  set holding4 {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
+  set holding6 {{ type ipv6_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
+  chain {QUEUE_CHAIN} {{
+    meta mark set 0
+    update @holding4 {{ ip saddr {HOLD_RATE_LIMIT} }} accept
+    update @holding6 {{ ip6 saddr {HOLD_RATE_LIMIT} }} accept
+  }}"""
+
+
+def _check(name: str, priority: int, verdict: str) -> str:
+    return f"""
+  chain {name} {{
+    type filter hook forward priority {priority}; policy accept;
+    ct state established,related meta l4proto != udp accept
+    iifname @bridges oifname @bridges accept
+    iifname != @bridges oifname != @bridges accept
+    ip saddr @pools4 ip daddr @pools4 goto {name}_flow
+    ip6 saddr @pools6 ip6 daddr @pools6 goto {name}_flow
+  }}
+  chain {name}_flow {{
+    ct original SERVICE_IP daddr SERVICE_POOL goto {name}_owner
+    ct status dnat accept
+    goto {name}_owner
+  }}
+  chain {name}_owner {{
+    meta mark set ip daddr map @cleared4 meta mark . ip saddr != @fenced4 meta mark set 0 accept
+    meta mark set ip6 daddr map @cleared6 meta mark . ip6 saddr != @fenced6 meta mark set 0 accept
+    meta mark set ip daddr map @owner4 meta mark . ip saddr @peers4 meta mark set 0 accept
+    meta mark set ip6 daddr map @owner6 meta mark . ip6 saddr @peers6 meta mark set 0 accept
+    ip daddr @open4 meta l4proto {{ tcp, icmp }} meta mark set 0 accept
+    ip6 daddr @open6 meta l4proto {{ tcp, icmpv6 }} meta mark set 0 accept
+    {verdict}
+  }}"""
+
+
+CHAINS = _HOLD + _check("hold", -30, f"goto {QUEUE_CHAIN}") + _check("enforce", -25, "drop")
+
+
+def queue_rule(table: str, number: int) -> str:
+    return f"add rule inet {table} {QUEUE_CHAIN} queue num {number} bypass"
+
+
+def entries_changed(table: str, removed: Collection[Entry], added: Collection[Entry]) -> Script:
+    change = ElementChange(table, [*map(_element, removed)], [*map(_element, added)])
+    # Only a script can express an interval.
+    has_intervals = any(isinstance(entry, Cleared) for entry in (*removed, *added))
+    return str(change) if has_intervals else change
+
+
+def _element(entry: Entry) -> Element:
+    mark = Value.mark(entry.mark)
+    if isinstance(entry, Cleared):
+        return Element("inet", _set_for("cleared", entry.pool), Value(entry.pool, b""), mark)
+    name = "peers" if isinstance(entry, Admitted) else "fenced"
+    return Element("inet", _set_for(name, entry.address), mark.concatenate(Value.address(entry.address)))
+
+
+def _set_for(name: str, address: str) -> str:
+    return f"{name}6" if ":" in address else f"{name}4"

@@ -1,0 +1,112 @@
+"""Address books isolate owners under any loss, delay, duplication and reordering of their messages."""
+
+import copy
+import itertools
+import random
+
+import pytest
+
+from cluster.address_book import AddressBook, Admitted, Cleared, Fenced, TaskAddresses
+
+POOLS = {"a": ("10.0.1.0/24",), "b": ("10.0.2.0/24",)}
+OWNERS = ("ana", "ben", "cem")
+
+
+class Node:
+    """A book, its containers, and the firewall that results from its changes."""
+
+    def __init__(self, name, peer):
+        self.name = name
+        self.peer = peer
+        self.containers = {}
+        self.marks = {}
+        self.restart(0, {})
+
+    def restart(self, version, saved):
+        self.book = AddressBook(POOLS[self.name], version, copy.deepcopy(saved))
+        self.firewall = set()
+        for address, owner in self.containers.items():
+            self.book.attach(address, self.marks[owner], (TaskAddresses(owner, 1, 0, (address,)),), 0.0)
+        self.meet()
+
+    def meet(self):
+        self.book.set_peer(self.peer, POOLS[self.peer], is_polled=False)
+
+    def replace_container(self, slot, owner):
+        address = POOLS[self.name][0].replace("0/24", str(slot))
+        self.containers.pop(address, None)
+        self.book.detach(address)
+        self.marks = {user: mark for user, mark in self.marks.items() if user in self.containers.values()}
+        if owner is not None:
+            mark = self.marks.setdefault(owner, min({1, 2, 3, 4} - set(self.marks.values())))
+            self.containers[address] = owner
+            self.book.attach(address, mark, (TaskAddresses(owner, 1, 0, (address,)),), 0.0)
+
+    def commit(self):
+        removed, added = self.book.take_changes()
+        assert removed <= self.firewall
+        self.firewall = self.firewall - removed | added
+        assert self.firewall == set(self.book.entries())
+
+
+def paths(nodes):
+    """Yield for each pair of containers whether they have the same owner, and whether packets pass."""
+    for node in nodes:
+        node.commit()
+    for sender, receiver in itertools.permutations(nodes):
+        mark = sender.book.peers[receiver.name].mark
+        is_cleared = Cleared(mark, POOLS[receiver.name][0]) in sender.firewall
+        for (source, owner), other in itertools.product(sender.containers.items(), receiver.containers.values()):
+            leaves = is_cleared and Fenced(mark, source) not in sender.firewall
+            yield owner == other, leaves and Admitted(receiver.marks[other], source) in receiver.firewall
+
+
+def exchange(caller, callee):
+    request = caller.book.request(callee.name)
+    return caller.book.on_response(callee.name, request, callee.book.on_request(caller.name, request))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
+    rng = random.Random(seed)
+    nodes = [Node("a", "b"), Node("b", "a")]
+    requests, responses = [], []
+    for step in range(1, 1000):
+        node, other = rng.sample(nodes, 2)
+        match rng.choices(["container", "request", "deliver", "respond", "restart", "forget"], [8, 8, 8, 8, 1, 1])[0]:
+            case "container":
+                node.replace_container(rng.randrange(2, 5), rng.choice([*OWNERS, None]))
+            case "request":
+                requests.append((node, other, node.book.request(other.name)))
+            case "deliver" if requests:
+                caller, callee, request = rng.choice(requests[-4:])
+                responses.append((caller, request, callee.book.on_request(caller.name, request)))
+            case "respond" if responses:
+                caller, request, response = rng.choice(responses[-4:])
+                caller.book.on_response(caller.peer, request, response)
+            case "restart":
+                node.restart(step * 1000, rng.choice([node.book.peers, {}]))
+                requests, responses = [], []
+            case "forget":
+                node.book.forget(other.name)
+                node.meet()
+        assert (False, True) not in set(paths(nodes)), step
+    assert exchange(*nodes)
+    assert exchange(*reversed(nodes))
+    assert all(is_same_owner == passes for is_same_owner, passes in paths(nodes))
+
+
+def test_node_whose_clock_was_set_back_succeeds_at_its_second_request():
+    one, other = Node("a", "b"), Node("b", "a")
+    one.restart(1000, {})
+    assert exchange(one, other)
+    one.restart(0, {})
+    assert [exchange(one, other), exchange(one, other)] == [False, True]
+
+
+def test_only_a_long_running_container_is_introduced_and_only_once():
+    one, other = Node("a", "b"), Node("b", "a")
+    one.replace_container(2, "ana")
+    assert [one.book.next_introduction(now_s) for now_s in (1.0, 3.0)] == [None, "b"]
+    exchange(one, other)
+    assert one.book.next_introduction(100.0) is None

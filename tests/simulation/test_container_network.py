@@ -1,0 +1,187 @@
+"""Connections and task names between nodes: isolation under faults, and a job's cost at two cluster sizes."""
+
+import itertools
+import random
+import socket
+from collections import Counter
+from contextlib import suppress
+from unittest.mock import patch
+
+import dns.message
+import pytest
+import trio
+
+from node.network import container_network
+from node.peers.rpc import Peers
+from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
+from tests.simulation.edges.firewall import Queue, send_packet
+from tests.simulation.edges.process import Unreachable, current_host
+
+USERS = ("ana", "ben", "cem")
+
+
+def with_five_addresses(count):
+    pools = (f"10.{129 + index}.0.0/29" for index in range(count))
+    return [HostSpec(config={"runtime": {"address_pool": pool}}) for pool in pools]
+
+
+async def submit(cluster, user, node=None, seconds=3600, home="n1", **options):
+    body = {"argv": ["sleep", str(seconds)], "image": IMAGE, "cpu_milli": 100, **options}
+    if node is not None:
+        body["constraints"] = [f"node={node}"]
+    response = await cluster.request(home, "POST", "/v1/jobs", user=user, json=body, timeout_s=2)
+    return response.json().get("id")
+
+
+async def start(cluster, user, node, **options):
+    job = await submit(cluster, user, node, **options)
+    with trio.fail_after(20):
+        while not (runs := [run for run in cluster.runs() if run.job == job]):
+            await trio.sleep(0.05)
+    return runs[0]
+
+
+def address(run):
+    return run.spec.network.address.partition("/")[0]
+
+
+def remote_pairs(cluster):
+    running = [run for run in cluster.runs() if run.ended_unix_s is None]
+    return [(one, other) for one, other in itertools.permutations(running, 2) if one.host != other.host]
+
+
+async def reaches(cluster, one, other):
+    return await send_packet(cluster.hosts[one.host], address(one), cluster.hosts[other.host], address(other))
+
+
+async def resolve(cluster, run, name):
+    async def query():
+        with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+            await client.bind((address(run), 0))
+            await client.sendto(dns.message.make_query(name, "A").to_wire(), (run.spec.network.nameserver, 53))
+            return dns.message.from_wire((await client.recvfrom(4096))[0])
+
+    response = await cluster.hosts[run.host].call(query)
+    return sorted(record.address for records in response.answer for record in records)
+
+
+async def check_isolation(cluster):
+    while True:
+        for one, other in remote_pairs(cluster):
+            if one.allocation.owner != other.allocation.owner:
+                packet = address(one), address(other)
+                leaves = cluster.hosts[one.host].firewall.lets_out(*packet)
+                assert not (leaves and cluster.hosts[other.host].firewall.lets_in(*packet)), (one, other)
+        await trio.sleep(0.25)
+
+
+@pytest.mark.parametrize("seed", [1])
+@simulated
+async def test_users_stay_isolated_while_addresses_are_reused_under_faults(cluster, seed):
+    rng = random.Random(seed)
+    await cluster.start(with_five_addresses(3))
+    for node, user in itertools.product(cluster.hosts, USERS[:2]):
+        await start(cluster, user, node, home=node)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(check_isolation, cluster)
+        for fault in rng.sample(["partition", "partition", "crash", "stop", "power_cut"], 5):
+            victim, *others = rng.sample(sorted(cluster.hosts), 3)
+            for second in range(16):
+                if second == 6 and fault == "partition":
+                    cluster.network.partition([victim], others)
+                elif second == 6:
+                    getattr(cluster.hosts[victim], fault)()
+                node = rng.choice(sorted(cluster.hosts))
+                with suppress(Unreachable):
+                    await submit(cluster, rng.choice(USERS), node, seconds=2, home=node)
+                await trio.sleep(1)
+                for pair in rng.choices(remote_pairs(cluster), k=4):
+                    nursery.start_soon(reaches, cluster, *pair)
+            cluster.heal()
+        await trio.sleep(40)
+        nursery.cancel_scope.cancel()
+    assert len({(address(run), run.allocation.owner) for run in cluster.runs()}) > 20
+    for one, other in remote_pairs(cluster):
+        assert await reaches(cluster, one, other) == (one.allocation.owner == other.allocation.owner)
+
+
+@simulated
+async def test_first_packet_passes_and_long_running_containers_need_no_agent(cluster):
+    await cluster.start([HostSpec()] * 3)
+    first, second, third = [await start(cluster, "ana", node) for node in cluster.hosts]
+    with trio.fail_after(0.1):
+        assert await reaches(cluster, third, second)
+    await trio.sleep(6)
+    for host in cluster.hosts.values():
+        host.stop()
+        host.crash()
+    assert await reaches(cluster, first, third)
+    cluster.hosts["n1"].start()
+    await trio.sleep(10)
+    assert await reaches(cluster, first, second)
+    assert await reaches(cluster, second, first)
+
+
+@simulated
+async def test_task_names_resolve_on_demand_only_for_the_owner_and_without_the_home(cluster):
+    await cluster.start([HostSpec()] * 3)
+    client, stranger = [await start(cluster, user, "n2") for user in ("ana", "ben")]
+    await trio.sleep(10)
+    server = await start(cluster, "ana", "n3", seconds=5)
+    with trio.fail_after(0.1):
+        assert await resolve(cluster, client, f"job-{server.job}.fofoca") == [address(server)]
+    assert await resolve(cluster, stranger, f"job-{server.job}.fofoca") == []
+    await trio.sleep(10)
+    assert await resolve(cluster, client, f"task-0.job-{server.job}.fofoca") == []
+    await trio.sleep(3)
+    server = await start(cluster, "ana", "n3")
+    cluster.hosts["n1"].power_cut()
+    assert await resolve(cluster, client, f"task-0.job-{server.job}.fofoca") == [address(server)]
+
+
+@simulated
+async def test_node_without_a_packet_queue_is_polled(cluster):
+    def open_queue():
+        if current_host().name == "n2":
+            raise OSError("The kernel has no queue.")
+        return Queue()
+
+    with patch.object(container_network, "PacketQueue", open_queue):
+        await cluster.start([HostSpec()] * 3)
+    for node, user in itertools.product(cluster.hosts, USERS[:2]):
+        await start(cluster, user, node)
+    await trio.sleep(2)
+    assert cluster.hosts["n1"].base.network.book.peers["n2"].is_polled
+    for one, other in remote_pairs(cluster):
+        assert await reaches(cluster, one, other) == (one.allocation.owner == other.allocation.owner)
+
+
+def test_calls_per_job_do_not_grow_with_the_cluster(monkeypatch):
+    jobs = 20
+    calls = Counter()
+    send = Peers._send
+
+    async def counted_send(peers, call):
+        calls[call.method] += 1
+        return await send(peers, call)
+
+    async def scenario(cluster, nodes):
+        await cluster.start([HostSpec()] * nodes)
+        for node in cluster.hosts:
+            await submit(cluster, "ana", node)
+        await trio.sleep(2 * nodes + 5)
+        calls.clear()
+        for number in range(jobs):
+            # Half of the jobs have an owner with tasks on all nodes, and the others have a new owner each.
+            await submit(cluster, "ana" if number % 2 else f"user{number}", f"n{2 + number % (nodes - 1)}", seconds=1)
+            await trio.sleep(0.5)
+        await trio.sleep(3)
+        assert len(cluster.runs()) == nodes + jobs
+        del calls["objects.sync"]  # Every node repairs the store at a fixed rate, with or without jobs.
+        return calls.copy()
+
+    monkeypatch.setattr(Peers, "_send", counted_send)
+    small = simulate(0, lambda cluster: scenario(cluster, 3))
+    large = simulate(0, lambda cluster: scenario(cluster, 7))
+    assert jobs <= large.total() <= 1.25 * small.total(), (small, large)
+    assert not [method for method in large if method.startswith("network.")]
