@@ -130,6 +130,8 @@ PARTS = {
     ),
     "older-releases": ("upgrade/",),
     "models": (
+        "scheduler/test_large_jobs.py::test_job_at_the_limit",
+        "simulation/commands/test_large_submissions.py::test_largest",
         "node/cli/test_sim_",
         "sim/faults/test_overload.py",
         "sim/faults/test_soak.py",

@@ -6,6 +6,7 @@ secrets again after a key rotation.
 
 from __future__ import annotations
 
+from node.peers.dependents import UNKNOWN_JOBS_METHOD
 from collections.abc import Callable, Iterable
 from itertools import islice
 
@@ -68,6 +69,7 @@ class DependencyService:
         """Whether the ledger has not yet acknowledged the latest new ciphertexts."""
         peers.register(QUERY_METHOD, self._on_query)
         peers.register(ARTIFACTS_METHOD, self._on_artifacts)
+        peers.register(UNKNOWN_JOBS_METHOD, self._on_unknown_jobs)
         peers.register(REENCRYPT_METHOD, self._on_reencrypt)
 
     async def run(self, files: FileExchange, rotation: KeyRotation | None) -> None:
@@ -108,6 +110,13 @@ class DependencyService:
             ids = {int(name.rpartition("/")[2]) for name in inputs}
             await self._archive.recall(self._machine, ids, self._driver.post)
         return {each: archives for each in inputs if (archives := self._machine.archives_of_input(each))}
+
+    async def _on_unknown_jobs(self, _sender: str, request: tuple[str, list[int]]) -> list[int]:
+        owner, ids = request
+        if self._archive is not None:
+            await self._archive.recall(self._machine, ids, self._driver.post)
+        found = {id_: self._machine.find_job(id_) for id_ in ids}
+        return [id_ for id_, target in found.items() if target is None or target[0].record.owner != owner]
 
     # --- Secrets
 

@@ -529,7 +529,7 @@ class Executor(Component):
             if request.reserve_s:
                 end_s = fx.now + expected_run_s(request.spec, self._config)
                 claim = claim_of(request.owner, request.spec)
-                self.gang_reservations.reserve(fx, home, id_, claim, end_s, request.reserve_s)
+                self.gang_reservations.reserve(fx, home, id_, claim, end_s, self.gang_reservations.duration_s(request))
                 return None
         self.admission.raise_fence(id_)
         if refusal is None:

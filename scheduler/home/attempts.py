@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.home.artifacts import checkpoints_of
-from scheduler.home.home_only_fields import without_home_only_fields
+from scheduler.home.home_only_fields import with_short_array, without_home_only_fields
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -125,6 +125,8 @@ class Attempts(Component):
             for index, previous in retried
         )
         spec = task_spec(job.spec, tasks[0][0]) if tasks else job.spec
+        if tasks:
+            spec = with_short_array(spec, (index for index, _ in tasks))
         if tasks and job.record.own_time_limits:
             spec = replace(spec, time_limit_s=job.record.time_limit_of(*tasks[0]))
         return Admit(

@@ -98,6 +98,7 @@ class Gangs(HomeComponent):
         self._exiting.pop(job.id, None)
         job.gang_barrier = GangBarrier.CLOSED if self._attempts.uses_barrier(job) else GangBarrier.UNKNOWN
         reserve_s = self._config.reserve_s * min(2 ** self._timeouts.get(job.id, 0), GANG_RESERVE_FACTOR_MAX)
+        reserve_s *= gang.reservation_factor
         options = options._replace(reserve_s=reserve_s)
         nodes = _in_natural_order(gang, nodes)
         self._placements[job.id] = _GangPlacement(leader, options, nodes, dict.fromkeys(range(gang.size)))

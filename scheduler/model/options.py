@@ -200,7 +200,7 @@ LIMITS = (
 NETWORKING = (
     Option("publish", "networking.publish", many("[HOST:]PORT[/udp][:local|:loopback]", "publish"),
            "Publish the task's PORT on its node, at port number HOST. Without HOST, the node picks a port.",
-           "A job can publish up to 32 ports. See [publish](#publish).", needs=("network", "publish"), short="p",
+           "A job can publish up to 256 ports. See [publish](#publish).", needs=("network", "publish"), short="p",
            common=True, fast=RANGE),
     Option("", "networking.segments", API_ONLY, "The Compose networks that the task belongs to.",
            "Two tasks of one project that both list networks can connect only if they share one.", since=5),
@@ -267,14 +267,14 @@ FILES = (
            "Mount a volume at TARGET. Examples: data:/var/lib/data, homes/shimoo/home:/home/shimoo, tools:/opt:ro.",
            "If no operator has defined the name, it refers to a personal volume, which is created on first use (see "
            "[Volumes](../guides/volumes.md)). With the target `/`, the volume stores the task's root file system. "
-           "A job can mount up to 16 volumes.", common=True, fast=TEMPLATE),
+           "A job can mount up to 64 volumes.", common=True, fast=TEMPLATE),
     Option("volume-file", "files.volume_files", many("TARGET"),
         "Mount a single file at TARGET. Use it together with --volume NAME/FILE:TARGET.",
            "The file must exist and must not be a symbolic link.", needs=("files", "volume-files"),
            since=3, fast=TEMPLATE),
     Option("tmpfs", "files.tmpfs", many("TARGET:SIZE", "tmpfs"),
         "Mount an in-memory file system, such as /run:16M. Its files count toward the task's memory.",
-           "A job can have up to 16 tmpfs mounts. A mount at `/tmp` replaces the one that the node provides.",
+           "A job can have up to 64 tmpfs mounts. A mount at `/tmp` replaces the one that the node provides.",
            needs=("files", "tmpfs"), fast=TEMPLATE),
     Option("", "files.external_volumes", API_ONLY, "Names of user volumes that must exist already.",
            "If one is missing, the task stays pending and is retried until the volume exists.", since=4),
@@ -283,12 +283,12 @@ FILES = (
            "The space is deleted when the attempt finishes.", needs=("files", "scratch"), fast=RANGE),
     Option("secret", "files.secrets", many("NAME=SOURCE", "secret"),
            "Provide a secret as the in-memory file /run/secrets/NAME. SOURCE is @FILE, $VARIABLE, - (stdin) or "
-           "stored:SECRET. Example: key=@id_ed25519.", "A job can have up to 32 secrets.",
+           "stored:SECRET. Example: key=@id_ed25519.", "A job can have up to 128 secrets.",
            needs=("files", "secrets"), fast=RANGE),
     Option("config", "files.configs", many("TARGET=SOURCE", "config"),
            "Provide a read-only file at TARGET. SOURCE is @FILE, $VARIABLE, text:TEXT, - (stdin) or "
            "stored:SECRET. Example: /etc/app.toml=@app.toml.",
-           "A job can have up to 32 config files.", needs=("files", "configs"), since=2, fast=RANGE),
+           "A job can have up to 128 config files.", needs=("files", "configs"), since=2, fast=RANGE),
     Option("root-size", "files.root_bytes", SIZE,
         "Maximum amount of data that a task can write to its root file system and its work directory together.",
            "The minimum is 8 MiB. Uploads, inputs and logs do not count. "
@@ -444,7 +444,7 @@ GANG = (
         "Run as a gang on this many nodes. All tasks start together or not at all.", "The maximum is 999.",
            live=True, common=True),
     Option("tasks-per-node", "gang.tasks_per_node", number(1), "Number of gang tasks on each node.",
-           "A gang can have up to 4096 tasks in total. `cpu` and `memory` apply to each task.",
+           "A gang can have up to 65,536 tasks in total. `cpu` and `memory` apply to each task.",
            slurm="ntasks-per-node"),
     Option("within", "gang.within", text("LABEL"),
            "Run the gang on nodes that have the same value of this label, such as rack.",
@@ -468,7 +468,7 @@ QUEUEING = (
     Option("dependency", "queueing.after", Value("dependencies", "KIND:ID,..."),
            "Wait for other jobs. Examples: afterok:1001, afterany:1001:2001, after:1001+5m. "
            "Join conditions with ',' to require all of them, or with '?' to require any.",
-           "A job can have up to 100 dependencies, and `0` means none. See [dependency](#dependency).", live=True,
+           "A job can have up to 10,000 dependencies, and `0` means none. See [dependency](#dependency).", live=True,
            fast=TEMPLATE),
     Option("dependency", "queueing.after_any", SAME_OPTION,
         "Start when any one dependency is satisfied, instead of all of them.", live=True, fast=TEMPLATE),

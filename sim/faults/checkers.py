@@ -378,9 +378,8 @@ class Checkers:
                 "tasks run on the node of their volume", f"{id_} starts on {node}, which does not have its volume"
             )
         queueing = allocation.spec.queueing
-        if queueing.after and (raw := self._world.hosts[allocation.home].disk[JOBS].get(str(id_.job))) is not None:
-            stored = _job.decode(raw).spec.queueing  # Only the home's record names array elements.
-            queueing = stored if any(each.task is not None for each in stored.after) else queueing
+        if (raw := self._world.hosts[allocation.home].disk[JOBS].get(str(id_.job))) is not None:
+            queueing = _job.decode(raw).spec.queueing  # Only the home's record has the dependencies.
         met = [self._is_satisfied(each, id_.index) for each in queueing.after]
         if met and not (any(met) if queueing.after_any else all(met)):
             self.report_violation(

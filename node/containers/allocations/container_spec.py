@@ -24,7 +24,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.label_form import in_label_form
 from scheduler.model.migrations import upgrade
 from scheduler.model.resources import Resources
-from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.gang import LISTED_PEERS_MAX, Gang
 from scheduler.model.spec.limits import cpu_limit_milli_min
 from scheduler.model.spec.networking import HOST_GATEWAY, HOST_NETWORK
 from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
@@ -277,12 +277,13 @@ def _gang_environment(allocation: Allocation) -> dict[str, str]:
     gang, job = allocation.spec.gang, allocation.id.job
     if gang is None:
         return {}
+    peers = (f"job{job}-{rank}" for rank in range(gang.size))
     return {
         "FOFOCA_RANK": str(allocation.id.index),
         "FOFOCA_LOCAL_RANK": str(allocation.id.index % gang.tasks_per_node),
         "FOFOCA_SIZE": str(gang.size),
         "FOFOCA_TASKS_PER_NODE": str(gang.tasks_per_node),
-        "FOFOCA_PEERS": ",".join(f"job{job}-{rank}" for rank in range(gang.size)),
+        **({"FOFOCA_PEERS": ",".join(peers)} if gang.size <= LISTED_PEERS_MAX else {}),
         "FOFOCA_NODES": ",".join(allocation.gang_nodes),
         # A batch script starts its own ranks, which would all inherit those of the script.
         **({} if allocation.spec.has_leader else _torch_environment(allocation, gang)),
