@@ -551,6 +551,11 @@ class JobSummaryDocument(TypedDict):
     imposed_constraints: NotRequired[list[int]]
     steps: NotRequired[list[TaskStepsDocument]]
 
+class JobUsageSummaryDocument(TypedDict):
+    nodes: int
+    running: MeasuredTasksDocument | None
+    finished: MeasuredTasksDocument | None
+
 class KeysDocument(TypedDict):
     id: str
     version: int
@@ -585,6 +590,13 @@ class LogGapDocument(TypedDict):
     end: int | None
     why: str
     attempt: int
+
+class MeasuredTasksDocument(TypedDict):
+    tasks: int
+    cpu_milli: int
+    cpu_milli_max: int
+    memory_bytes: int
+    memory_bytes_max: int
 
 class MemberDocument(TypedDict):
     name: str

@@ -203,6 +203,9 @@ class _Routes(BaseApi):
     def list_job_steps(self, id, /, **query):
         return self.get(f"/v1/jobs/{id}/steps", **query)
 
+    def get_job_summary(self, id, /, **query):
+        return self.get(f"/v1/jobs/{id}/summary", **query)
+
     def suspend_job(self, id, /, **query):
         return self.post(f"/v1/jobs/{id}/suspend", {}, **query)
 

@@ -251,6 +251,9 @@ class _CannedResponses:
             failure = {"task": FAILED_TASKS[0], "attempt": 1, "node": self.names[1], "reason": "exit code 1",
                        "unix_s": self.now - 600, "exit_code": 1, "signal": None,
                        "last_lines": "test_totals: expected 17, got 16\nFAILED (failures=1)\n"}  # fmt: skip
+        if verb == ["summary"]:
+            used = {"tasks": 12, "cpu_milli": 1200, "cpu_milli_max": 1700, "memory_bytes": GIB, "memory_bytes_max": GIB}
+            return {"nodes": 0, "running": None, "finished": used if job["state"] != "pending" else None}
         if verb == ["usage"]:
             return [{
                 "start_unix_s": self.now - 700 + step, "end_unix_s": self.now - 699 + step,

@@ -322,6 +322,7 @@ def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:
         browser.until_text("3 tasks", "caption")
         shown = browser.run("[...document.querySelectorAll('td[data-label=task]')].map(each => Number(each.innerText))")
         assert shown == list(FAILED_TASKS)
+        browser.until_text("Mean use of 12 tasks: 1.2 CPU", "[data-key=summary]")
         order = browser.run(
             "[...document.querySelectorAll('main section')].map(each => each.getAttribute('aria-label'))"
         )

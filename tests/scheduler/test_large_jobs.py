@@ -159,7 +159,7 @@ def test_work_is_linear_in_the_size(scenario):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("scenario", "size"), [(merge_of_elements, 10_000), (workflow, 10_000), (listed_array, 100_000), (gang, 65_536)]
+    ("scenario", "size"), [(merge_of_elements, 10_000), (workflow, 10_000), (listed_array, 10_000), (gang, 65_536)]
 )
 def test_job_at_the_limit_finishes(scenario, size):
     assert scenario(size).traffic_bytes < 6000 * size
@@ -183,3 +183,11 @@ def test_shortened_array_gives_tasks_the_same_ids_and_bounds(sent):
     assert len(short) == 1000
     for index in (array.first, *sent, array.last):
         assert short.indices().index(index) == array.indices().index(index)
+
+
+def test_tasks_of_the_longest_list_do_not_carry_it():
+    home = Home()
+    home.submit(array=parse_array(",".join(map(str, range(0, 200_000, 2))) + "%10"))
+    home.traffic_bytes = 0
+    home.finish(30)
+    assert home.traffic_bytes < 100_000

@@ -1,4 +1,4 @@
-"""Serve a task's CPU and memory use over time from the history of its executing node."""
+"""Serve the CPU and memory use of a job's tasks from the history of their executing nodes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from node.api.framework.parameters import TASK
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import call, route
 from node.api.framework.services import Services
+from node.api.tasks.job_summary import JobUsageSummaryDocument, summarize
 from node.base.errors import NotFound
 from node.driver.task_history import TaskHistory, UsageStep
 from node.peers.method import Method, msgpack
@@ -27,6 +28,12 @@ async def show(context: RequestContext) -> list[UsageStep]:
         return []
     allocation = AllocationId(job, index, task.attempt)
     return await context.services.peers.call(task.node, METHOD, allocation, FAN_OUT_TIMEOUT_S)
+
+
+@route("GET /v1/jobs/{id}/summary", at=at_home)
+async def show_summary(context: RequestContext) -> JobUsageSummaryDocument:
+    """Summarize the CPU and memory that a job's running and finished tasks use."""
+    return await summarize(context)
 
 
 @call(METHOD)

@@ -19,9 +19,10 @@ from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_TASKS, READ_JOB_TASKS, JobTasks
 from node.cli.bulk import for_each
-from node.cli.compact_table import wide_option
+from node.cli.compact_table import table_width, wide_option
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.job_list import print_jobs
+from node.cli.summaries import ROWS_MAX, job_summary
 from node.command_support import connect
 from node.command_support.task_pages import fetch_full_job, tasks_from
 from scheduler.model.ranges import index_ranges, ranges_contain
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 WITHOUT_HOME = (404, 409)
 """The statuses for a job whose record was lost, and for one whose home node was removed."""
 TASKS_SHOWN_MAX = 1000
+TEXT_SHOWN_MAX = 400
 TASKS_EXPLAINED_MAX = 20
 FAILED_STATES = ("failed", "lost")
 ESTIMATE_BASIS = (
@@ -42,12 +44,14 @@ ESTIMATE_BASIS = (
 
 @click.command(short_help="Show a job and its tasks.")
 @click.argument("job", type=READ_JOB_TASKS, metavar="ID[.TASKS]")
+@wide_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def job(job: JobTasks, as_json: bool) -> None:
+def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     """Show a job, its last failure, and the node and result of each task.
 
     Failed tasks are listed first. Their indexes are also printed in the form that `--array` accepts.
+    A terminal gets a summary with the tasks' real usage, and 20 tasks unless you select some or add --wide.
     """
     agents = connect.agents()
     if as_json:
@@ -61,24 +65,38 @@ def job(job: JobTasks, as_json: bool) -> None:
     state = output.coloured(response["state"])
     run = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
     print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{run}")
+    count = len(response["tasks"]) if job.tasks else sum(response["counts"].values())
+    on_terminal = table_width(wide=False) is not None
+    is_whole_job = not job.tasks and job.id == response["id"]
+    is_short = on_terminal and is_whole_job and not wide
+    if is_whole_job and (on_terminal or count > ROWS_MAX):
+        sys.stdout.flush()
+        for line in job_summary(agents, response):
+            print(line, file=sys.stdout if on_terminal else sys.stderr)  # Scripts rely on the lines of stdout.
     failure = response.get("last_failure")
     if failure and (not job.tasks or ranges_contain(job.tasks, failure["task"])):
         print(*failure_lines(failure), sep="\n  ")
-    count = len(response["tasks"]) if job.tasks else sum(response["counts"].values())
     failed = _failed_tasks(agents, job, response)
     tasks = [*failed, *(task for task in response["tasks"] if task["state"] not in FAILED_STATES)][:TASKS_SHOWN_MAX]
-    output.print_table(*_task_table(tasks))
-    if count > len(tasks):
-        print(f"... and {count - len(tasks)} more (--json shows all)")
+    shown = tasks
+    if is_short and count > ROWS_MAX:
+        shown = sorted(tasks, key=lambda task: task["state"] not in (*FAILED_STATES, "running"))[:ROWS_MAX]
+    output.print_table(*_task_table(shown))
+    if count > len(shown):
+        print(f"... and {count - len(shown)} more (--json shows all)")
     if failed and count > 1:
         indexes = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
-        print(f"Failed tasks: {indexes} ({len(failed)} of {count})")
+        print(f"Failed tasks: {_shortened(indexes, is_short)} ({len(failed)} of {count})")
     if response.get("asked"):
-        print(_describe_request(response["asked"], response.get("full_command", ())))
+        print(_describe_request(response["asked"], response.get("full_command", ()), is_short))
         if response["state"] not in ("pending", "running") and (use := summarize_usage(tasks)):
             for line in advice(response["asked"], use):
                 print(f"The job {line}")
     output.print_warnings(response)
+
+
+def _shortened(text: str, is_short: bool) -> str:
+    return f"{text[:TEXT_SHOWN_MAX]}... (--wide shows all)" if is_short and len(text) > TEXT_SHOWN_MAX else text
 
 
 def _failed_tasks(agents: Agents, job: JobTasks, response: JobDocument) -> list[TaskDocument]:
@@ -91,7 +109,7 @@ def _failed_tasks(agents: Agents, job: JobTasks, response: JobDocument) -> list[
     return list(islice(failed, sum(counts.get(state, 0) for state in FAILED_STATES)))
 
 
-def _describe_request(request: AskedDocument, full_command: Sequence[str]) -> str:
+def _describe_request(request: AskedDocument, full_command: Sequence[str], is_short: bool) -> str:
     """Describe the job's command, image and resource request per task. `request` can have a shortened command."""
     from scheduler.model.resources import format_amount  # slow import that job listings do not need
     from scheduler.model.spec.user import HOST_IMAGE
@@ -107,7 +125,7 @@ def _describe_request(request: AskedDocument, full_command: Sequence[str]) -> st
         format_amount("memory", request.get("memory_bytes", 0)),
     ]
     extra_resources = [f"{count} {name}" for name, count in request.get("extra", {}).items()]
-    return f"Command: {runs}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
+    return f"Command: {_shortened(runs, is_short)}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
 
 
 @click.command(short_help="List jobs.")

@@ -12,7 +12,6 @@ import click
 
 from fofoca.documents import (
     AmountsDocument,
-    HeldTaskDocument,
     MemberDocument,
     NodeDocument,
     NodeReservationDocument,
@@ -24,9 +23,10 @@ from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
 from node.cli import output
 from node.cli.commands.protection import describe_fault_tolerance
-from node.cli.compact_table import OMIT, print_compact, table_width, wide_option
+from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, wide_option
 from node.cli.job_list import REQUEST_COLUMNS, request_cells
 from node.cli.names import NODE
+from node.cli.summaries import ROWS_MAX, job_rows, node_summary, usage_cells
 from node.command_support import connect
 from scheduler.core.clock import format_time
 from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME, VERSION, operator_labels
@@ -48,8 +48,8 @@ TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: bool, as_json: bool) -> None:
     """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks.
 
-    On a terminal, that includes its overcommit ratios and the measured usage of each task. In a script, use
-    --overcommit or --json for the ratios.
+    On a terminal, that includes its overcommit ratios and the measured usage of each task. More than 20 tasks are
+    summed by job, unless you add --wide. In a script, use --overcommit or --json for the ratios.
     """
     agents = connect.agents()
     if as_json:
@@ -124,6 +124,8 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     amounts = [f"{output.cores(capacity['cpu_milli'])} CPU", f"{output.size(capacity['memory_bytes'])} memory"]
     amounts += [f"{count} {resource}" for resource, count in capacity.get("extra", {}).items()]
     print(printable(f"capacity: {', '.join(amounts)}"))
+    if node["state"] == "alive":
+        print(node_summary(node))
     if notes := _node_row(node)[-1]:
         print(printable(f"notes: {notes}"))
     if node["state"] != "alive":
@@ -137,25 +139,20 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     except ApiProblem:  # The node has just failed. `print_tasks` reports that, and lists the recorded tasks.
         print_tasks(agents, name, width)
         return
-    if tasks:
-        print()
-        head = ["TASK", "NAME", "OWNER", "CPU", "USED", "MEMORY", "USED", "NOTE"]
-        print_compact(head, map(_measured_task_row, tasks), width, (("NOTE", 18), *TASK_REDUCTIONS))
+    head = ["NAME", "OWNER", "CPU", "USED", "MEMORY", "USED", "NOTE"]
+    if len(tasks) > ROWS_MAX and width != UNLIMITED:
+        _print_first_rows(["JOB", "TASKS", *head], job_rows(tasks), width)
+    elif tasks:
+        rows = [[f"{task['job']}.{task['index']}", *usage_cells([task])] for task in tasks]
+        _print_first_rows(["TASK", *head], rows, width)
 
 
-def _measured_task_row(task: HeldTaskDocument) -> list[str]:
-    cpu_milli = task.get("used_cpu_milli")
-    memory_bytes = task.get("used_memory_bytes")
-    return [
-        f"{task['job']}.{task['index']}",
-        task["name"],
-        task["owner"],
-        output.cores(task["cpu_milli"]),
-        "-" if cpu_milli is None else output.cores(cpu_milli),
-        output.size(task["memory_bytes"]),
-        "-" if memory_bytes is None else output.size(memory_bytes),
-        task["home_away"],
-    ]
+def _print_first_rows(head: list[str], rows: list[list[Any]], width: int) -> None:
+    shown = rows if width == UNLIMITED else rows[:ROWS_MAX]
+    print()
+    print_compact(head, shown, width, (("NOTE", 18), *TASK_REDUCTIONS))
+    if len(shown) < len(rows):
+        print(f"... and {len(rows) - len(shown):,} more (--wide shows all tasks)")
 
 
 def print_tasks(agents: Agents, node: str, width: int | None) -> None:
@@ -172,12 +169,12 @@ def print_tasks(agents: Agents, node: str, width: int | None) -> None:
     listed = {row[0] for row in rows}
     rows += [row for row in _unreachable_home_rows(agents, node) if row[0] not in listed]
     if rows:
-        print()
         head = ["TASK", "NAME", "OWNER", *REQUEST_COLUMNS]
         if width is None:
+            print()
             output.print_table(head, rows)
         else:
-            print_compact(head, rows, width, TASK_REDUCTIONS)
+            _print_first_rows(head, rows, width)
 
 
 def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
@@ -218,10 +215,11 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
                     "memory_bytes": round(allocatable["memory_bytes"] * ratio),
                 }
             )
+            pressure = (node.get("pressure") or {}).get(name)
             rows.append([
                 node["name"], name, text(allocatable), f"{permits} {'learned' if learns else f'x{ratio:.3g}'}",
                 text(node["committed"]), text(node["used"]), text(peak) if peak else "",
-                f"{node.get('sure', 0):.0%}" if peak else "", f"{(node.get('pressure') or {}).get(name, 0):.0%}",
+                f"{node.get('sure', 0):.0%}" if peak else "", "-" if pressure is None else f"{pressure:.0%}",
             ])  # fmt: skip
     output.print_table(head, rows)
 
@@ -232,6 +230,10 @@ def _aggregate_nodes(nodes: list[NodeDocument]) -> PartialNodeDocument:
     permitted_cpu = sum(node["allocatable"]["cpu_milli"] * node["permitted"]["cpu"] for node in nodes)
     permitted_memory = sum(node["allocatable"]["memory_bytes"] * node["permitted"]["memory"] for node in nodes)
     peaks = [node.get("peak") for node in nodes]
+    pressure: dict[str, float] = {}
+    for node in nodes:
+        for name, fraction in node.get("pressure", {}).items():
+            pressure[name] = max(fraction, pressure.get(name, 0.0))
     return {
         "name": "(all)",
         "allocatable": allocatable,
@@ -243,7 +245,7 @@ def _aggregate_nodes(nodes: list[NodeDocument]) -> PartialNodeDocument:
             "memory": permitted_memory / (allocatable["memory_bytes"] or 1),
         },
         "learns": [name for node in nodes for name in node.get("learns") or ()],
-        "pressure": {name: max(node.get("pressure", {}).get(name, 0) for node in nodes) for name in ("cpu", "memory")},
+        "pressure": pressure,
         "sure": min(node.get("sure", 0) for node in nodes),
     }
 

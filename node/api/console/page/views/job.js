@@ -6,9 +6,11 @@ import { h } from '../dom.js';
 import { bytes, cores, duration, plural } from '../format.js';
 import { badge, button, choice, command, definitions, failureCard, isFinal, table, taskCounts, time, toNode } from '../components.js';
 import { LogTail } from './log_tail.js';
-import { loadUsage, taskUsage } from './task_usage.js';
+import { jobUsage, loadUsage, taskUsage } from './task_usage.js';
 
 const TASKS_STEP = 100;
+const SUMMARY_REFRESH_MS = 10_000;
+const TEXT_MAX = 400;
 const FAILED_STATES = 'failed,lost';
 const ONLY = { all: 'all', [FAILED_STATES]: 'failed or lost', running: 'running', pending: 'pending', succeeded: 'succeeded', cancelled: 'cancelled' };
 const OPERATOR_HOLD = 'held by an operator'; // the API uses the same kind of reason for all holds
@@ -25,6 +27,8 @@ export function job(context, id) {
   let script = null;
   let read = null; // the task whose output is shown
   let usage = {};
+  let summary = null;
+  let summaryMs = 0;
   const tail = new LogTail(context, id);
   const path = `/v1/jobs/${encodeURIComponent(id)}`;
   const first = () => Math.max(0, Math.trunc(Number(param('first'))) || 0);
@@ -42,6 +46,7 @@ export function job(context, id) {
       h('h1', {}, `Job ${data.id} `, badge(data.state)),
       h('p', { class: 'note' }, h('b', {}, data.name), `, owner ${data.owner}, home node ${data.home}, submitted `, time(data.submitted_unix_s),
         `; ${taskCounts(data.counts)}`),
+      jobUsage(summary, data.asked),
       failureCard(data.last_failure),
       explained(),
       buttons(),
@@ -100,8 +105,10 @@ export function job(context, id) {
     if (!fields.length) return null;
     const label = (name) => name.replace(/_(milli|bytes|unix_s|s)$/, '').replaceAll('_', ' ').replace('cpu', 'CPU cores');
     const text = (name, value) => (Object.hasOwn(FORMATTERS, name) ? FORMATTERS[name](value, id) : Array.isArray(value) ? value.join(', ') : String(value));
+    const folded = (name, value) => (String(value).length <= TEXT_MAX ? text(name, value)
+      : h('details', {}, h('summary', {}, `${String(Array.isArray(value) ? value.join(' ') : value).slice(0, 80)} ...`), text(name, value)));
     return h('section', { 'aria-label': 'Definition', 'data-key': 'definition' }, h('h2', {}, 'Definition'),
-      definitions(Object.fromEntries(fields.map(([name, value]) => [label(name), text(name, value)]))),
+      definitions(Object.fromEntries(fields.map(([name, value]) => [label(name), folded(name, value)]))),
       !asked.command?.length && script === null && button('script', 'Show script'),
       script !== null && h('pre', { class: 'card', tabindex: 0, role: 'region', 'aria-label': 'Script' }, script));
   }
@@ -163,6 +170,11 @@ export function job(context, id) {
     tail.start(index, failure?.task === index && read?.state !== 'running' ? failure.attempt : 0);
     context.redraw();
     usage = await loadUsage(context.api, id, read, signal);
+    if (count('all') > 1 && (data.state !== before?.state || Date.now() - summaryMs > SUMMARY_REFRESH_MS)) {
+      // The page is complete without a summary, which needs the job's home node.
+      summary = await context.api.get(`${path}/summary`, { signal }).then((response) => response.data, () => null);
+      summaryMs = signal.aborted ? 0 : Date.now();
+    }
     return undefined;
   }
 

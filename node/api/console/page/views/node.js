@@ -11,7 +11,7 @@ import { COLUMNS, RESOURCES, cells } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 
 const EVENTS_MAX = 50;
-const TASKS_MAX = 200;
+const TASKS_MAX = 30;
 const REFRESH_MS = 10_000;
 
 export function node(context, name) {
@@ -51,12 +51,34 @@ export function node(context, name) {
 
   const loading = () => h('p', { class: 'note' }, 'Loading ...');
 
+  /** Sum the tasks of each job, and list the jobs that use the most CPU. */
+  function jobTable() {
+    const byJob = new Map();
+    for (const task of held.tasks) {
+      if (!byJob.has(task.job)) byJob.set(task.job, []);
+      byJob.get(task.job).push(task);
+    }
+    const sum = (group, field) => group.reduce((total, task) => (typeof task[field] === 'number' ? total + task[field] : total), null);
+    const groups = [...byJob.values()].sort((a, b) => sum(b, 'used_cpu_milli') - sum(a, 'used_cpu_milli'));
+    const row = (group) => ({ key: String(group[0].job), cells: [
+      toJob(group[0].job), group.length, group[0].name, group[0].owner, cores(sum(group, 'cpu_milli')), measured(sum(group, 'used_cpu_milli'), cores),
+      bytes(sum(group, 'memory_bytes')), measured(sum(group, 'used_memory_bytes'), bytes),
+    ] });
+    const head = ['#job', '#tasks', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used'];
+    const others = groups.slice(TASKS_MAX);
+    return [
+      table(`${plural(held.tasks.length, 'task')} of ${plural(groups.length, 'job')}, busiest first`, head, groups.slice(0, TASKS_MAX).map(row)),
+      others.length > 0 && h('details', {}, h('summary', {}, plural(others.length, 'more job')), table('Other jobs', head, others.map(row))),
+    ];
+  }
+
   function tasks() {
     return [
       missing(held.unreachable ?? [], 'jobs submitted through these nodes are not shown'),
       held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) ? 'No job lists a task on this node any more.' : 'No running tasks.')
+        : held.tasks.length > TASKS_MAX ? jobTable()
         : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', 'started', 'placement'],
-          held.tasks.slice(0, TASKS_MAX).map(taskRow)),
+          held.tasks.map(taskRow)),
     ];
   }
 

@@ -1,7 +1,7 @@
 // A task's CPU and memory use against its request, from the history that its node records.
 
 import { h } from '../dom.js';
-import { bytes, cores, duration, percent, timestamp } from '../format.js';
+import { bytes, cores, duration, percent, plural, timestamp } from '../format.js';
 import { HEIGHT, axisMaximum, chart, legendEntry } from '../chart.js';
 import { bar } from '../components.js';
 
@@ -39,6 +39,18 @@ function totals({ cpu_ns: cpuNs, memory_peak_bytes: peak, started_unix_s: starte
   return h('div', { class: 'graphs' },
     ended > started && meter(`Mean CPU cores over ${duration(ended - started)}`, cpuNs / 1e6 / (ended - started), asked.cpu_milli, cores),
     peak > 0 && meter('Peak memory', peak, asked.memory_bytes, bytes));
+}
+
+/** Describe the real usage of all tasks of a job in one paragraph. */
+export function jobUsage(summary, asked) {
+  if (!summary?.running && !summary?.finished) return null;
+  const amounts = (cpu, memory) => `${cores(cpu)} CPU${memory ? `, ${bytes(memory)}` : ''}`;
+  const group = (title, used) => used && [h('b', {}, title), ` Mean use of ${plural(used.tasks, 'task')}: `
+    + `${amounts(used.cpu_milli, used.memory_bytes)} (highest: ${amounts(used.cpu_milli_max, used.memory_bytes_max)}). `];
+  return h('p', { class: 'note', 'data-key': 'summary' },
+    group(`Running on ${plural(summary.nodes, 'node')}.`, summary.running),
+    group('Finished.', summary.finished),
+    asked?.cpu_milli && `Requested per task: ${amounts(asked.cpu_milli, asked.memory_bytes)}.`);
 }
 
 /** Draw the history of a task, and its totals if it has finished. */

@@ -1,0 +1,85 @@
+"""The summaries with which `fofoca job show` and `fofoca node show` begin."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from fofoca.documents import HeldTaskDocument, JobDocument, MeasuredTasksDocument, NodeDocument
+from fofoca.transport.agents import Agents
+from node.base.errors import ApiProblem
+from node.cli import output
+
+ROWS_MAX = 20
+"""The number of rows that follow a summary on a terminal."""
+
+
+def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
+    """Yield a line with the states of a job's tasks, and lines with their real usage."""
+    counts = job["counts"]
+    total = sum(counts.values())
+    if total > 1:
+        yield f"{total:,} tasks: " + ", ".join(f"{count:,} {state}" for state, count in counts.items() if count)
+    if total == counts.get("pending"):
+        return
+    try:
+        summary = agents.get_job_summary(job["id"]).json()
+    except ApiProblem as problem:  # The home node is unreachable, or has an earlier release.
+        yield f"usage is not available (status {problem.status})"
+        return
+    if running := summary["running"]:
+        nodes = "1 node" if summary["nodes"] == 1 else f"{summary['nodes']} nodes"
+        yield f"running on {nodes}, {_usage(running)}"
+    if finished := summary["finished"]:
+        yield f"finished, {_usage(finished)}"
+    request = job.get("asked")
+    if request and (running or finished):
+        yield f"requested per task: {_amounts(request.get('cpu_milli', 0), request.get('memory_bytes', 0))}"
+
+
+def _usage(usage: MeasuredTasksDocument) -> str:
+    mean = _amounts(usage["cpu_milli"], usage["memory_bytes"])
+    if usage["tasks"] == 1:
+        return f"use of 1 task: {mean}"
+    highest = _amounts(usage["cpu_milli_max"], usage["memory_bytes_max"])
+    return f"mean use of {usage['tasks']:,} tasks: {mean} (highest: {highest})"
+
+
+def _amounts(cpu_milli: int, memory_bytes: int) -> str:
+    return f"{output.cores(cpu_milli)} CPU" + (f", {output.size(memory_bytes)} memory" if memory_bytes else "")
+
+
+def node_summary(node: NodeDocument) -> str:
+    """Return a line with the number of all tasks on a node, their real usage and their requests."""
+    used = _amounts(node["used"]["cpu_milli"], node["used"]["memory_bytes"])
+    requested = _amounts(node["committed"]["cpu_milli"], node["committed"]["memory_bytes"])
+    return f"tasks: {node.get('containers', 0):,}, using {used} (requested: {requested})"
+
+
+def job_rows(tasks: Sequence[HeldTaskDocument]) -> list[list[object]]:
+    """Return one row for each job with the totals of its tasks, the busiest job first."""
+    by_job: dict[int, list[HeldTaskDocument]] = {}
+    for task in tasks:
+        by_job.setdefault(task["job"], []).append(task)
+    return [
+        [group[0]["job"], len(group), *usage_cells(group)] for group in sorted(by_job.values(), key=_used, reverse=True)
+    ]
+
+
+def usage_cells(tasks: Sequence[HeldTaskDocument]) -> list[str]:
+    """Return the name, owner, requests, usage and note of some tasks of one job."""
+    cpu_milli, memory_bytes = _used(tasks)
+    is_measured = any(task.get("used_cpu_milli") is not None for task in tasks)
+    return [
+        tasks[0]["name"],
+        tasks[0]["owner"],
+        output.cores(sum(task["cpu_milli"] for task in tasks)),
+        output.cores(cpu_milli) if is_measured else "-",
+        output.size(sum(task["memory_bytes"] for task in tasks)),
+        output.size(memory_bytes) if is_measured else "-",
+        tasks[0]["home_away"],
+    ]
+
+
+def _used(tasks: Sequence[HeldTaskDocument]) -> tuple[int, int]:
+    cpu_milli = sum(task.get("used_cpu_milli") or 0 for task in tasks)
+    return cpu_milli, sum(task.get("used_memory_bytes") or 0 for task in tasks)
