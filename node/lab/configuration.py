@@ -140,7 +140,7 @@ def write(
             "kind": runtime,
             "cgroup_root": f"{layout.cgroup_root()}/{node.name}",
             "bridge": layout.CONTAINERS_BRIDGE,
-            "address_pool": layout.container_subnet(node.number),
+            "address_pool": layout.container_subnet(node.number, len(all_endpoints), shape.cpu_milli),
         },
         "network": {
             "mode": "routed",

@@ -12,6 +12,8 @@ from pathlib import Path
 from fofoca.local_lab import LAB_NAME, LAB_NAME_EXPECTED, user_directory
 from node.base.errors import InvalidValue
 
+LARGE_NODE_CPU_MILLI = 16_000
+LARGE_POOLS_MAX = 63
 NODES_MAX = 200
 API_PORT = 8642
 GOSSIP_PORT = 7946
@@ -128,13 +130,12 @@ def reverse_proxies(isolated: bool) -> list[str]:
     return ["10.78.0.0/24"] if isolated else ["127.0.0.0/8"]
 
 
-def container_subnet(number: int) -> str:
+def container_subnet(number: int, node_count: int = 1, cpu_milli: int = 0) -> str:
+    """Return a node's pool. Large nodes get the size of a new cluster's pools, if all of them fit into 10.77.0.0/16."""
+    if cpu_milli >= LARGE_NODE_CPU_MILLI and node_count <= LARGE_POOLS_MAX:
+        return f"10.77.{4 * number}.0/22"
     return f"10.77.{number}.0/24"
 
 
 def container_subnet6(number: int) -> str:
     return f"fd77:0:0:{number:x}::/64"
-
-
-def bridge_address(number: int) -> str:
-    return f"10.77.{number}.1"

@@ -75,7 +75,6 @@ def make_node(number: int, node_count: int) -> None:
             "link set up0 up",
             *neighbours,
             f"link add {layout.CONTAINERS_BRIDGE} type bridge",
-            f"addr add {layout.bridge_address(number)}/24 dev {layout.CONTAINERS_BRIDGE}",
             f"link set {layout.CONTAINERS_BRIDGE} up",
         ],
     )

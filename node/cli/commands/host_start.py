@@ -142,14 +142,14 @@ def configure_first_host(
 
     from node.base.config.agent import AgentConfig
     from node.peers.joining import host_setup
+    from node.peers.joining.address_plan import NEW_CLUSTER_POOL, free_pool
     from node.peers.joining.invitation import Welcome
-    from node.peers.joining.invitations import free_pool
 
     is_new = not keys
     keys = keys or base64.b64encode(secrets.token_bytes(32)).decode() + "\n"
     pool = network or previous.runtime.address_pool
-    if pool == (default_pool := AgentConfig().runtime.address_pool):
-        pool = free_pool(default_pool, host_setup.networks())
+    if pool == AgentConfig().runtime.address_pool:
+        pool = free_pool(network or NEW_CLUSTER_POOL, host_setup.networks())
     welcome = Welcome(cluster, keys, (), *ports, pool, routed, is_new, login_profile=previous.host.is_login)
     host_setup.write(path, previous, name, address, welcome)
     return pool

@@ -8,20 +8,18 @@ member, retries in its name are rejected, so they cannot be used to obtain the k
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from ipaddress import IPv4Network
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from node.base.config.addresses import join_address
 from node.base.errors import Busy, InvalidValue, NotPermitted
+from node.peers.joining.address_plan import free_pool
 from node.peers.joining.invitation import ID_BYTES, Invitation, Newcomer, Welcome
 
 ACTIVE_MAX = 1_000
 SEEDS_MAX = 5
-SUPERNET_BITS = 8
 
 
 class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,23 +142,9 @@ class Invitations:
         return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, *features)
 
     def _free_pool(self, networks: Iterable[str]) -> str:
-        """Return a pool near this node's and of the same size that overlaps no other pool and none of `networks`."""
+        """Return a pool near this node's and of the same size that overlaps no pool, no host and no `networks`."""
         assigned = [each.address_pool for issued in self._issued.values() for each in issued.responses.values()]
         local = self._facts.local_pool
-        return free_pool(local, [*self._facts.pools(), local, *assigned, *networks])
-
-
-def free_pool(like: str, taken: Iterable[str]) -> str:
-    """Return a network near `like` and of the same size that overlaps none of `taken`. Raises Busy if none is free."""
-    local, others = IPv4Network(like, strict=False), list(_networks(taken))
-    supernet = local.supernet(new_prefix=max(local.prefixlen - SUPERNET_BITS, 8))
-    for pool in supernet.subnets(new_prefix=local.prefixlen):
-        if pool.network_address != supernet.network_address and not any(pool.overlaps(each) for each in others):
-            return str(pool)
-    raise Busy(f"No container network is free in {supernet}. Choose one with --network.")
-
-
-def _networks(texts: Iterable[str]) -> Iterator[IPv4Network]:
-    for text in texts:
-        with suppress(ValueError):
-            yield IPv4Network(text, strict=False)
+        # The new host may reach other hosts' networks only through its default route.
+        hosts = [str(member["host"]) for member in self._facts.members()]
+        return free_pool(local, [*self._facts.pools(), local, *assigned, *hosts, *networks])

@@ -128,7 +128,7 @@ def test_host_without_default_route_requires_address(welcoming, fofoca, tmp_path
 
 
 def test_create_avoids_host_networks_and_prints_json(welcoming, fofoca, tmp_path, monkeypatch):
-    monkeypatch.setattr(host_setup, "networks", lambda: ("192.168.1.0/24", "10.77.1.0/24"))
+    monkeypatch.setattr(host_setup, "networks", lambda: ("192.168.1.0/24", "10.77.5.0/24"))
     path = tmp_path / "agent.toml"
     made = fofoca("cluster", "create", "lab", "--address", "192.168.1.11", "--config", str(path), "--json")
     runtime = agent_config.load(path).runtime
@@ -138,7 +138,7 @@ def test_create_avoids_host_networks_and_prints_json(welcoming, fofoca, tmp_path
     assert json.loads(made.out) == {
         "cluster": "lab", "address": "192.168.1.11", "network": network, "runs": False, "invitation": None,
     }  # fmt: skip
-    assert network == "10.77.2.0/24"
+    assert network == "10.77.8.0/22"
 
 
 def test_malformed_token_is_rejected_before_any_request(welcoming, fofoca):

@@ -65,6 +65,8 @@ SETTINGS = (
         "net.ipv4.neigh.default.gc_thresh3", at_least(4_096), "8192", _WARNING,
         "with more containers than this in total, the neighbour table overflows and connections stall",
     ),
+    SysctlCheck("net.core.netdev_max_backlog", at_least(2_048), "4096", _NOTE,
+        "with nearly this many containers, ARP requests do not reach all of them"),
     SysctlCheck("kernel.dmesg_restrict", equal("1"), "1", _WARNING, _LEAKS),
     SysctlCheck("kernel.kptr_restrict", at_least(1), "1", _WARNING, _LEAKS),
     SysctlCheck("kernel.perf_event_paranoid", at_least(2), "2", _WARNING, _LEAKS),
