@@ -222,7 +222,7 @@ class AddressBook:
         response = self._disclose(node, (task for task in self.local_tasks() if task.owner in common))
         self._update_entries(node)
         # Nothing acknowledges a response, so only a request of this node can lift a fence.
-        if peer.is_cleared and not any(isinstance(entry, Fenced) for entry in self._entries[node]):
+        if self.is_open(node):
             peer.introduced = response.version
         return response
 
@@ -283,6 +283,10 @@ class AddressBook:
     def local_tasks(self) -> Iterator[TaskAddresses]:
         for local in self._local.values():
             yield from local.tasks
+
+    def is_open(self, node: str) -> bool:
+        """Return whether all local containers may send packets to a peer."""
+        return self.peers[node].is_cleared and not any(isinstance(entry, Fenced) for entry in self._entries[node])
 
     def accepts_pools(self, pools: tuple[str, ...]) -> bool:
         """Return whether a node with these pools can be a peer. Its addresses must differ from the local ones."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import cache, partial
 from math import inf
 from pathlib import Path
@@ -71,6 +71,7 @@ from node.ledger.protocol import Content, Ledger
 from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
+from node.network.remote.task_names import serve_locations
 from node.operations.runner import Send
 from node.peers.events.log import EventSink
 from node.peers.gossip import HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
@@ -180,6 +181,7 @@ class Agent:
         self.is_ready = False
         self._is_new = False
         self._stop = trio.Event()
+        self._prepare_network_for_stop: Callable[[], Awaitable[None]] | None = None
 
     async def run(self) -> None:
         """Start the agent, serve until a signal arrives, and shut down in order."""
@@ -373,8 +375,11 @@ class Agent:
         driver.enqueue(number.outcome())
         base.members.set_timelines(scheduler.timelines)
         driver.enqueue(scheduler.handle(trio.current_time(), parts.meter.sample()))
+        serve_locations(base.peers, scheduler.task_locations)
         if base.network is not None:
-            await join_cluster(base.network, self._config, base.peers, base.gossip, scheduler, nursery)
+            self._prepare_network_for_stop = await join_cluster(
+                base.network, self._config, base.peers, base.gossip, scheduler, nursery
+            )
         await parts.sites.listen_for_containers(base.network, nursery)
         runner.freezer.recover(scheduler.frozen(), scheduler.suspended_s())
         await runner.recover(scheduler.allocations(), restarted=self._boot.has_rebooted())
@@ -452,6 +457,8 @@ class Agent:
                 for task in wiring.host_tasks:
                     start_supervised(serving, task)
             await self._stop.wait()
+            if self._prepare_network_for_stop is not None:
+                await self._prepare_network_for_stop()
             base.events.finish()
             serving.cancel_scope.cancel()
 

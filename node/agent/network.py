@@ -22,14 +22,16 @@ from node.network.nftables import Nftables
 from node.network.peer_networks import KEY, PeerNetworks
 from node.network.pools import AddressRange
 from node.network.remote.exchanges import Exchanges
-from node.network.remote.task_names import TaskNames, serve_locations
+from node.network.remote.task_names import TaskNames
 from node.network.repair import NetworkRepairer
 from node.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 from scheduler import Scheduler
 
-FINAL_EXCHANGE_TIMEOUT_S = 2.0
+FINAL_EXCHANGE_TIMEOUT_S = 1.0
+RETURN_CALLS_S = 0.2
+"""The time in which peers can lift their own fences after the final exchange."""
 
 
 async def open_configured(config: AgentConfig, runtime: Runtime, root: Path) -> ContainerNetwork | None:
@@ -125,7 +127,6 @@ async def join_cluster(
 
     Call the returned function before a planned stop. It prepares the connections and names of all running containers.
     """
-    serve_locations(peers, machine.task_locations)
     exchanges = Exchanges(network, peers, nursery)
     address = gossip.address[0]
     peer_networks = PeerNetworks(network, peers, exchanges, gossip.set_state, address, boot_epoch=gossip.boot_epoch)
@@ -145,9 +146,10 @@ async def join_cluster(
     nursery.start_soon(NetworkRepairer(network, peer_networks).run)
 
     async def prepare_for_stop() -> None:
-        if network.attachments():
+        if network.attachments() and network.book.peers:
             with trio.move_on_after(FINAL_EXCHANGE_TIMEOUT_S):
                 await exchanges.refresh(network.book.peers)
+            await trio.sleep(RETURN_CALLS_S)
         if network.names:
             await node_dns.save_snapshot()
 

@@ -123,6 +123,16 @@ async def test_first_packet_passes_and_long_running_containers_need_no_agent(clu
 
 
 @simulated
+async def test_stopping_agent_introduces_its_new_containers(cluster):
+    await cluster.start([HostSpec()] * 2)
+    first, second = [await start(cluster, "ana", node) for node in cluster.hosts]
+    cluster.hosts["n2"].stop()
+    await trio.sleep(10)
+    assert await reaches(cluster, second, first)
+    assert await reaches(cluster, first, second)
+
+
+@simulated
 async def test_task_names_resolve_on_demand_only_for_the_owner_and_without_the_home(cluster):
     await cluster.start([HostSpec()] * 3)
     client, stranger = [await start(cluster, user, "n2") for user in ("ana", "ben")]

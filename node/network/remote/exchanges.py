@@ -180,4 +180,6 @@ class Exchanges:
         link = self._links.setdefault(sender, _Link())
         link.updated_s = trio.current_time()
         link.has_failed = False
+        if not self._book.is_open(sender):  # Replies may follow, and the sender's agent may be about to stop.
+            self._schedule(sender)
         return response
