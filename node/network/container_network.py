@@ -18,6 +18,7 @@ from math import inf
 from pathlib import Path
 
 import msgspec
+import trio
 from msgspec.structs import replace as replace_fields
 
 from cluster.address_book import AddressBook, TaskAddresses
@@ -43,7 +44,7 @@ from node.network.known_cluster import KnownCluster
 from node.network.listening_ports import listening_ports
 from node.network.nftables import Nftables, Script
 from node.network.packet_queue import PacketQueue
-from node.network.pools import AddressPool, AddressRange, PortKey, PortPool
+from node.network.pools import QUARANTINE_S, AddressPool, AddressRange, PortKey, PortPool
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.saved_peers import SavedPeers
 from node.network.services.service_addresses import POOL, AddressRoutes, ServiceAddresses
@@ -53,6 +54,7 @@ from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
 
 DEFAULT_NETWORK = ""
 """The name of the network that every container joins."""
+ADDRESS_POLL_S = 0.5
 SAVED_STATE_TTL_S = 60.0
 """How long after startup the agent also uses the saved cluster state, while gossip converges."""
 
@@ -252,6 +254,19 @@ class ContainerNetwork:
         """Return how many more containers with these networks could get addresses now."""
         pools = (self._pools[name] for name in (DEFAULT_NETWORK, *requested.networks) if name in self._pools)
         return min(pool.free_count(time.time()) for pool in pools)
+
+    async def wait_for_address(self, allocation: Allocation) -> None:
+        """Wait a limited time if `attach` would find no address. Admission counts a quarantined address as free."""
+        with trio.move_on_after(QUARANTINE_S):
+            while self._lacks_address(allocation):  # noqa: ASYNC110
+                await trio.sleep(ADDRESS_POLL_S)
+
+    def _lacks_address(self, allocation: Allocation) -> bool:
+        if allocation.spec.network in ("none", HOST_NETWORK) or self.free_addresses(allocation.spec.networking):
+            return False
+        attachments = self._records.attachments.values()
+        can_share = allocation.spec.network == SHARED and any(other.can_join(allocation.id) for other in attachments)
+        return not can_share and self._find_attachment(str(allocation.id)) is None
 
     def _find_attachment(self, name: str) -> Attachment | None:
         """Return a container's attachment, which may be shared. The fast lookup by its own name comes first."""

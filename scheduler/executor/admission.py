@@ -21,6 +21,7 @@ from scheduler.model.reasons import for_job
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
+from scheduler.placement import addresses
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, has_headroom, shortage
 from scheduler.placement.requirements import describe_missing, requirements
@@ -87,6 +88,11 @@ class Admission(NodePart):
             return "another instance of the service is still using its volume", 0, 0
         if volume := self._root_volume_in_use(request):
             return f"another task is using the volume {volume} as its root file system", 0, 0
+        return self._capacity_refusal(fx, home, request)
+
+    def _capacity_refusal(self, fx: Effects, home: str, request: Admit) -> Refusal | None:
+        if not self._reporter.running_tags.addresses.admits(request.job, request.spec):
+            return addresses.EXHAUSTED, 0, 0
         free = self._capacity.free
         if (deficit := shortage(request.spec.request, free)) is not None:
             return deficit.dimension, deficit.need, deficit.free

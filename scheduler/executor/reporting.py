@@ -193,6 +193,8 @@ class NodeReporter(Component):
         Raises InvalidSpec if the labels are too large to gossip.
         """
         old, self.measured = self.measured, measured
+        has_network = any(label == "network" for label, _ in measured.labels)
+        self.running_tags.addresses.capacity = self._config.containers_max if has_network else None
         had_fault = self._report is not None and bool(self._report.trouble)
         # In a large cluster, the reports that a new agent receives first can be minutes old.
         self.clock_check.grace_s = CLOCK_GRACE_FACTOR * idle_interval_s(self._config, self._view.alive_count)

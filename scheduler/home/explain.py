@@ -26,7 +26,7 @@ from scheduler.model.reasons import for_job
 from scheduler.model.resources import format_amount
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import Failure
-from scheduler.placement.affinity import affinity_constraints
+from scheduler.placement.affinity import address_constraints, affinity_constraints
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes, members_in
 from scheduler.placement.diagnosis import (
@@ -234,17 +234,20 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     return (PendingReason("pause", "backing off before the next attempt"),)
 
 
-def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap) -> Diagnosis:
+def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap, *, when_idle: bool = False) -> Diagnosis:
     """Diagnose the placement of one task, or of a gang's tasks for one node."""
     amount = job.spec.request * (job.spec.gang.tasks_per_node if job.spec.gang is not None else 1)
-    return diagnoses.diagnose(amount, next_task_constraints(job, requirements(job.spec), diagnoses.view), reserved)
+    constraints = next_task_constraints(job, requirements(job.spec), diagnoses.view)
+    if when_idle:
+        constraints = tuple(rule for rule in constraints if rule not in address_constraints(job.spec))
+    return diagnoses.diagnose(amount, constraints, reserved)
 
 
 def unschedulable_reasons(
     job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap = NO_RESERVED_NODES
 ) -> list[str]:
     """Return the reasons why a job could not start even if the cluster were idle. The list is empty if it could."""
-    diagnosis = _diagnose(job, diagnoses, reserved)
+    diagnosis = _diagnose(job, diagnoses, reserved, when_idle=True)
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
     if diagnosis.able < needed:
         return describe_causes(job, diagnosis)
@@ -253,7 +256,7 @@ def unschedulable_reasons(
 
 def main_unschedulable_reason(job: Job, diagnoses: DiagnosisCache) -> str:
     """Return the main reason why a job could not start even if the available nodes were idle, or "" if it could."""
-    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES), diagnoses.view)
+    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES, when_idle=True), diagnoses.view)
 
 
 def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap, *, when_idle: bool) -> str:

@@ -11,6 +11,7 @@ from scheduler.home.unfit_nodes import EXCLUDED_MAX, exclude_unfit_nodes
 from scheduler.model.evictions import bounded_memory_bytes, evicted_peak_bytes
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
 from scheduler.model.task import TaskRecord
+from scheduler.placement.affinity import address_constraints
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.memory_need import prefer_headroom
 
@@ -22,6 +23,8 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
     """Return all constraints on a job's next task, given those of its spec. Earlier preferences take precedence."""
     exclusions = exclude_unfit_nodes(job)
     constraints = (*of_spec, *exclusions)
+    if view.are_addresses_scarce():
+        constraints += address_constraints(job.spec)
     handled = {node for exclusion in exclusions for node in exclusion.values}
     if job.has_retries or job.streaks is not None:
         failed = _nodes_with_failures(job)

@@ -35,6 +35,7 @@ from scheduler.model.messages import (
     Reserved,
 )
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint
+from scheduler.placement import addresses
 
 
 class NodeResponses(HomeComponent):
@@ -109,7 +110,8 @@ class NodeResponses(HomeComponent):
                 job.note_failure(index, reason, self._wall.unix_s(fx.now))
                 notify_lost(fx, job, index, reason)
             self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason, is_lost=has_restarted)
-            job.refusals += 1
+            if response.cause != addresses.EXHAUSTED or not self._view.are_addresses_scarce():
+                job.refusals += 1  # Otherwise the next placement counts addresses, and needs no backoff.
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
             self._queue_client.resend(job)
         if job is not None and members:

@@ -15,8 +15,10 @@ from functools import lru_cache
 from hashlib import blake2b
 
 from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.spec.networking import SHARED
 from scheduler.model.spec.placement import Placement
 from scheduler.model.task import AllocationId
+from scheduler.placement import addresses
 
 RUNNING_TAGS = "~runs"
 """The label that holds a node's tags. Operators cannot create a label with this name."""
@@ -91,6 +93,17 @@ def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bo
     )
 
 
+def address_constraints(spec: JobSpec) -> tuple[Constraint, ...]:
+    """Return the constraint that a node has a free container address, if the job needs one."""
+    if not addresses.needs_address(spec):
+        return ()
+    return (at_most_constraint(addresses.SCARCE - 1, addresses.SELECTOR, counts_self=spec.network != SHARED),)
+
+
+def has_few_addresses(runs: str) -> bool:
+    return tag_count(runs, tag(addresses.SELECTOR)) > 0
+
+
 def counts_itself(rule: Constraint) -> bool:
     """Return whether an affinity rule also matches the job's own tasks, so that each placement affects the next."""
     return rule.operator is Operator.AT_MOST and len(rule.values) > 3
@@ -99,6 +112,8 @@ def counts_itself(rule: Constraint) -> bool:
 def describe_affinity(rule: Constraint) -> str:
     """Describe an affinity rule that a node violates."""
     selector = rule.values[1]
+    if selector == addresses.SELECTOR:
+        return addresses.EXHAUSTED
     if rule.operator is Operator.NEAR:
         return f"not running {selector}, which the job must be near"
     maximum = int(rule.values[2]) + 1
@@ -111,6 +126,7 @@ def describe_affinity(rule: Constraint) -> str:
 
 class RunningTags:
     def __init__(self) -> None:
+        self.addresses = addresses.AddressUse()
         self._named: Counter[str] = Counter()
         self._plain: Counter[str] = Counter()
         self._tasks: dict[AllocationId, tuple[Counter[str], tuple[str, ...]]] = {}
@@ -119,8 +135,10 @@ class RunningTags:
         counts, task_tags = self._plain if spec.placement == _PLAIN else self._named, tags(id_.job, spec)
         self._tasks[id_] = counts, task_tags
         counts.update(task_tags)
+        self.addresses.add(id_, spec)
 
     def drop(self, id_: AllocationId) -> None:
+        self.addresses.drop(id_)
         counts, task_tags = self._tasks.pop(id_)
         for each in task_tags:
             counts[each] -= 1
@@ -135,10 +153,11 @@ class RunningTags:
 
         Jobs with `placement` options are preferred, and then the most recent jobs.
         """
-        named = list(self._named)[-TAGS_MAX:]
-        remaining = TAGS_MAX - len(named)
+        scarcity = {tag(addresses.SELECTOR): self.addresses.scarcity} if self.addresses.scarcity else {}
+        named = list(self._named)[len(scarcity) - TAGS_MAX :]
+        remaining = TAGS_MAX - len(scarcity) - len(named)
         plain = list(self._plain)[-remaining:] if remaining else []
-        return format_tags({each: self._named[each] + self._plain[each] for each in (*named, *plain)})
+        return format_tags({each: self._named[each] + self._plain[each] for each in (*named, *plain)} | scarcity)
 
 
 def format_tags(counts: Mapping[str, int]) -> str:

@@ -19,6 +19,7 @@ from scheduler.model.job import Constraint
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.timeline import HomeIndex, Timeline
+from scheduler.placement.affinity import has_few_addresses
 from scheduler.placement.choice import NodeChoice, static_constraints
 from scheduler.placement.engine import NO_NODES
 from scheduler.placement.fit import first_unmet, fits
@@ -52,6 +53,7 @@ class ClusterView:
         self._engine = StagedSearch(policy, 1000 // near_equal_permille if near_equal_permille else 1_000_000)
         self._alive: SortedList[tuple[int, str]] = SortedList([(number, me)])
         self.leader = me
+        self._short_of_addresses: set[str] = set()
         self.removed: set[str] = set()
         self.handing_over: set[str] = set()
         self._nodes: dict[str, Node] = {me: Node(me, number, Membership.ALIVE)}
@@ -158,6 +160,7 @@ class ClusterView:
         node = self._nodes.get(name)
         if node is not None and not node.alive and node.claimed == Resources():
             del self._nodes[name]
+            self._short_of_addresses.discard(name)
             self._homes.remove(name)
             self._engine.remove_node(name)
             self.changed[name] = None
@@ -201,6 +204,10 @@ class ClusterView:
         if moved:
             self._alive.discard((node.number, node.name))
         node.set_report(report)
+        if has_few_addresses(report.runs):
+            self._short_of_addresses.add(node.name)
+        else:
+            self._short_of_addresses.discard(node.name)
         if moved:
             self._add_alive(node)
             self._update_leader()
@@ -303,6 +310,10 @@ class ClusterView:
         return [f"{key} on {name}" for key, (name, *_) in self._claims.items()]
 
     # --- Placement queries
+
+    def are_addresses_scarce(self) -> bool:
+        """Return whether any usable node has few free container addresses."""
+        return any(self._nodes[name].usable for name in self._short_of_addresses)
 
     def is_feasible(self, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
         """Return whether any usable node could run such a task if it were empty.

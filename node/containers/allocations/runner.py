@@ -497,6 +497,8 @@ class AllocationRunner:
             spec = await services.devices.add(spec, job.request, all_gpus=has_all_gpus(job))
             spec = services.limiter.dedicate(spec, job)
             await services.runtime.reserve(spec)
+            if services.network is not None:
+                await services.network.wait_for_address(live.allocation)
             started_s = time.monotonic()
             if services.network is not None and (network_spec := services.network.attach(live.allocation, owner_mark)):
                 spec = replace(spec, network=network_spec)

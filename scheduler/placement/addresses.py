@@ -1,0 +1,54 @@
+"""Count a node's container addresses in admission and placement.
+
+A node with few free addresses publishes their number among its affinity tags. While there is such a node, jobs that
+need an address have a constraint on that tag. Addresses therefore cost nothing in placement while they are plentiful.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable
+
+from scheduler.model.job import JobSpec
+from scheduler.model.spec.networking import HOST_NETWORK, SHARED
+from scheduler.model.task import AllocationId
+
+SELECTOR = "addresses"
+SCARCE = 16
+"""A node with fewer free addresses publishes this number minus the free addresses as the tag's count."""
+EXHAUSTED = "no free container address (runtime.address_pool)"
+
+
+def needs_address(spec: JobSpec) -> bool:
+    return spec.network not in ("none", HOST_NETWORK)
+
+
+class AddressUse:
+    """The addresses of a node's live allocations. `capacity` is None if the node has no container network."""
+
+    def __init__(self) -> None:
+        self.capacity: int | None = None
+        self._holders: dict[AllocationId, Hashable] = {}
+        self._tasks: Counter[Hashable] = Counter()
+        """The number of tasks at each address. A gang with a shared network has one address on a node."""
+
+    def add(self, id_: AllocationId, spec: JobSpec) -> None:
+        self.drop(id_)
+        if needs_address(spec):
+            holder = id_.job if spec.network == SHARED else id_
+            self._holders[id_] = holder
+            self._tasks[holder] += 1
+
+    def drop(self, id_: AllocationId) -> None:
+        if (holder := self._holders.pop(id_, None)) is not None:
+            self._tasks[holder] -= 1
+            if not self._tasks[holder]:
+                del self._tasks[holder]
+
+    @property
+    def scarcity(self) -> int:
+        """The count of the tag, which is 0 while addresses are plentiful."""
+        return 0 if self.capacity is None else max(0, SCARCE - self.capacity + len(self._tasks))
+
+    def admits(self, job: int, spec: JobSpec) -> bool:
+        return self.scarcity < SCARCE or not needs_address(spec) or job in self._tasks
