@@ -227,6 +227,7 @@ class ClusterDocument(TypedDict):
     version: VersionStatusDocument | None
     archived_jobs: NotRequired[int]
     archive_copies: NotRequired[int]
+    overlapping_pools: NotRequired[list[list[str]]]
 
 ContainerAction: TypeAlias = Literal["copy", "move", "restart", "restore", "snapshot", "start", "stop"]
 

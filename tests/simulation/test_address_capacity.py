@@ -23,3 +23,11 @@ async def test_tasks_wait_for_addresses_instead_of_failing_to_start(cluster):
     await trio.sleep(20)
     assert sum(run.job == job for run in cluster.runs()) == 40
     assert not [line for line in cluster.logs if "No address is free" in str(line)]
+
+
+@simulated
+async def test_cluster_status_names_nodes_with_overlapping_pools(cluster):
+    pools = ("10.129.0.0/22", "10.129.4.0/24", "10.129.3.0/24")
+    await cluster.start([HostSpec(config={"runtime": {"address_pool": pool}}) for pool in pools])
+    status = (await cluster.request("n2", "GET", "/v1/cluster")).json()
+    assert status["overlapping_pools"] == [["n1", "n3"]]

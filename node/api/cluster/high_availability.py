@@ -11,6 +11,9 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.ledger.managed_etcd.ha_status import MemberStatus
 from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.network.peer_networks import KEY as NETWORK_KEY
+from node.network.remote.status import overlapping_nodes
+from node.peers.gossip import GossipService
 from node.version.monitor import VersionMonitor, VersionStatus
 from scheduler.model.notice import NoticeKind
 
@@ -39,6 +42,7 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `version`: the cluster version. It is null while the agent waits for etcd.
     - `archived_jobs`: the number of jobs in the archive, if it has any.
     - `archive_copies`: on request, the number of reachable copies that every archived job has.
+    - `overlapping_pools`: pairs of routed nodes whose container networks overlap, if there are any.
     """
 
     name: str
@@ -55,6 +59,7 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     version: VersionStatus | None = None
     archived_jobs: int | msgspec.UnsetType = msgspec.UNSET
     archive_copies: int | msgspec.UnsetType = msgspec.UNSET
+    overlapping_pools: list[list[str]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecoveryDocument(msgspec.Struct, frozen=True):
@@ -65,7 +70,9 @@ class RecoveryDocument(msgspec.Struct, frozen=True):
 
 
 @route("GET /v1/cluster", Parameter("copies", YES, "count the copies of the job archive, which calls every node"))
-async def show(context: RequestContext, *, protection: HighAvailability, monitor: VersionMonitor) -> ClusterDocument:
+async def show(
+    context: RequestContext, *, protection: HighAvailability, monitor: VersionMonitor, gossip: GossipService
+) -> ClusterDocument:
     """Show how many host failures the cluster tolerates."""
     document = cluster_document(context.services.cluster, protection)
     counts_copies = context.declares("copies") and context.flag("copies")
@@ -74,6 +81,9 @@ async def show(context: RequestContext, *, protection: HighAvailability, monitor
         document = msgspec.structs.replace(document, archived_jobs=sum(segment.jobs for segment in segments))
         if counts_copies:
             document = msgspec.structs.replace(document, archive_copies=min(await archive.segments.jobs_by_copies()))
+    statuses = {member.name: gossip.state_of(member.name).get(NETWORK_KEY, b"") for member in gossip.members()}
+    if pairs := overlapping_nodes(statuses):
+        document = msgspec.structs.replace(document, overlapping_pools=pairs)
     return msgspec.structs.replace(document, version=monitor.status())
 
 
@@ -84,7 +94,12 @@ def cluster_document(name: str, protection: HighAvailability) -> ClusterDocument
 
 @route("POST /v1/cluster/protection", admins="configure high availability")
 async def order(
-    context: RequestContext, body: ProtectionOrder, *, protection: HighAvailability, monitor: VersionMonitor
+    context: RequestContext,
+    body: ProtectionOrder,
+    *,
+    protection: HighAvailability,
+    monitor: VersionMonitor,
+    gossip: GossipService,
 ) -> ClusterDocument:
     """Turn high availability on or off. With it, jobs survive the loss of their home node."""
     if body.protected:
@@ -93,7 +108,7 @@ async def order(
         await protection.release()
     storage = "replicated" if body.protected else "stored only on their home node"
     context.record_event(NoticeKind.SETTING_CHANGED, f"job records are now {storage}")
-    return await show(context, protection=protection, monitor=monitor)
+    return await show(context, protection=protection, monitor=monitor, gossip=gossip)
 
 
 @route("GET /v1/cluster/recovery", admins="recover the cluster from a loss of quorum")
@@ -103,8 +118,10 @@ async def recovery_plan(context: RequestContext, *, protection: HighAvailability
 
 
 @route("POST /v1/cluster/recovery", admins="recover the cluster from a loss of quorum")
-async def recover(context: RequestContext, *, protection: HighAvailability, monitor: VersionMonitor) -> ClusterDocument:
+async def recover(
+    context: RequestContext, *, protection: HighAvailability, monitor: VersionMonitor, gossip: GossipService
+) -> ClusterDocument:
     """Recover after a majority of the etcd members has been lost permanently."""
     await protection.recover()
     context.record_event(NoticeKind.SETTING_CHANGED, "recovered the job records without the lost hosts")
-    return await show(context, protection=protection, monitor=monitor)
+    return await show(context, protection=protection, monitor=monitor, gossip=gossip)

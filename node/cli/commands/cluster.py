@@ -55,6 +55,11 @@ def show(as_json: bool) -> None:
     else:
         version = cluster_version.describe(status.get("version"))
         problems = ingress.describe_problems(agents)
+        problems += [
+            f"The container networks of {' and '.join(nodes)} overlap, so other nodes cannot reach all their "
+            "containers. Drain one of them, change its runtime.address_pool, and reboot it."
+            for nodes in status.get("overlapping_pools", ())
+        ]
         data = [*single_copies.describe_archive(status), *single_copies.describe(copies)]
         click.echo("\n".join([protection.summary(status), *data, *problems, *version]))
 

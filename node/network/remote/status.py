@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
+from ipaddress import ip_network
+
 import msgspec
 
 
@@ -24,3 +28,21 @@ class NetworkStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 decode_status = msgspec.msgpack.Decoder(NetworkStatus).decode
+
+
+def overlapping_nodes(statuses: Mapping[str, bytes]) -> list[list[str]]:
+    """Return pairs of routed nodes whose pools overlap. Every affected node is in at least one pair."""
+    spans = []
+    for node, content in statuses.items():
+        with suppress(msgspec.MsgspecError, ValueError):  # The node has no container network.
+            status = decode_status(content)
+            if status.routed:
+                spans += [(int(pool[0]), int(pool[-1]), node) for pool in map(ip_network, status.pools)]
+    pairs = set()
+    covered_until, covering_node = -1, ""
+    for first, last, node in sorted(spans):
+        if first <= covered_until:
+            pairs.add(frozenset((covering_node, node)))
+        if last > covered_until:
+            covered_until, covering_node = last, node
+    return sorted(sorted(pair) for pair in pairs)
