@@ -25,7 +25,7 @@ ONLY_HERE_SIM = "node/cli/"
 # A subpackage may import only from those to its left. "." stands for the modules directly in the package.
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
-        < schedules < .""",
+        < schedules | rebalance < .""",
     "cluster": ". < replication | store",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < peers < store < files | history | network < images < volumes < ledger | containers | version

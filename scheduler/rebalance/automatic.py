@@ -1,0 +1,75 @@
+"""Decide the moves that the cluster makes by itself, within an hourly budget and without undoing earlier moves."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from scheduler.model.rebalance import Demand, Inventory, MoveCause, RebalancePlan
+from scheduler.rebalance.layout import Layout
+from scheduler.rebalance.planner import plan_balance, plan_room
+from scheduler.rebalance.room import RoomSearch
+
+HOUR_S = 3600.0
+MEMORY_S = 24 * HOUR_S
+"""How long spreading and overload do not reverse a move, and how long a job gets no second rebalance."""
+ENTRIES_MAX = 2000
+JOBS_MAX = 5
+"""The number of blocked jobs for which one check searches for moves."""
+
+
+class History(msgspec.Struct, frozen=True):
+    """The stored record of recent rebalances. All times are Unix timestamps."""
+
+    charges: tuple[tuple[float, int], ...] = ()
+    """The time and the number of moves of each automatic rebalance."""
+    barred: tuple[tuple[float, str, str], ...] = ()
+    """The time, service and node of each pair to which no automatic move may lead. "" stands for all services."""
+    jobs: tuple[tuple[float, int], ...] = ()
+    """The time and the job of each rebalance that made room."""
+
+    def at(self, unix_s: float) -> History:
+        """Return the history without its expired entries."""
+        return History(
+            tuple(entry for entry in self.charges if entry[0] > unix_s - HOUR_S),
+            tuple(entry for entry in self.barred if entry[0] > unix_s - MEMORY_S),
+            tuple(entry for entry in self.jobs if entry[0] > unix_s - MEMORY_S),
+        )
+
+    @property
+    def spent(self) -> int:
+        return sum(count for _, count in self.charges)
+
+    def with_plan(self, plan: RebalancePlan, unix_s: float, *, is_automatic: bool) -> History:
+        """Record a plan before it runs. Failed moves count too, so that they are not repeated at every check."""
+        pairs = {(move.service if move.cause is MoveCause.SPREAD else "", move.source) for move in plan.moves}
+        pairs.update(("", name) for name in plan.empty_hosts)
+        barred = (*self.barred, *((unix_s, service, node) for service, node in sorted(pairs)))
+        charges = (*self.charges, (unix_s, len(plan.moves))) if is_automatic else self.charges
+        jobs = (*self.jobs, (unix_s, plan.room.job)) if plan.room else self.jobs
+        return History(charges, barred[-ENTRIES_MAX:], jobs[-ENTRIES_MAX:])
+
+
+def plan_automatically(
+    inventories: Sequence[Inventory], demands: Iterable[Demand], history: History, moves_per_hour: int
+) -> RebalancePlan:
+    """Make room for the first job that only services block. If there is none, relieve and spread."""
+    moves_max = max(0, moves_per_hour - history.spent)
+    served = {job for _, job in history.jobs}
+    by_job = defaultdict(list)
+    for demand in demands:
+        if demand.job not in served:
+            by_job[demand.job].append(demand)
+    layout = Layout(inventories)
+    blocked = [
+        options
+        for options in by_job.values()
+        if not any(RoomSearch(layout, demand, may_wait=True).fits_already() for demand in options)
+    ]
+    for options in blocked[:JOBS_MAX]:
+        plan = plan_room(inventories, options, moves_max)
+        if plan.moves:
+            return plan
+    return plan_balance(inventories, moves_max, frozenset((service, node) for _, service, node in history.barred))

@@ -1,0 +1,222 @@
+"""Plan a rebalance, and describe its moves and the instances that cannot move.
+
+Each plan continues until its search finds no improvement, so a plan for the resulting placement is empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from scheduler.model.formatting import abbreviate_list
+from scheduler.model.rebalance import Demand, Inventory, Move, MoveCause, RebalancePlan, Room, Unmoved
+from scheduler.model.resources import Resources, format_amount
+from scheduler.placement.fit import fits
+from scheduler.rebalance.layout import Host, Layout, Step, Task, dependent_of, unmet_preferences
+from scheduler.rebalance.packing import occupants, pack
+from scheduler.rebalance.room import RoomSearch, Solution
+from scheduler.rebalance.search import DETOURS_MAX, Goal, Search, detours_max, helpful_tasks, share
+
+MOVES_MAX = 2000
+"""The number of moves in one plan, which bounds the size of its operation."""
+NAMES_MAX = 10
+ORDERS_MAX = 4
+DETOUR = "makes room for a later move"
+
+
+def plan_balance(
+    inventories: Iterable[Inventory], moves_max: int = MOVES_MAX, barred: frozenset[tuple[str, str]] = frozenset()
+) -> RebalancePlan:
+    """Relieve overloaded hosts and restore the spread of services. See `Layout` for `barred`."""
+    layout = Layout(inventories, barred)
+    services = sorted(layout.instances)
+    # The services compete for hosts, so a small cluster tries several orders.
+    outcomes = []
+    for first in range(ORDERS_MAX if detours_max(layout) == DETOURS_MAX else 1):
+        moves = _balance(layout, services[first:] + services[:first], moves_max)
+        cost = sum(map(_overload, layout.hosts)), layout.shared_pairs, len(moves)
+        outcomes.append((cost, moves, layout.undo_to(0)))
+        if not moves:
+            break
+    _, moves, steps = min(outcomes, key=lambda outcome: outcome[0])
+    layout.redo(steps)
+    overloaded = [host for host in layout.hosts if _overload(host)]
+    stuck = [task for host in overloaded for task in helpful_tasks(_relief(host))]
+    stuck += [task for tasks in layout.instances.values() for task in tasks if _better_hosts(layout, task)]
+    warnings = [f"{host.name} stays overloaded, because no moves can free enough there" for host in overloaded]
+    summary = f"{_count(len(moves), 'move')} can improve the placement." if moves else "Nothing to move."
+    return RebalancePlan(summary, tuple(moves), _unmoved(layout, stuck), warnings=(*warnings, *_warnings(layout)))
+
+
+def _balance(layout: Layout, services: list[str], moves_max: int) -> list[Move]:
+    """Apply improvements until none is left. Detours are tried only when no direct move helps."""
+    moves: list[Move] = []
+    detours = 0
+    while detours <= detours_max(layout):
+        found = [] if detours else _relieve(layout, moves_max)
+        for service in services:
+            while spreading := _spread_once(layout, service, moves_max, detours):
+                found += spreading
+        moves += found
+        detours = 0 if found else detours + 1
+    return moves
+
+
+def _overload(host: Host) -> float:
+    return share(Resources(max(0, -host.margin.cpu_milli), max(0, -host.margin.memory_bytes)), host)
+
+
+def _relief(host: Host) -> Goal:
+    return Goal(host, partial(_overload, host))
+
+
+def _relieve(layout: Layout, moves_max: int) -> list[Move]:
+    moves = []
+    for host in sorted(filter(_overload, layout.hosts), key=_overload, reverse=True):
+        reason = f"{host.name} is overloaded ({'memory' if host.margin.memory_bytes < 0 else 'cpu'})"
+        steps = Search(layout, moves_max).reach([_relief(host)], frozenset({host}), shortest=True) or []
+        layout.redo(steps)
+        for step in steps:
+            effect = f"{step.source.name} uses {_amounts(step.task.resident.used)} less"
+            moves.append(_move(step, MoveCause.OVERLOAD, reason if step.source is host else DETOUR, effect))
+    return moves
+
+
+def _better_hosts(layout: Layout, task: Task) -> list[Host]:
+    """Return the hosts that would improve the spread of a task's service, and that its owner likes as much."""
+    crowding = layout.crowding(task, task.host)
+    if not task.resident.spread_label or not any(crowding):
+        return []
+    unmet = unmet_preferences(task, task.host)
+    hosts = [host for host in layout.eligible(task) if layout.crowding(task, host) < crowding]
+    return [host for host in hosts if unmet_preferences(task, host) <= unmet]
+
+
+def _spread_once(layout: Layout, service: str, moves_max: int, detours: int) -> list[Move]:
+    """Move the most crowded instance of a service that has a better host."""
+    one_per_host = {task.host: task for task in layout.instances[service] if task.resident.is_movable}
+    tasks = sorted(one_per_host.values(), key=lambda task: (layout.crowding(task, task.host), task.host.name))
+    length = len(layout.steps)
+    search = Search(layout, moves_max, keeps_preferences=True)
+    for task in reversed(tasks):
+        if not detours:  # Direct moves are cheap, so that every instance gets a try.
+            search.renew()
+        hosts = [] if search.is_exhausted() else _better_hosts(layout, task)
+        if hosts and search.spread(task, hosts, detours):
+            *others, last = layout.steps[length:]
+            return [*(_move(step, MoveCause.SPREAD, DETOUR) for step in others), _spreading_move(layout, last)]
+    return []
+
+
+def _spreading_move(layout: Layout, step: Step) -> Move:
+    in_domain, on_host = layout.crowding(step.task, step.source)
+    in_new_domain, on_new_host = layout.crowding(step.task, step.target)
+    if on_host > on_new_host:
+        reason = f"{on_host + 1} instances share {step.source.name}"
+        effect = f"{on_host} on {step.source.name}, {on_new_host + 1} on {step.target.name}"
+    else:
+        label = step.task.resident.spread_label
+        source = step.source.domain(label).lstrip("/")
+        target = step.target.domain(label).lstrip("/")
+        reason = f"{in_domain + 1} instances share {label} {source}"
+        effect = f"{in_domain} in {source}, {in_new_domain + 1} in {target}"
+    return _move(step, MoveCause.SPREAD, reason, effect)
+
+
+def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
+    """Empty as many hosts as possible. Preferences, including the default spread, only choose among the targets."""
+    layout = Layout(inventories)
+    pack(layout, MOVES_MAX)
+    empty = tuple(host.name for host in layout.hosts if not occupants(host))
+    moves = tuple(
+        _move(step, MoveCause.PACK, f"empties {step.source.name}" if step.source.name in empty else DETOUR)
+        for step in layout.steps
+    )
+    remaining = [task for host in layout.hosts for task in occupants(host) if task.resident.service]
+    stuck = [task for task in remaining if not layout.has_alternative(task) or dependent_of(task)]
+    summary = f"Empty after {_count(len(moves), 'move')}" if moves else "Nothing to move. Empty hosts"
+    summary += f": {', '.join(empty) or 'none'}."
+    if busy := [host.name for host in layout.hosts if len(host.tasks) > host.service_count]:
+        summary += f" Batch tasks keep {abbreviate_list(busy, NAMES_MAX)} in use."
+    return RebalancePlan(summary, moves, _unmoved(layout, stuck), empty, warnings=_warnings(layout))
+
+
+def plan_room(inventories: Iterable[Inventory], demands: Sequence[Demand], moves_max: int = MOVES_MAX) -> RebalancePlan:
+    """Make room for one job, which has a demand for each of its partitions.
+
+    The plan lets the job start at once if possible, and otherwise when the running batch tasks have finished.
+    """
+    layout = Layout(inventories)
+    job = demands[0].job
+    for host in layout.hosts:
+        host.held.pop(job, None)
+    for may_wait in (False, True):
+        searches = [RoomSearch(layout, demand, may_wait=may_wait) for demand in demands]
+        if solutions := [solution for search in searches if (solution := search.solve(moves_max))]:
+            return _room_plan(layout, min(solutions, key=lambda solution: len(solution.steps)), may_wait=may_wait)
+    stuck = [task for search in searches for goal in search.goals() for task in helpful_tasks(goal)]
+    summary = f"Cannot make room for job {job}: too few instances can leave the nodes that could run it."
+    return RebalancePlan(summary, unmoved=_unmoved(layout, stuck), is_blocked=True)
+
+
+def _room_plan(layout: Layout, solution: Solution, *, may_wait: bool) -> RebalancePlan:
+    job = solution.demand.job
+    names = [host.name for host in solution.hosts]
+    where = abbreviate_list(names, NAMES_MAX) + " once batch tasks have finished there" * may_wait
+    if not solution.steps:
+        return RebalancePlan(f"Nothing to move. Job {job} fits on {where}.")
+    layout.redo(solution.steps)
+    moves = tuple(
+        _move(step, MoveCause.JOB, f"blocks job {job}" if step.source in solution.hosts else DETOUR)
+        for step in solution.steps
+    )
+    summary = f"After {_count(len(moves), 'move')}, job {job} fits on {where}."
+    room = Room(job, tuple(names), solution.demand.partition)
+    return RebalancePlan(summary, moves, room=room, warnings=_warnings(layout))
+
+
+def _move(step: Step, cause: MoveCause, reason: str, effect: str = "") -> Move:
+    resident = step.task.resident
+    effect = effect or f"frees {_amounts(resident.request)} on {step.source.name}"
+    return Move(resident.service, resident.job, step.source.name, step.target.name, cause, reason, effect)
+
+
+def _unmoved(layout: Layout, tasks: Iterable[Task]) -> tuple[Unmoved, ...]:
+    reasons = {task: _obstacle(layout, task) for task in tasks}
+    return tuple(
+        Unmoved(task.resident.service, task.resident.job, task.host.name, reason) for task, reason in reasons.items()
+    )
+
+
+def _obstacle(layout: Layout, task: Task) -> str:
+    if task.resident.obstacle:
+        return task.resident.obstacle
+    if (dependent := dependent_of(task)) is not None:
+        return f"job {dependent.resident.job} must be near it"
+    if not layout.has_alternative(task):
+        return "no other available node meets its requirements"
+    hosts = _better_hosts(layout, task) or [host for host in layout.eligible(task) if host is not task.host]
+    if any(layout.accepts(task, host) for host in hosts):
+        return "moving it would not free enough"
+    if any(fits(task.resident.request, host.free) for host in hosts):
+        return "placement rules, measured load or waiting jobs exclude the nodes with free capacity"
+    return "no suitable node has the capacity for its replacement"
+
+
+def _warnings(layout: Layout) -> tuple[str, ...]:
+    warnings = []
+    for service in sorted({step.task.resident.service for step in layout.steps}):
+        tasks = layout.instances[service]
+        if len(tasks) > 1 and len({task.host for task in tasks}) == 1:
+            warnings.append(f"all {len(tasks)} instances of {service} will run on {tasks[0].host.name}")
+    if len(layout.steps) > MOVES_MAX * 0.9:
+        warnings.append(f"a rebalance makes at most {MOVES_MAX:,} moves, so another one may find more")
+    return tuple(warnings)
+
+
+def _amounts(amount: Resources) -> str:
+    return f"{format_amount('cpu', amount.cpu_milli)} and {format_amount('memory', amount.memory_bytes)}"
+
+
+def _count(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
