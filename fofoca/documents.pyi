@@ -460,6 +460,13 @@ class InstanceDocument(TypedDict):
     reason: str
     action: str
     unhealthy: bool
+    paused: bool
+
+class InstanceMoveBody(TypedDict):
+    service: str
+    instance: int
+    target: str
+    key: str
 
 class InvitationDocument(TypedDict):
     token: str
@@ -618,6 +625,20 @@ class MemberStatusDocument(TypedDict):
 
 class MoveBody(TypedDict):
     node: str
+
+class MoveDocument(TypedDict):
+    service: str
+    instance: int
+    source: str
+    target: str
+    cause: str
+    reason: str
+    effect: str
+
+class MoveStatusDocument(TypedDict):
+    is_finished: bool
+    replacement: int
+    failure: str
 
 class NamedJobsDocument(TypedDict):
     jobs: dict[str, int]
@@ -813,6 +834,7 @@ class PolicyDocument(TypedDict):
     isolate_projects: bool
     batch_lost_grace_s: float
     schedule_lost_grace_s: float
+    rebalance_moves_per_hour: int
 
 class PortDocument(TypedDict):
     protocol: str
@@ -955,6 +977,21 @@ class RatiosDocument(TypedDict):
     cpu: float
     memory: float
 
+class RebalanceBody(TypedDict):
+    job: NotRequired[int | None]
+    pack: NotRequired[bool]
+    plan: NotRequired[bool]
+
+class RebalanceDocument(TypedDict):
+    summary: str
+    moves: list[MoveDocument]
+    unmoved: list[UnmovedDocument]
+    empty_hosts: list[str]
+    room: RoomDocument | None
+    is_blocked: bool
+    warnings: list[str]
+    operation: OperationDocument | None
+
 class RecoveryDocument(TypedDict):
     survivor: str
     lost: list[str]
@@ -1039,6 +1076,23 @@ class RevokedTokenDocument(TypedDict):
 
 class RollBackBody(TypedDict):
     version: NotRequired[int]
+
+class RoomBody(TypedDict):
+    job: int
+    nodes: Sequence[str]
+    partition: NotRequired[str]
+
+class RoomDocument(TypedDict):
+    job: int
+    nodes: list[str]
+    partition: str
+
+class RoomHoldBody(TypedDict):
+    room: RoomBody
+    first_for_s: NotRequired[float]
+
+class RoomHoldDocument(TypedDict):
+    is_queued: bool
 
 class RunDocument(TypedDict):
     unix_s: int
@@ -1315,6 +1369,12 @@ class TrendDocument(TypedDict):
     node: str
     step_s: int
     steps: list[LoadDocument]
+
+class UnmovedDocument(TypedDict):
+    service: str
+    instance: int
+    node: str
+    reason: str
 
 class UsageDocument(TypedDict):
     day: str

@@ -308,6 +308,15 @@ class _Routes(BaseApi):
     def get_queue(self, /, **query):
         return self.get("/v1/queue", **query)
 
+    def rebalance(self, body, /, **query):
+        return self.post("/v1/rebalances", body, **query)
+
+    def hold_room(self, body, /, **query):
+        return self.post("/v1/rebalances/holds", body, **query)
+
+    def move_instance(self, body, /, **query):
+        return self.post("/v1/rebalances/moves", body, **query)
+
     def list_registries(self, /, **query):
         return self.get("/v1/registries", **query)
 

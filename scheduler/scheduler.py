@@ -44,6 +44,7 @@ from scheduler.model.gossip import (
     with_load,
 )
 from scheduler.model.job_id import home_number
+from scheduler.model.rebalance import HoldRoom, MoveInstance
 from scheduler.model.report import Report
 from scheduler.model.service import service_key
 from scheduler.model.timeline import Timeline
@@ -229,6 +230,8 @@ class Scheduler(Queries):
             events.RollBackService: services.on_roll_back,
             events.PinServiceAddress: services.on_pin_address,
             events.RemoveService: services.on_remove,
+            MoveInstance: self._parts.services.moves.on_move,
+            HoldRoom: self._parts.leader.rooms.on_hold,
             events.SetSchedule: self._parts.schedule_requests.on_set,
             events.ControlSchedule: self._parts.schedule_requests.on_control,
             ReencryptSecrets: lambda fx, event: on_reencrypt_secrets(self._parts, fx, event),

@@ -10,6 +10,7 @@ from scheduler.model.service import Instance, service_key
 from scheduler.model.site import SiteView
 from scheduler.model.task import AllocationId
 from scheduler.needed_images import needed_images
+from scheduler.rebalance_queries import blocking_services, inventory, queued_demands
 from scheduler.services.segments import are_separated
 
 
@@ -41,6 +42,10 @@ class WorkloadQueries:
         self.schedule_definitions = parts.schedules.definitions.all
         self.workloads = partial(workloads, parts)
         self.needed_images = partial(needed_images, parts)
+        self.has_host = parts.view.has_host
+        self.inventory = partial(inventory, parts)
+        self.queued_demands = partial(queued_demands, parts)
+        self.blocking_services = partial(blocking_services, parts)
 
     def are_instances_known(self) -> bool:
         """Return whether this node has received the instances of all services since it started."""

@@ -34,9 +34,13 @@ T = TypeVar("T")
 
 def operate(request: Request[OperationDocument]) -> None:
     """Start an operation and follow it. Raises CommandError if it fails, and ApiProblem if it is refused."""
-    operation = evaluate(call(request))
+    require_success(await_operation(evaluate(call(request))))
+
+
+def await_operation(operation: OperationDocument) -> OperationDocument:
+    """Follow an operation that this command started. Raises CommandError if the command cannot follow it to its end."""
     try:
-        require_success(follow_operation(operation))
+        return follow_operation(operation)
     except KeyboardInterrupt:
         raise CommandError(f"Interrupted. {_how_to_return(operation)}", INTERRUPTED) from None
     except AgentUnreachable as error:

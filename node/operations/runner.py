@@ -33,7 +33,7 @@ from node.base import logs
 from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnreachable, TooLarge
 from node.base.security.secret_box import SecretBox
 from node.base.security.tokens import Principal
-from node.operations import containers, project_versions, restores
+from node.operations import containers, project_versions, rebalancing, restores
 from node.operations.payloads import PART_BYTES, Payloads
 from node.operations.program import FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
 from node.operations.references import references_of
@@ -42,7 +42,7 @@ from node.store.kinds import Reference
 from node.store.store import Store
 from node.store.tables import Kind, Table
 
-__all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive", "restores"]
+__all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive", "rebalancing", "restores"]
 
 PROJECTS = Kind("projects", project_versions.Project)
 UNFINISHED_PER_OWNER_MAX = 100

@@ -276,6 +276,8 @@ def display_state(status: ServiceDocument) -> str:
         return "failed"
     if not status["replicas"] and status["state"] != "failed":
         return "stopping" if _is_stopping(status) else "stopped"
+    if status["instances"] and all(instance.get("paused") for instance in status["instances"]):
+        return "paused"
     return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])
 
 

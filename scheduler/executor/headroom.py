@@ -48,6 +48,11 @@ class HeadroomEstimator:
         """The usage beyond the requests, by burstable tasks or by other programs of the host."""
         self._measured_s = 0.0
 
+    @property
+    def used(self) -> Resources:
+        """The latest measured use of the allocatable capacity."""
+        return self._used
+
     def add(self, key: Hashable, request: Resources, peak_bytes: int = 0) -> None:
         """Count a new task. `peak_bytes` is the memory that an earlier attempt used before its eviction."""
         self._insert(key, _Task(request, peak_bytes), inf)

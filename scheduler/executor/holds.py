@@ -41,6 +41,10 @@ class NodeHolds:
     def jobs(self, now: float) -> list[int]:
         return [job for job, entry in self._holds.items() if entry.until_s > now]
 
+    def amounts(self, now: float) -> dict[int, Resources]:
+        """Return the held capacity by job."""
+        return {job: self._holds[job].hold.amount for job in self.jobs(now)}
+
     def cpu_above(self, now: float, tier: int) -> int:
         """Return the millicores that are reserved here for waiting jobs whose preemption tier is above `tier`."""
         return sum(

@@ -17,7 +17,7 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.model.actions import Publish
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.events import ResourcesMeasured
+from scheduler.model.events import ResourcesMeasured, TaskUse
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.overcommit.cpu_peak import STEPS_PER_HOUR
@@ -85,6 +85,8 @@ class UsageLearning(Component):
         self._capacity, self.overcommit = capacity, capacity.overcommit
         self._peer_digests = PeerProfiles()
         self._step: _Step | None = None
+        self.latest: dict[AllocationId, TaskUse] = {}
+        """The latest sample of each task."""
 
     def restore(self, rows: Rows) -> None:
         if (value := rows.get(LEARNED, {}).get(ROW)) is not None:
@@ -99,6 +101,7 @@ class UsageLearning(Component):
         self.overcommit.swap_bytes = event.swap_bytes
         if event.tasks is None:
             return None
+        self.latest = {use.id: use for use in event.tasks}
         claims = self.overcommit.claims
         uses = demands(claims, event.tasks, event.tasks_total, event.allocatable.cpu_milli)
         overloaded = self._demand_milli(uses) > event.allocatable.cpu_milli

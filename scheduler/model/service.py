@@ -191,6 +191,7 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     """In a dry run, the planned action for the instance."""
     unhealthy: bool = False
     """Whether the instance failed its health checks but keeps running."""
+    paused: bool = False
 
 
 class ServiceState(enum.StrEnum):

@@ -306,6 +306,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """How long batch tasks wait for an unreachable host, if that is longer than `scheduler.lost_grace_s`."""
     schedule_lost_grace_s: float = 600.0
     """How long a schedule skips its runs because an earlier one may still be running on a failed host."""
+    rebalance_moves_per_hour: int = 0
+    """How many service instances the cluster may move by itself in one hour. 0 disables automatic rebalancing."""
 
 
 AnySetting = (
@@ -327,7 +329,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
     User: ("run_minutes_max",),
     Preemption: ("grace_s", "freeze_timed", "warn_signal", "by_qos"),
-    Policy: ("batch_lost_grace_s", "schedule_lost_grace_s"),
+    Policy: ("batch_lost_grace_s", "schedule_lost_grace_s", "rebalance_moves_per_hour"),
     Safety: ("final_removal",),
 }
 """The fields that need the current cluster version."""
@@ -366,6 +368,7 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "run_min_s": SECONDS, "patience_s": SECONDS, "grace_s": (0, 3600, "Use 0 to 3600 seconds."),
     "times_max": (0, PREEMPTIONS_MAX, f"Use a number from 0 to {PREEMPTIONS_MAX}."),
     "schedule_lost_grace_s": SECONDS,
+    "rebalance_moves_per_hour": (0, 1000, "Use a number up to 1000, or 0 to disable automatic rebalancing."),
     "batch_lost_grace_s": (0, LOST_GRACE_MAX_S, "Use a duration of up to one day."),
 }  # fmt: skip
 """The (minimum, maximum, error hint) of each numeric field, for every kind of setting that has the field."""
@@ -493,6 +496,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Safety, "final_removal"): 6,
     (Partition, "preempt_notice_s"): 7,
     (Partition, "propagate"): 7,
+    (Policy, "rebalance_moves_per_hour"): 7,
     (Qos, "preempt_notice_s"): 7,
     (Preemption, "freeze_timed"): 7,
     (Preemption, "warn_signal"): 7,

@@ -43,6 +43,7 @@ from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.rank import job_of
 from scheduler.queue.releases import ReleaseEstimates
+from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.scheduling_pass import SchedulingPass
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.queue.yielding import YieldPlanner
@@ -79,6 +80,7 @@ class QueueLeader(Component):
         self._holds = HoldSender(shared, self.directives.numbers)
         self.preemption = PreemptionPlanner(shared, self._plan, self.directives)
         self._yields = YieldPlanner(shared, self.waitlist, self._plan, self.preemption, self.on_preemption_retry_timer)
+        self.rooms = RoomHolds(shared, self.waitlist, self._plan, self.on_preemption_retry_timer)
         self._pass = SchedulingPass(
             shared,
             self.waitlist,
@@ -87,6 +89,7 @@ class QueueLeader(Component):
             self._holds,
             self.preemption,
             self._yields,
+            self.rooms,
             self._send_status,
         )
         self._seen_leader = shared.view.leader
@@ -231,6 +234,7 @@ class QueueLeader(Component):
         self.waitlist.clear()
         self.preemption.clear()
         self._yields.clear()
+        self.rooms.clear()
         self._plan.clear()
         self._pass.clear()
         self._holds.clear()

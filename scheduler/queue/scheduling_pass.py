@@ -25,6 +25,7 @@ from scheduler.queue.holds import HoldSender
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.preemptive_backfill import PreemptiveBackfill
+from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.scopes import Scope
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.queue.yielding import YieldPlanner
@@ -51,6 +52,7 @@ class SchedulingPass(Component):
         holds: HoldSender,
         preemption: PreemptionPlanner,
         yields: YieldPlanner,
+        rooms: RoomHolds,
         send_status: Callable[[Effects, WaitlistEntry], None],
     ) -> None:
         super().__init__(shared)
@@ -60,6 +62,7 @@ class SchedulingPass(Component):
         self._holds = holds
         self._preemption = preemption
         self._yields = yields
+        self._rooms = rooms
         self._preemptive_backfill = PreemptiveBackfill(shared, waitlist, plan, preemption)
         self._send_status = send_status
         self._heads: dict[int, QueuedJob] = {}
@@ -87,7 +90,7 @@ class SchedulingPass(Component):
         self._preemption.expire(fx.now)
         self._refresh(fx)
         self._plan.drop_unused_estimates()
-        self._waitlist.promote(self._preemption.preempting_by_qos())
+        self._waitlist.promote(self._preemption.preempting_by_qos() | self._rooms.promoted)
         self._waitlist.retry_unschedulable()
         self._plan_licences(fx)
         self._waitlist.retry_over_quota()
@@ -142,7 +145,8 @@ class SchedulingPass(Component):
             if self._mark_over_quota(fx, entry):
                 continue
             if key not in former or self._plan.may_start(fx.now, entry.queued):
-                is_contested = bool(scope.nodes & search.contested)
+                # A job that services still block is no head, but a rebalance can hold nodes for it.
+                is_contested = bool(scope.nodes & search.contested or self._rooms.pinned)
                 if is_contested:
                     self._hold_for_heads(fx, held_count)
                     held_count = len(self._heads)
@@ -237,7 +241,7 @@ class SchedulingPass(Component):
     def _to_reserve(self, preemptors: Iterable[int]) -> list[QueuedJob]:
         queue = self._waitlist.queue
         # Without a hold, a worker's replacement would take the capacity that it has freed.
-        keys = {*preemptors, *self._yields.pinned, *self._preemptive_backfill.keys_to_reserve()}
+        keys = {*preemptors, *self._yields.pinned, *self._rooms.pinned, *self._preemptive_backfill.keys_to_reserve()}
         if self._config.queue_policy != "easy":
             keys.update(queue.first(self._config.reservations_max))
         return sorted((self._waitlist.entry(key).queued for key in keys if key in queue), key=attrgetter("rank"))
@@ -287,6 +291,7 @@ class SchedulingPass(Component):
         """Pass a placed job's nodes and licences on to the next heads, before any other job can take them."""
         for option in self._waitlist.entries_of(entry.queued.job):
             self._plan.drop(option.queued.key)
+            self._rooms.release(option.queued.key)
             self._must_repeat |= option.queued.key in self._heads
         needs_licence = entry.queued.key in self._waitlist.licences
         self._waitlist.on_placed(entry)

@@ -247,7 +247,7 @@ class Waitlist(Component):
         return rank_._replace(score=-inf) if key in self._promoted else rank_
 
     def promote(self, keys: set[int]) -> None:
-        """Rank exactly these preempting jobs first in their tiers.
+        """Rank exactly these jobs first in their tiers, because capacity is being freed for them.
 
         Otherwise a better-ranked job would take the capacity of victims that its own QOS may not preempt.
         """

@@ -54,6 +54,7 @@ from scheduler.services.instance_spec import (
     spread_over,
 )
 from scheduler.services.instances import InstanceTable
+from scheduler.services.moves import InstanceMoves
 from scheduler.services.observation import ServiceObserver
 from scheduler.services.shared_volumes import rolled_back
 from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
@@ -108,6 +109,7 @@ class ServiceController(Component):
         self.definitions: Definitions[Service] = Definitions(SERVICE_KIND, shared)
         self.table = InstanceTable(shared)
         self.observer = ServiceObserver(shared, self.table, jobs)
+        self.moves = InstanceMoves(shared, jobs, self.definitions, self._adopt, self._stop)
         self._progress: dict[str, ServiceProgress] = {}
         self._dirty: dict[str, bool] = {}
         """The services to reconcile, and whether each has a change to publish."""
@@ -130,6 +132,9 @@ class ServiceController(Component):
         if progress is None:
             progress = self._progress[key] = ServiceProgress()
         return progress
+
+    def _adopt(self, key: str, job_id: int) -> None:
+        self.progress(key).jobs[job_id] = None
 
     def local_jobs(self, key: str) -> list[Job]:
         """Return a service's jobs whose home is this node and that are neither finished nor cancelled."""
@@ -292,6 +297,8 @@ class ServiceController(Component):
         local = self.local_jobs(key)
         gone = [job for job in local if job.spec.service and definitions.is_removed(key, job.spec.service.born)]
         self._jobs.cancel_unfinished(fx, *(job.id for job in gone))
+        if service is None or service.keeper != self._me:
+            self.moves.forget(key)
         if service is None:
             return
         if service.keeper != self._me:
@@ -381,6 +388,7 @@ class ServiceController(Component):
         if self._subtract_finished(fx, service, progress) or self._record_peak(fx, service):
             return
         instances = self.observer.instances(service, self.local_jobs(key), fx.now)
+        instances = self.moves.advance(fx, service, instances)
         if progress.version != service.version:
             progress.version, progress.ready_peak, progress.vacated_nodes = service.version, 0, []
             progress.reached, progress.reached_s = 0, fx.now

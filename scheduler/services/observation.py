@@ -191,7 +191,10 @@ class ServiceObserver(Component):
         reason = self._describe_absence(job, now) or seen.why or restart_text
         if job.id in self._no_capacity_since_s:
             reason = f"{reason}; {self._describe_unplaced(job)} (run `fofoca job explain {job.id}`)"
-        return InstanceView(job.id, 0, task.node, task.state, seen.version, seen.ready, addresses, reason)
+        paused = job.conditions.get(0, NO_CONDITION).frozen
+        return InstanceView(
+            job.id, 0, task.node, task.state, seen.version, seen.ready, addresses, reason, paused=paused
+        )
 
     def _describe_unplaced(self, job: Job) -> str:
         """Describe why an exited instance cannot restart: capacity is insufficient, or no node is eligible."""
@@ -212,6 +215,8 @@ class ServiceObserver(Component):
     def _describe_status(job: Job) -> str:
         """Describe the current activity or last failure of an instance that has been placed."""
         condition, failure = job.conditions.get(0, NO_CONDITION), job.last_failure
+        if condition.frozen:
+            return "paused"
         if failure is not None:
             last_line = failure.result.last_lines.strip().rpartition("\n")[2] if failure.result is not None else ""
             return f"{failure.reason}: {last_line}"[:REASON_CHARS_MAX] if last_line else failure.reason

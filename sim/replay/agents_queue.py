@@ -34,6 +34,7 @@ from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.releases import ReleaseEstimates
+from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.waitlist import Waitlist
 from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.licence_releases import LicenceReleases
@@ -104,8 +105,9 @@ class AgentsQueue(JobResolver):
         self._preemption = InstantPreemption(shared, plan, self._orders, self._running, self.preempted)
         holds = NoHolds(shared, self._orders.numbers)
         yields = YieldPlanner(shared, self._waitlist, plan, self._preemption, lambda _fx: None)
+        rooms = RoomHolds(shared, self._waitlist, plan, lambda _fx: None)
         self._pass = InstantPass(
-            shared, self._waitlist, plan, self._orders, holds, self._preemption, yields, lambda _fx, _entry: None
+            shared, self._waitlist, plan, self._orders, holds, self._preemption, yields, rooms, lambda _fx, _entry: None
         )
 
     @property

@@ -1,4 +1,4 @@
-"""Services, sites and the ingress."""
+"""Services, their rebalancing, sites and the ingress."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from node.gateway.ingress.controller import IngressController
 from node.gateway.ingress.directory import IngressDirectory
 from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.sites.directory import SiteDirectory
+from node.operations.rebalancer import Rebalancer
 
 
 def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
@@ -17,6 +18,9 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     wiring.api.add(SiteDirectory, parts.sites.directory)
     wiring.api.add(Catalogue, parts.sites.catalogue)
     wiring.api.add(IngressDirectory, parts.ingress)
+    rebalancer = Rebalancer(base.store, base.peers, parts.driver.machine, base.operations)
+    wiring.api.add(Rebalancer, rebalancer)
+    wiring.host_tasks.append(rebalancer.run)
 
 
 def start_ingress(wiring: Wiring, base: BaseParts, parts: SchedulerParts, process: CaddyProcess) -> None:

@@ -19,6 +19,7 @@ from node.api.framework.routes import ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.jobs import queue
 from node.api.jobs.admission import Work, admit
+from node.api.jobs.blocking_services import with_blocking_services
 from node.api.jobs.held_tasks import at_home_with_task_details
 from node.api.jobs.job_actions import job_change
 from node.api.jobs.job_list import read_states
@@ -153,7 +154,7 @@ async def _apply_event(context: RequestContext, event: Event) -> JobStateDocumen
 async def explain(context: RequestContext) -> ExplanationDocument:
     """Explain why a job or the selected tasks are pending, or how they were placed."""
     jobs, job_id = context.services.jobs, context.job.id
-    document = render.explanation(jobs.explain(job_id))
+    document = with_blocking_services(context, render.explanation(jobs.explain(job_id)))
     if context.tasks:
         view = jobs.machine.job(job_id, 0, TASKS_EXPLAINED_MAX, context.tasks)
         states = Counter(task.state for task in view.tasks)

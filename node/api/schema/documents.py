@@ -657,6 +657,7 @@ class InstanceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `reason`: why it is not ready.
     - `action`: in a deployment plan, one of keep, replace or stop.
     - `unhealthy`: whether it has failed its health checks but is still running.
+    - `paused`: whether its processes are frozen.
     """
 
     job: int
@@ -669,6 +670,7 @@ class InstanceDocument(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     action: str = ""
     unhealthy: bool = False
+    paused: bool = False
 
 
 class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):

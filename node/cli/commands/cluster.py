@@ -16,7 +16,7 @@ from node.base.errors import AgentUnreachable
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.bulk import for_each
-from node.cli.commands import cluster_backup, cluster_version, host_start, ingress, protection, single_copies
+from node.cli.commands import cluster_backup, cluster_version, host_start, ingress, protection, rebalance, single_copies
 from node.cli.names import NODE
 from node.command_support import connect
 from node.command_support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, CommandError
@@ -69,6 +69,7 @@ cluster.add_command(cluster_backup.restore)
 cluster.add_command(cluster_version.cluster_version)
 cluster.add_command(protection.protect)
 cluster.add_command(protection.recover)
+cluster.add_command(rebalance.rebalance)
 
 
 @cluster.command("create", short_help="Create a cluster with this host as its first node.")

@@ -76,6 +76,7 @@ RESTRICTIONS = {
 }
 OTHER_FIELDS = {
     # Defaults and exceptions forbid nothing.
+    "rebalance_moves_per_hour",
     "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "isolate_projects", "python_image", "python_index", "service_users"),
     # These restrict requests that create no work.

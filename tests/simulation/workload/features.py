@@ -40,7 +40,7 @@ FEATURES = {
         _SUBMIT, "queueing.partition|cpu_milli", "partition:tier preemption:mode=requeue|freeze,run_min_s"
     ),
     "services": Feature("/v1/services", r"deploy\.(?!ingress)|life\.(health|restart)|networking.publish|placement.spr"),
-    "replicas": Feature("PUT /v1/services|scale", "placement.(spread|prefer_spread)"),
+    "replicas": Feature("PUT /v1/services|scale|/v1/rebalances", "placement.(spread|prefer_spread)"),
     "policy": Feature(
         "PUT /v1/services|scale|services.*rollback|PATCH /v1/settings",
         "limit.memory_bytes|security.nesting",

@@ -1,0 +1,204 @@
+"""Read-only queries for rebalancing: this host's tasks, the queue's demands, and the services that block a job."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import islice
+from math import inf
+
+from msgspec.structs import replace
+
+from scheduler.components import Components
+from scheduler.executor.allocation import LocalAllocation
+from scheduler.model.errors import SchedulerError
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.rebalance import Demand, Inventory, Resident
+from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.service import InstanceState, Service, service_key
+from scheduler.placement.affinity import affinity_constraints, tags
+from scheduler.placement.fit import first_unmet
+from scheduler.placement.requirements import requirements
+from scheduler.rebalance.layout import Layout, affinity_rules
+from scheduler.rebalance.room import RoomSearch
+from scheduler.rebalance.search import helpful_tasks
+from scheduler.services.instance_spec import RACK, instance_spec
+from scheduler.services.moves import UNSETTLED, move_obstacle
+
+MEMORY_PERCENT_MAX = 90
+"""The share of its allocatable memory above which a host is overloaded."""
+QUEUED_MAX = 1000
+DEMANDS_MAX = 50
+BLOCKED_NODES_MAX = 10
+"""An explanation names the services on this many nodes, on which the job lacks the least."""
+
+
+def inventory(parts: Components, now: float) -> Inventory:
+    """Return this host's capacity and tasks."""
+    executor = parts.executor
+    report = executor.reporter.report()
+    residents = []
+    templates: dict[str, Resident] = {}
+    for local in executor.allocations().values():
+        if local.result is None:
+            residents.append(_resident(parts, local, templates, now))
+    # The CPU use of a saturated host equals its capacity. Only the tasks' demand shows by how much it is short.
+    demand = sum((_measured(parts, local) or NOTHING for local in executor.allocations().values()), NOTHING)
+    limit = Resources(report.allocatable.cpu_milli, report.allocatable.memory_bytes * MEMORY_PERCENT_MAX // 100)
+    return Inventory(
+        name=parts.node,
+        labels={"node": parts.node, **dict(report.labels)},
+        largest=report.largest,
+        free=executor.capacity.free,
+        headroom=executor.capacity.headroom,
+        margin=limit - Resources(demand.cpu_milli, _used_bytes(parts)),
+        residents=tuple(residents),
+        held=executor.holds.amounts(now),
+        accepting=report.accepting,
+        gpu_reserve=report.gpu_reserve,
+    )
+
+
+def _used_bytes(parts: Components) -> int:
+    """Return the host's memory use without the tasks that have stopped since they were measured."""
+    executor = parts.executor
+    live = {id_ for id_, local in executor.allocations().items() if local.live}
+    freed_bytes = sum(use.memory_bytes for id_, use in executor.learning.latest.items() if id_ not in live)
+    return max(0, executor.capacity.load.used.memory_bytes - freed_bytes)
+
+
+def _measured(parts: Components, local: LocalAllocation) -> Resources | None:
+    """Return a running task's latest use. CPU beyond its request is never guaranteed, so it does not count."""
+    use = parts.executor.learning.latest.get(local.allocation.id)
+    if use is None or local.result is not None:
+        return None
+    return Resources(min(round(use.wanted_milli), local.allocation.spec.request.cpu_milli), use.memory_bytes)
+
+
+def _resident(parts: Components, local: LocalAllocation, templates: dict[str, Resident], now: float) -> Resident:
+    """Describe a local task. `templates` caches the properties that the instances of a service share."""
+    allocation = local.allocation
+    spec = allocation.spec
+    resident = Resident(0, NOTHING, rules=tuple(affinity_rules(affinity_constraints(spec))))
+    if spec.kind is JobKind.SERVICE and local.live and parts.executor.capacity.end_of(allocation.id) == inf:
+        key = service_key(allocation.owner, spec.name)
+        service = parts.services.definitions.get(key) if spec.service is not None else None
+        if service is None:
+            name = f"{key} (job {allocation.id.job})"
+            resident = replace(resident, service=name, obstacle="it is a site or a job, not a deployed service")
+        else:
+            resident = templates[key] = templates.get(key) or _template(parts, service, resident, now)
+    return replace(
+        resident,
+        job=allocation.id.job,
+        request=_occupied(spec, parts.executor.reporter.report().largest),
+        used=_measured(parts, local) or Resources(spec.request.cpu_milli, spec.request.memory_bytes),
+        tags=tags(allocation.id.job, spec),
+    )
+
+
+def _occupied(spec: JobSpec, largest: Resources) -> Resources:
+    return largest if spec.queueing.exclusive else spec.request
+
+
+def _template(parts: Components, service: Service, resident: Resident, now: float) -> Resident:
+    """Add the rules that a replacement would have now. A running instance's own spread rules are outdated."""
+    policy = parts.job_policy
+    resident = replace(resident, service=service.key)
+    spec = service.spec_of(service.version)
+    if spec is None:
+        return replace(resident, obstacle=UNSETTLED)
+    try:
+        queued = policy.apply(service.owner, instance_spec(service, service.version), parts.clock.unix_s(now))
+    except SchedulerError as error:
+        return replace(resident, obstacle=f"its replacement would be refused: {error}")
+    delay = next((reason.text for reason, _ in policy.pending_reasons(queued, now)), "")
+    return replace(
+        resident,
+        obstacle=move_obstacle(spec) or delay or ("" if _is_settled(parts, service) else UNSETTLED),
+        is_global=spec.deploy.is_global,
+        rules=tuple(rule for rule in policy.constraints(queued, now) if not rule.soft),
+        preferences=tuple(rule for rule in requirements(spec) if rule.soft),
+        spread_label="" if spec.deploy.is_global else spec.placement.spread or spec.placement.prefer_spread or RACK,
+        must_spread=bool(spec.placement.spread),
+    )
+
+
+def _is_settled(parts: Components, service: Service) -> bool:
+    healthy = [
+        instance.is_healthy and instance.version == service.version and parts.view.alive(node)
+        for node, instance in parts.services.table.of_service(service.key)
+        if instance.state is not InstanceState.LEAVING
+    ]
+    return len(healthy) == service.replicas and all(healthy)
+
+
+def queued_demands(parts: Components, job: int) -> list[Demand]:
+    """Return the demands of a queued job at the leader. For job 0, return those of the first jobs that differ."""
+    if job:
+        return list(_demands(parts, job))
+    distinct: dict[tuple[Demand, ...], list[Demand]] = {}
+    for job_id, _ in islice(parts.leader.waitlist.in_order(), QUEUED_MAX):
+        demands = list(_demands(parts, job_id))
+        distinct.setdefault(tuple(replace(demand, job=0) for demand in demands), demands)
+    return [demand for demands in islice(distinct.values(), DEMANDS_MAX) for demand in demands]
+
+
+def _demands(parts: Components, job: int) -> Iterator[Demand]:
+    waitlist = parts.leader.waitlist
+    for entry in waitlist.entries_of(job):
+        wanted = entry.queued.eq_class
+        if entry.queued.key in waitlist.queue and not wanted.is_deferred:
+            yield Demand(job, wanted.amount, wanted.constraints, wanted.nodes or 1, entry.pending.partition)
+
+
+def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, list[str]]:
+    """Return the services, with their nodes, without whose departure a job can never start. Raises UnknownJob."""
+    job = parts.home.job(job_id)
+    if not job.placeable or job.pending_reasons or job.live or job.queue_status.preempting_nodes:
+        return {}
+    if parts.services.definitions.map.empty or _has_start_time(parts, job.spec, now):
+        return {}
+    hosts = _gossiped_inventories(parts)
+    layout = Layout(hosts)
+    idle = Layout(replace(host, residents=()) for host in hosts)
+    searches = []
+    for spec in (job.spec, *parts.job_policy.in_other_partitions(job.record.owner, job.spec).values()):
+        nodes, per_node = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
+        demand = Demand(job_id, spec.request * per_node, parts.job_policy.constraints(spec, now), nodes)
+        search = RoomSearch(layout, demand, may_wait=True)
+        if search.fits_already():
+            return {}
+        if RoomSearch(idle, demand, may_wait=True).fits_already():
+            searches.append(search)
+    goals = [goal for search in searches for goal in search.goals() if goal.lack()]
+    blockers: dict[str, dict[str, None]] = defaultdict(dict)
+    for goal in sorted(goals, key=lambda goal: goal.lack())[:BLOCKED_NODES_MAX]:
+        for task in helpful_tasks(goal):
+            blockers[task.resident.service][goal.host.name] = None
+    return {service: sorted(nodes) for service, nodes in blockers.items()}
+
+
+def _has_start_time(parts: Components, spec: JobSpec, now: float) -> bool:
+    """Return True if a task only waits for batch tasks. This spares most explanations a visit to every instance."""
+    constraints = parts.job_policy.constraints(spec, now)
+    eligible = (node for node in parts.view.nodes() if node.usable and not first_unmet(constraints, node.labels))
+    awaited = (node for node in eligible if -inf < parts.releases.earliest_free_s(node, spec.request) < inf)
+    return spec.gang is None and any(awaited)
+
+
+def _gossiped_inventories(parts: Components) -> list[Inventory]:
+    """Return the usable hosts with only their service instances, which every node has in its table."""
+    residents = defaultdict(list)
+    for service in parts.services.definitions.all():
+        for name, instance in parts.services.table.of_service(service.key):
+            spec = service.spec_of(instance.version)
+            node = parts.view.get(name)
+            if spec is not None and node is not None and instance.state is not InstanceState.LEAVING:
+                request = _occupied(spec, node.largest)
+                residents[name].append(Resident(instance.id.job, request, service=service.key, tags=tags(0, spec)))
+    return [
+        Inventory(node.name, node.labels, node.largest, node.free, NOTHING, NOTHING, tuple(residents[node.name]))
+        for node in parts.view.nodes()
+        if node.usable
+    ]
