@@ -7,7 +7,7 @@ how to handle its exit.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -23,9 +23,11 @@ from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.evictions import evicted_peak_bytes
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Admit, Reconcile, Stop, Tasks
+from scheduler.model.resources import Resources
 from scheduler.model.spec.script import as_sent
 from scheduler.model.task import AllocationId, count_restarts
 from scheduler.placement.affinity import tags_in_flight
+from scheduler.placement.fit import has_headroom
 from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
 
@@ -72,6 +74,12 @@ class Attempts(Component):
     def on_node(self, node: str) -> list[AllocationId]:
         """Return the live attempts that are assigned to a node, oldest first."""
         return list(self._by_node.get(node, ()))
+
+    def direct_options(self, names: Iterable[str], amount: Resources) -> AdmitOptions:
+        """Return the options with which the home itself places `amount` on each of the named nodes."""
+        nodes = map(self._view.get, names)
+        is_covered = all(node is not None and has_headroom(amount, node.headroom) for node in nodes)
+        return AdmitOptions(expects_headroom=is_covered and self._cluster_version.allows(7))
 
     def request_admission(
         self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions = DEFAULT_OPTIONS

@@ -11,7 +11,6 @@ from math import inf
 
 from scheduler.core.effects import Effects
 from scheduler.core.report_interval import busy_interval_s
-from scheduler.home.attempts import AdmitOptions
 from scheduler.home.broken_nodes import BrokenNodes
 from scheduler.home.gangs import Gangs
 from scheduler.home.job_constraints import next_task_constraints
@@ -23,7 +22,6 @@ from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.config import CONTENDED_S
 from scheduler.model.job import Constraint
 from scheduler.model.messages import BATCH_MAX
-from scheduler.placement.fit import has_headroom
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.reasons import chosen_by_policy
 
@@ -81,7 +79,7 @@ class FastPath(HomeComponent):
         all_slots = sum(placements.values())
         for node, slots in placements.items():
             reason = f"placed on {node} by its home node{explanation}"
-            options = AdmitOptions(expects_headroom=self._expects_headroom(job, node, slots))
+            options = self._attempts.direct_options((node,), job.spec.request * slots)
             self._ranges.fill(fx, job, node, min(slots, job.placeable), all_slots, reason, options)
             all_slots -= slots
 
@@ -90,12 +88,6 @@ class FastPath(HomeComponent):
         independent = not job.spec.placement.depends_on_siblings
         if independent and self._directly_placeable(job) and not job.queue_status.wanted and self.is_open(fx.now):
             self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")
-
-    def _expects_headroom(self, job: Job, name: str, tasks: int) -> bool:
-        node = self._view.get(name)
-        if node is None or not self._cluster_version.allows(7):
-            return False
-        return has_headroom(job.spec.request * tasks, node.headroom)
 
     def _directly_placeable(self, job: Job) -> int:
         """Return how many tasks the home may place itself. Only the leader has the usage of quotas."""
@@ -106,4 +98,4 @@ class FastPath(HomeComponent):
     ) -> str:
         """Explain the choice of node for a single task, and name the next best nodes."""
         others = self._view.runners_up(job.spec.request, required, job.id, images, placements)
-        return chosen_by_policy(self._config.policy, others, required)
+        return chosen_by_policy(self._config.policy, others, required, has_stages=self._view.has_stages)

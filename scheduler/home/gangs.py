@@ -79,7 +79,8 @@ class Gangs(HomeComponent):
         gang = _gang(job)
         nodes = self._choose(job, gang.nodes, ())
         if len(nodes) == gang.nodes:
-            self._begin(fx, job, nodes, "by its home node", "", AdmitOptions())
+            options = self._attempts.direct_options(nodes, job.spec.request * gang.tasks_per_node)
+            self._begin(fx, job, nodes, "by its home node", "", options)
 
     def place_as_directed(self, fx: Effects, job: Job, leader: str, directive: PlaceGang) -> None:
         nodes = list(directive.nodes)
@@ -178,7 +179,7 @@ class Gangs(HomeComponent):
     def _start(self, fx: Effects, job: Job, state: _GangPlacement) -> None:
         state.starting = True
         self._timers.cancel(("gang_timeout", job.id))
-        options = state.options._replace(reserve_s=0.0, gang_nodes=tuple(state.nodes))
+        options = state.options._replace(reserve_s=0.0, gang_nodes=tuple(state.nodes), expects_headroom=False)
         for index in job.live:
             state.missing[index] = None
             record = job.tasks[index]

@@ -315,6 +315,11 @@ class ClusterView:
         """Return whether any usable node has few free container addresses."""
         return any(self._nodes[name].usable for name in self._short_of_addresses)
 
+    @property
+    def has_stages(self) -> bool:
+        """Whether the nodes' headroom or GPUs can override the placement policy."""
+        return not self._engine.has_one_stage
+
     def is_feasible(self, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
         """Return whether any usable node could run such a task if it were empty.
 

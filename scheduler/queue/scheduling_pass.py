@@ -308,7 +308,7 @@ class SchedulingPass(Component):
         others = self._view.runners_up(eq_class.amount, eq_class.constraints, job, images, placements, usable)
         if is_backfill and (overtaken := self._plan.first_waiting_for(placements, entry.queued)) is not None:
             return backfilled_past(overtaken, others)
-        return chosen_by_policy(self._config.policy, others, eq_class.constraints)
+        return chosen_by_policy(self._config.policy, others, eq_class.constraints, has_stages=self._view.has_stages)
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
