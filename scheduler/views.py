@@ -16,6 +16,7 @@ from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.unfit_nodes import describe_failed_start
 from scheduler.job_list import TASKS_LISTED_MAX, ShownTasks
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
+from scheduler.model.evictions import Eviction, evictions
 from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
 from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 from scheduler.model.reasons import Limit
@@ -47,6 +48,7 @@ class TaskView(msgspec.Struct, frozen=True):
     preempted_unix_s: float = 0.0
     former_terms: tuple[FormerTerms, ...] = ()
     resize: Resize | None = None
+    evictions: tuple[Eviction, ...] = ()
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -395,6 +397,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         record.preempted_unix_s,
         job.record.former_terms,
         job.resizes.get(index),
+        tuple(evictions(record)),
     )
 
 

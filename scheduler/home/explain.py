@@ -20,6 +20,7 @@ from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals
+from scheduler.model.evictions import describe_evictions
 from scheduler.model.job import PendingReason, State
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.reasons import for_job
@@ -92,6 +93,7 @@ class Explanation(msgspec.Struct, frozen=True):
     """The reasons why nodes failed to run the job."""
     last_failure: Failure | None = None
     """The most recent failure, unless the job succeeded in the end."""
+    evictions: tuple[str, ...] = ()
     schedule: str = ""
     unschedulable: str = ""
     """The main reason why the job could not start even if the available nodes were idle, or "" if it could."""
@@ -172,6 +174,7 @@ def explain(
         disabled=diagnosis.disabled(),
         unfit=tuple(unfit),
         last_failure=last_failure(job),
+        evictions=describe_evictions(job.tasks.items()),
         unschedulable=_describe_unschedulable(job, diagnosis, view) if pending and not unfit else "",
         quota_reason=quota_reasons[0] if quota_reasons else "",
     )

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import islice
 from typing import NamedTuple
 
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import format_amount
 from scheduler.model.task import TaskRecord
+
+SEARCHED_TASKS_MAX = 100
+"""Every status request explains its job, so the search must stay short for a large array."""
+DESCRIBED_MAX = 10
 
 
 class Eviction(NamedTuple):
@@ -24,6 +30,8 @@ class Eviction(NamedTuple):
 
 def evictions(record: TaskRecord) -> list[Eviction]:
     """Return the evictions among a task's recorded attempts, oldest first."""
+    if not record.previous and (record.result is None or not record.result.evicted):
+        return []
     attempts = {previous.attempt: (previous.node, previous.result) for previous in record.previous}
     if record.state.final:
         attempts.setdefault(record.attempt, (record.node, record.result))
@@ -32,6 +40,13 @@ def evictions(record: TaskRecord) -> list[Eviction]:
         for attempt, (node, result) in attempts.items()
         if result is not None and result.evicted
     ]
+
+
+def describe_evictions(tasks: Iterable[tuple[int, TaskRecord]]) -> tuple[str, ...]:
+    """Describe the first few evictions of the given (index, record) pairs."""
+    searched = islice(tasks, SEARCHED_TASKS_MAX)
+    lines = (f"task {index}: {eviction.describe()}" for index, record in searched for eviction in evictions(record))
+    return tuple(islice(lines, DESCRIBED_MAX))
 
 
 def evicted_peak_bytes(spec: JobSpec, record: TaskRecord) -> int:

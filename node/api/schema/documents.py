@@ -211,6 +211,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `previous`: the most recent earlier attempts, oldest first.
     - `time_limit_s`: present if the task's time limit differs from the job's.
     - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
+    - `evictions`: descriptions of the recent attempts that a node stopped for lack of a resource, if there are any.
     - `resize`: the current size of a running task that was resized.
     """
 
@@ -236,6 +237,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
     resize: Resize | msgspec.UnsetType = msgspec.UNSET
+    evictions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
 
@@ -579,6 +581,8 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     `position` is 1 for the next job in the leader's queue, and null if the job is not queued. `start_in_s` is the time
     until the job's reservation begins, or null if it has none. `unschedulable` is the main reason why the job could not
     start even if the available nodes were idle, and is empty if it could.
+
+    `evictions` describes recent attempts that a node stopped for lack of a resource, if there are any.
     """
 
     id: int
@@ -593,6 +597,7 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     start_in_s: float | None
     leader: str
     tasks: list[ExplainedTaskDocument]
+    evictions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     last_failure: FailureDocument | None = None
     schedule: str = ""
     unschedulable: str = ""

@@ -186,6 +186,7 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
         asked=_payer_fields(terms) if terms and task.result is None else msgspec.UNSET,
         resize=task.resize or msgspec.UNSET,
+        evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
         result=_result(task.result, task.former_terms),
         previous=tuple(
             to_document(PreviousAttemptDocument, each, result=_result(each.result, task.former_terms))
@@ -235,6 +236,7 @@ def explanation(explained: Explanation) -> ExplanationDocument:
         start_in_s=None if explained.start_in_s is None else round(explained.start_in_s, 3),
         tasks=[msgspec.structs.asdict(task) for task in explained.placed],
         last_failure=_failure(explained.last_failure),
+        evictions=explained.evictions or msgspec.UNSET,
     )
 
 
@@ -246,6 +248,7 @@ def explained_tasks(
     description = ", ".join(f"{count} {state.value}" for state, count in states.items())
     single_task = view.tasks[0] if len(view.tasks) == 1 else None
     failure = document.last_failure
+    evictions = tuple(f"task {task.index}: {eviction.describe()}" for task in view.tasks for eviction in task.evictions)
     return msgspec.structs.replace(
         document,
         state=single_task.state if single_task is not None else document.state,
@@ -256,6 +259,7 @@ def explained_tasks(
         pending_tasks=pending,
         unschedulable=document.unschedulable if pending else "",
         last_failure=failure if failure and ranges_contain(tasks, failure.task) else None,
+        evictions=evictions or msgspec.UNSET,
         tasks=[
             {"index": task.index, "node": task.node, "state": task.state, "reason": task.reason or task.state.value}
             for task in view.tasks

@@ -84,6 +84,9 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     output.print_table(*_task_table(shown))
     if count > len(shown):
         print(f"... and {count - len(shown)} more (--json shows all)")
+    for task in shown:
+        for eviction in task.get("evictions", ()):
+            print(f"Task {task['index']}: {printable(eviction)}")
     if failed and count > 1:
         indexes = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
         print(f"Failed tasks: {_shortened(indexes, is_short)} ({len(failed)} of {count})")
@@ -169,6 +172,8 @@ def _print_explanation(response: ExplanationDocument) -> None:
     print(*conclusion_lines(response), status, *others, sep="\n  ")
     if response.get("schedule"):
         print(f"  started by schedule {response['schedule']}")
+    for eviction in response.get("evictions", ()):
+        print(f"  {printable(eviction)}")
     tasks = response.get("tasks", ())
     for task in tasks[:TASKS_EXPLAINED_MAX]:
         print(f"  task {task['index']}: {printable(task['reason'])}")

@@ -47,6 +47,9 @@ def test_service_is_placed_by_its_peak_after_a_shortage_and_after_a_restart(shel
     shell.advance(70)
     task = running_task(shell, first["job"])
     assert (task["node"], task["attempt"]) == ("n3", 2)
+    for command in ("show", "explain"):
+        output = shell.ok("job", command, first["job"]).out
+        assert f"attempt 1 was evicted from {first['node']} at a peak of" in output
 
     shell.cluster.hosts["n1"].power_cut()
     shell.advance(90)
