@@ -84,9 +84,7 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     output.print_table(*_task_table(shown))
     if count > len(shown):
         print(f"... and {count - len(shown)} more (--json shows all)")
-    for task in shown:
-        for eviction in task.get("evictions", ()):
-            print(f"Task {task['index']}: {printable(eviction)}")
+    _print_evictions(shown)
     if failed and count > 1:
         indexes = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
         print(f"Failed tasks: {_shortened(indexes, is_short)} ({len(failed)} of {count})")
@@ -100,6 +98,12 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
 
 def _shortened(text: str, is_short: bool) -> str:
     return f"{text[:TEXT_SHOWN_MAX]}... (--wide shows all)" if is_short and len(text) > TEXT_SHOWN_MAX else text
+
+
+def _print_evictions(tasks: Sequence[TaskDocument]) -> None:
+    for task in tasks:
+        for eviction in task.get("evictions", ()):
+            print(f"Task {task['index']}: {printable(eviction)}")
 
 
 def _failed_tasks(agents: Agents, job: JobTasks, response: JobDocument) -> list[TaskDocument]:
