@@ -142,6 +142,7 @@ PARTS = {
         "sim/purchase/",
         "sim/test_agents_queue.py",
         "sim/test_replay_",
+        "sim/test_replication.py::test_etcd_loses_nothing",
         "sim/test_simulation_docs.py",
         "scheduler/rebalance/test_planner_against_solver.py",
         "simulation/decisions/test_rebalance.py::test_automatic_",
