@@ -72,5 +72,7 @@ def _task_use(name: str, before: Usage, now: Usage, elapsed_s: float) -> TaskUse
     waited_milli = None
     if now.waited_ns is not None and before.waited_ns is not None:
         waited_milli = max(0, now.waited_ns - before.waited_ns) / elapsed_s / 1e6
-    memory_bytes = now.memory_bytes + now.swapped_bytes
+    # The kernel's statistics can lag, so that new cache briefly appears as used. The supervisor's peak excludes it.
+    resident_bytes = min(now.memory_bytes, now.peak_bytes or now.memory_bytes)
+    memory_bytes = resident_bytes + now.swapped_bytes
     return TaskUse(AllocationId.parse(name), cpu_milli, waited_milli, memory_bytes, now.peak_bytes)

@@ -13,8 +13,10 @@
 #include "supervise_usage.h"
 
 enum {
-    FAST_MS = 100,  /* the sampling interval while the usage changes */
-    SLOW_MS = 2000, /* the interval while it is steady */
+    FAST_MS = 100,   /* the sampling interval while the usage changes */
+    SLOW_MS = 2000,  /* the interval while it is steady */
+    IDLE_MS = 10000, /* the interval after the task has used no CPU for about two minutes */
+    IDLE_STEP_MS = 400,
     NOISE_BYTES = 2 << 20,
     CACHED_PEAK_BYTES = 16 << 20, /* the cache in the kernel's peak that justifies a reset */
     STAT_BYTES = 8192,
@@ -67,7 +69,7 @@ static long long field(const char *stat, const char *key) {
 static int read_usage(void) {
     char stat[STAT_BYTES];
     long long charged = config.memory[0] ? read_charged() : -1;
-    long long cached = 0, mapped = 0;
+    long long cached = 0, mapped = 0, used = charged;
     if (charged > NOISE_BYTES) { /* memory.stat is slow, and most short tasks are smaller */
         if (read_text(config.memory, "memory.stat", stat, sizeof stat) <= 0) {
             return 0;
@@ -75,10 +77,16 @@ static int read_usage(void) {
         if (strstr(stat, "\ntotal_active_file ")) {
             cached = field(stat, "\ntotal_inactive_file ") + field(stat, "\ntotal_active_file ");
             mapped = field(stat, "\ntotal_mapped_file ");
+            used = field(stat, "\ntotal_rss ") + field(stat, "\ntotal_shmem ");
+            used += read_number(config.memory, "memory.kmem.usage_in_bytes", "");
+            used += field(stat, "\ntotal_unevictable ");
         } else {
             cached = field(stat, "\ninactive_file ") + field(stat, "\nactive_file ");
             cached += field(stat, "\nslab_reclaimable ");
             mapped = field(stat, "\nfile_mapped ");
+            used = field(stat, "\ninactive_anon ") + field(stat, "\nactive_anon ") + field(stat, "\nunevictable ");
+            used += field(stat, "\nslab_unreclaimable ") + field(stat, "\npagetables ");
+            used += field(stat, "\nkernel_stack ") + field(stat, "\nsock ");
         }
         long long afterwards = read_charged(); /* a file may have been deleted between the reads */
         charged = MIN(charged, afterwards);
@@ -86,20 +94,30 @@ static int read_usage(void) {
     if (charged < 0) {
         return 0;
     }
+    /* memory.stat can lag by two seconds. Memory that it does not explain yet may be cache. */
+    self.memory.is_stale = charged - cached - used > 2 * NOISE_BYTES + used / 16;
+    if (self.memory.is_stale) {
+        cached = charged - used;
+    }
     self.memory.charged = charged;
     self.memory.cached = MIN(cached, charged);
     self.memory.most_mapped = MAX(self.memory.most_mapped, MIN(mapped, cached));
     return 1;
 }
 
-/* Update the task's peak. Return whether the cgroup could be read. */
-static int update_peak(void) {
+/* Update the task's peak. Return whether the kernel's peak was evaluated, which waits for a consistent sample. */
+static int update_peak(int is_last) {
     long long cached_before = self.memory.cached;
     long long kernel_peak = config.memory[0] ? read_kernel_peak() : -1;
     if (!read_usage()) {
         return 0;
     }
     long long highest = self.memory.charged;
+    if (self.memory.is_stale && !is_last) {
+        self.memory.peak = MAX(self.memory.peak, highest - self.memory.cached - self.memory.base);
+        self.memory.cached = cached_before;
+        return 0;
+    }
     /* If the cache has shrunk, its size at the time of the kernel's peak is unknown. */
     if (kernel_peak > self.memory.kernel_peak && self.memory.cached + NOISE_BYTES >= cached_before) {
         highest = MAX(highest, kernel_peak);
@@ -127,14 +145,21 @@ void sample_memory(long long now) {
     self.memory.cpu_ns = read_cpu_ns();
     int has_run = self.memory.cpu_ns < 0 || self.memory.cpu_ns != before.cpu_ns;
     /* A kernel peak that consists of cache would hide later spikes. */
-    if (has_run && update_peak() && self.memory.kernel_peak > self.memory.peak + CACHED_PEAK_BYTES) {
+    if ((has_run || before.is_stale) && update_peak(0) &&
+        self.memory.kernel_peak > self.memory.peak + CACHED_PEAK_BYTES) {
         reset_kernel_peak();
     }
     if (self.memory.peak > before.peak && !range.active) {
         update_running();
     }
     long long change = llabs(self.memory.charged - before.charged) + llabs(self.memory.cached - before.cached);
-    self.memory.interval_ms = change > NOISE_BYTES ? FAST_MS : MIN(2 * before.interval_ms, SLOW_MS);
+    if (change > NOISE_BYTES) {
+        self.memory.interval_ms = FAST_MS;
+    } else if (has_run) {
+        self.memory.interval_ms = MIN(2 * before.interval_ms, SLOW_MS);
+    } else {
+        self.memory.interval_ms = MIN(before.interval_ms + IDLE_STEP_MS, IDLE_MS);
+    }
     self.sample_at = now + self.memory.interval_ms;
 }
 
@@ -150,7 +175,7 @@ static long long largest_process(void) {
 }
 
 long long final_peak(int hit_limit) {
-    int is_measured = update_peak() || self.memory.peak > 0;
+    int is_measured = update_peak(1) || self.memory.peak > 0;
     close_kernel_peak();
     if (!is_measured) {
         return -1;

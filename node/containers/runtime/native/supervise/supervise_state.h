@@ -59,6 +59,7 @@ struct memory_samples {
     long long base;                                 /* the used memory of a warm container before this task */
     long long peak;                                 /* the task's highest used memory */
     long long interval_ms;
+    int is_stale; /* whether memory.stat lagged behind the charged bytes at the last sample */
 };
 
 struct task_state {
