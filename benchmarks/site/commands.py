@@ -8,8 +8,9 @@ Each system has three nodes, one per partition, and one running job fills each n
 has default settings. Slurm has accounting, and default scheduler parameters apart from `defer`, which makes its
 submissions cheaper. An administrator, who sees all jobs, runs the commands.
 
-The figures are CPU seconds of the client + the servers, less the servers' use while idle. Fofoca's servers are all
-agents and etcd members. Slurm's are slurmctld, slurmdbd, MariaDB and MUNGE. A repeated query has its median.
+The figures are CPU seconds of the client + the servers, including the servers' background work during the command.
+Fofoca's servers are all agents and etcd members. Slurm's are slurmctld, slurmdbd, MariaDB and MUNGE. A repeated query
+has its median.
 """
 
 from __future__ import annotations
@@ -20,7 +21,6 @@ import os
 import pwd
 import random
 import shlex
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -50,8 +50,8 @@ JOBS_PER_REQUEST = 20
 SUBMITTERS = 4
 REPEATS = 3
 REPEAT_BUDGET_S = 5.0
-IDLE_SAMPLES = 3
-CANCEL_SETTLE_S = 3.0
+SETTLE_S = 3.0
+CANCEL_SETTLE_S = 1.0
 """The time after a cancellation in which the servers' work still counts, because Slurm stores it later."""
 TIMEOUT_S = 300.0
 
@@ -77,33 +77,28 @@ class System:
     servers: list[psutil.Process]
     """The first one holds the jobs."""
     submit: Callable[[str, Sequence[Options]], None]
-    idle_cores: float = 0.0
 
     def servers_cpu_s(self) -> float:
         # This is the ID from clock_getcpuclockid(3). The times in /proc have a resolution of only 10 ms.
         return sum(time.clock_gettime(~server.pid << 3 | 2) for server in self.servers)
 
-    def measure_idle(self) -> None:
-        samples = []
-        for _ in range(IDLE_SAMPLES):
-            before_s = self.servers_cpu_s()
-            time.sleep(1)
-            samples.append(self.servers_cpu_s() - before_s)
-        self.idle_cores = statistics.median(samples)
-
     def run(self, command: str, host: str = "", settle_s: float = 0.0) -> tuple[Cost, int]:
         """Return the cost of a command and the number of lines that it printed."""
         prefix = self.hosts[host] if host else next(iter(self.hosts.values()))
-        before_s = self.servers_cpu_s()
-        began_s = time.monotonic()
-        script = f'TIMEFORMAT="%U %S"; time {command}'
-        done = subprocess.run([*prefix, "bash", "-c", script], capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise SystemExit(f"`{command}` failed: {done.stderr}")
+        script = f'echo; read; TIMEFORMAT="%U %S"; time {command}'
+        pipe = subprocess.PIPE
+        with subprocess.Popen(
+            [*prefix, "bash", "-c", script], stdin=pipe, stdout=pipe, stderr=pipe, text=True
+        ) as shell:
+            assert shell.stdout is not None
+            shell.stdout.readline()  # The time to enter the host does not count.
+            before_s = self.servers_cpu_s()
+            output, errors = shell.communicate("\n")
+        if shell.returncode:
+            raise SystemExit(f"`{command}` failed: {errors}")
         time.sleep(settle_s)
-        servers_s = self.servers_cpu_s() - before_s - self.idle_cores * (time.monotonic() - began_s)
-        client_s = sum(map(float, done.stderr.split()[-2:]))
-        return Cost(client_s, max(0.0, servers_s)), done.stdout.count("\n")
+        client_s = sum(map(float, errors.split()[-2:]))
+        return Cost(client_s, self.servers_cpu_s() - before_s), output.count("\n")
 
     def median_cost(self, command: str, host: str, rows_min: int) -> Cost:
         costs: list[Cost] = []
@@ -254,11 +249,10 @@ def measure(system: System, backlog: Backlog, blocker: str) -> Iterator[tuple[st
     jobs = sum(map(len, backlog.values())) + len(NODES)
     yield "Memory before the backlog", main_host, system.memory()
     fill(system, backlog, blocker)
-    system.measure_idle()
+    time.sleep(SETTLE_S)
     yield "The first `squeue`", main_host, str(system.run("squeue")[0])
     system.wait_for_lines("sacct -anX", jobs)
-    system.measure_idle()
-    yield "Cores in use while idle", main_host, f"{system.idle_cores:.2f}"
+    yield "One idle second", main_host, str(system.run("sleep 1")[0])
     lines_of = {"squeue": jobs, "squeue -u USER": len(backlog[users[0]]), "sacct -aX": jobs, "sacct -a": jobs}
     for command, lines_min in (lines_of | {"sinfo": len(NODES)}).items():
         for host in system.hosts:

@@ -44,7 +44,7 @@ JOBS_PER_PAGE = 2_000
 EVENTS_PER_PAGE = 1_000
 QUEUED_PER_PAGE = 10_000
 REPEATABLE = ("GET", "DELETE")
-REPEATABLE_POST = "/v1/job-actions"
+REPEATABLE_POST = API.change_jobs({"action": "cancel", "jobs": []}).target
 RESPONSE_BYTES_MAX = 256 << 20
 LARGE_RESPONSE_BYTES = 2 << 20
 """From this size on, a faster JSON decoder saves more time than its import takes."""

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
-
-from node.slurm.output.columns import Column
 
 _OF_JOB = (
     "name home owner state frozen started_unix_s waits_for why why_code why_limit listed untried task_time_limits_s "
@@ -28,6 +25,6 @@ BRIEF_COLUMNS = frozenset({
 })  # fmt: skip
 
 
-def fields_for(columns: Iterable[Column[Any]]) -> str | None:
+def fields_for(headers: Iterable[str]) -> str | None:
     """Return the value of the query parameter `fields` for a table, or None if it needs all fields."""
-    return BRIEF_FIELDS if all(column.header in BRIEF_COLUMNS for column in columns) else None
+    return BRIEF_FIELDS if BRIEF_COLUMNS.issuperset(headers) else None

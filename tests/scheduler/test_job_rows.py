@@ -6,11 +6,14 @@ import msgspec
 import pytest
 
 from scheduler import job_rows
+from scheduler.home.jobs import Job
 from scheduler.job_list import JobFilter, ShownTasks
+from scheduler.model.job import ArrayRange
+from scheduler.views import job_summary
 from sim.faults.host import Host
 from sim.faults.world import run_world
 from tests.scheduler.home.test_job_list import submit
-from tests.scheduler.test_whole_cluster import Cluster
+from tests.scheduler.test_whole_cluster import Cluster, replace_spec
 
 
 class CountingEncoder:
@@ -59,3 +62,23 @@ def test_rows_beyond_the_memory_limit_are_built_again(monkeypatch):
     encode = CountingEncoder()
     assert rows(agent, encode) == rows(agent, encode) == expected
     assert encode.calls == 4
+
+
+def test_inputs_of_a_row_cover_the_fields_that_a_summary_reads(monkeypatch):
+    derived = {"_cancelled_untried", "_counts", "_untried", "indices", "live", "waits_per_task"}
+    cluster = Cluster(nodes=1, run_mean_s=1e6)
+    job_id = submit(cluster, replace_spec(array=ArrayRange(0, 5, throttle=1)))
+    cluster.run(5.0)
+    parts = cluster.agent("n1")._parts
+    job = parts.home.jobs[job_id]
+    read = set()
+
+    def record(job, name):
+        read.add(name)
+        return object.__getattribute__(job, name)
+
+    monkeypatch.setattr(Job, "__getattribute__", record)
+    assert job_rows.JobRows(parts)._inputs(job) is not None
+    covered = read | derived
+    assert job_summary(job, "n1", ShownTasks.ALL).tasks
+    assert read.intersection(Job.__slots__) - covered == set(), "add these fields to JobRows._inputs"

@@ -35,7 +35,7 @@ from node.api.jobs.list_rows import (
     read_fields,
     row_of,
     select_fields,
-    split_page,
+    split_pages,
 )
 from node.api.schema import render
 from node.api.schema.documents import JobSummaryDocument
@@ -158,7 +158,7 @@ async def _all_rows(context: RequestContext, job_filter: JobFilter) -> list[Row]
     turn = context.services.job_list_cache.building
     rows = await _local_rows(context, job_filter)
     lists, unresponsive = await _other_lists(context, job_filter)
-    rows += await collect(map(split_page, chain.from_iterable(lists.values())), turn)
+    rows += await collect(split_pages(chain.from_iterable(lists.values())), turn)
     async with turn:
         rows.sort(reverse=job_filter.newest_first)
     if archived := await archived_rows(context, job_filter, rows, context.integer("archived")):
@@ -217,10 +217,9 @@ async def _fallback_lists(
         if not job_filter.ids and context.services.homes.status(name).is_reachable:
             raise PeerUnreachable(name, "it did not list its jobs in time")
         if cached := cache.lookup(name, (query, fields), user) or cache.lookup(name, (query, frozenset()), user):
-            fallbacks[name] = []
-            for page in msgspec.msgpack.decode(cached, type=Pages):
-                async with cache.building:
-                    fallbacks[name].append(join_rows(select_fields(_within_period(page, job_filter), fields)))
+            batches = split_pages(msgspec.msgpack.decode(cached, type=Pages))
+            selected = (select_fields(_within_period(rows, job_filter), fields) for rows in batches)
+            fallbacks[name] = [join_rows(await collect(selected, cache.building))]
     if unknown := [name for name in unresponsive if name not in fallbacks]:
         seen = await jobs_from_executors(context, unknown, job_filter)
         await _check_complete(context, job_filter, unknown, seen)
@@ -229,11 +228,11 @@ async def _fallback_lists(
     return fallbacks
 
 
-def _within_period(page: bytes, job_filter: JobFilter) -> list[Row]:
+def _within_period(rows: list[Row], job_filter: JobFilter) -> list[Row]:
     """Apply the filter's lower bounds on time, which are not part of a cached page's key."""
     return [
         row
-        for row, job in zip(split_page(page), _decode_times(page), strict=True)
+        for row, job in zip(rows, _decode_times(join_rows(rows)), strict=True)
         if job.submitted_unix_s >= job_filter.since_unix_s
         and not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s
     ]

@@ -20,6 +20,7 @@ from node.base.errors import InvalidValue
 from scheduler.job_rows import LongRow, Row
 from scheduler.views import JobSummary
 
+SPLIT_ROWS = 2_000
 ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s")
 """The fields with which a node merges and filters the lists of other nodes."""
 FIELDS = frozenset(
@@ -36,7 +37,7 @@ class _Position(msgspec.Struct, frozen=True, gc=False):
 
 _encode = msgspec.json.Encoder().encode
 _decode_summary = msgspec.json.Decoder(JobSummaryDocument).decode
-_decode_positions = msgspec.json.Decoder(list[_Position]).decode
+_decode_position = msgspec.json.Decoder(_Position).decode
 _split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
@@ -49,10 +50,14 @@ def row_of(job: JobSummaryDocument) -> Row:
     return job.submitted_unix_s, job.id, _encode(job)
 
 
-def split_page(page: bytes) -> list[Row]:
-    """Return the rows of a JSON array."""
-    pairs = zip(_decode_positions(page), _split_array(page), strict=True)
-    return [(job.submitted_unix_s, job.id, bytes(encoded)) for job, encoded in pairs]
+def split_pages(pages: Iterable[bytes]) -> Batches:
+    """Yield the rows of JSON arrays. The list of a failed home node is a single page of any length."""
+    for page in pages:
+        items = _split_array(page)
+        for first in range(0, len(items), SPLIT_ROWS):
+            batch = items[first : first + SPLIT_ROWS]
+            pairs = zip(map(_decode_position, batch), batch, strict=True)
+            yield [(job.submitted_unix_s, job.id, bytes(encoded)) for job, encoded in pairs]
 
 
 def join_rows(rows: Iterable[Row]) -> bytes:

@@ -62,7 +62,7 @@ async def add_steps(context: RequestContext, rows: list[Row]) -> None:
 
 def _next_batch(rows: list[Row], first: int) -> tuple[dict[int, JobAttempts], int]:
     """Return the attempts of some rows by their position, and the position of the next row."""
-    jobs = {}
+    jobs: dict[int, JobAttempts] = {}
     size_bytes = 0
     for position, (_, job_id, encoded) in enumerate(rows[first : first + BATCH_JOBS], first):
         if size_bytes > BATCH_BYTES:

@@ -60,14 +60,14 @@ async def read_steps(
     services: Services, jobs: Sequence[JobAttempts], unresponsive: set[str]
 ) -> list[list[TaskStepsDocument]]:
     """Return the steps of each job. `unresponsive` has the nodes to skip, and receives those that do not respond."""
-    found: dict[AllocationId, TaskSteps] = {}
+    reports: dict[AllocationId, TaskSteps] = {}
 
     async def fetch_steps(node: str, ids: list[AllocationId]) -> None:
         try:
             for first in range(0, len(ids), TASKS_PER_CALL):
                 page = tuple(ids[first : first + TASKS_PER_CALL])
                 received = await services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
-                found.update(zip(page, received, strict=False))
+                reports.update(zip(page, received, strict=False))
         except (PeerError, Busy):
             unresponsive.add(node)
 
@@ -81,12 +81,12 @@ async def read_steps(
         for node, ids in by_node.items():
             if node not in skipped:
                 nursery.start_soon(fetch_steps, node, ids)
-    return [list(_documents(job, found)) for job in jobs]
+    return [list(_documents(job, reports)) for job in jobs]
 
 
-def _documents(job: JobAttempts, found: Mapping[AllocationId, TaskSteps]) -> Iterator[TaskStepsDocument]:
+def _documents(job: JobAttempts, reports: Mapping[AllocationId, TaskSteps]) -> Iterator[TaskStepsDocument]:
     for node, id_ in job.attempts:
-        report = found.get(id_, NO_STEPS)
+        report = reports.get(id_, NO_STEPS)
         if report != NO_STEPS:
             steps = [_step(step, job.gang_nodes or [node]) for step in report.steps]
             yield TaskStepsDocument(task=id_.index, steps=steps, cpu_s=report.cpu_s, memory_bytes=report.memory_bytes)

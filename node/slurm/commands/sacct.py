@@ -73,7 +73,7 @@ def main(arguments: Sequence[str]) -> int:
     is_table = not parsed.values.keys() & {"batch-script", "json", "yaml"}
     columns = _columns(parsed) if is_table else []
     is_brief = is_table and not parsed.values.keys() & {"jobs", *RECORD_FILTERS}
-    selected = _select_records(parsed, fields_for(field.column for field in columns) if is_brief else None)
+    selected = _select_records(parsed, fields_for(field.column.header for field in columns) if is_brief else None)
     shown = chain(list(islice(selected, 1)), selected)  # An error must come before the table's header.
     if "batch-script" in parsed:
         return _print_scripts({record.line.job["id"] for record in shown})

@@ -76,7 +76,7 @@ def _show(parsed: ParsedOptions) -> int:
     if "steps" in parsed:
         query["steps"] = 1
     elif not (as_json or wanted or parsed.get("sort")):
-        query["fields"] = fields_for(field.column for field in fields)
+        query["fields"] = fields_for(field.column.header for field in fields)
     jobs = agent.jobs(**query)
     missing = agent.missing
     if wanted and not jobs and not _known(agent, wanted):

@@ -112,3 +112,24 @@ def test_commands_reach_the_rerun_of_a_finished_element(shell, by_own_id):
     assert ana.output("squeue -h -o %t") == "R"
     ana.output(f"scancel 5999 {element}")
     assert listed(ana) == []
+
+
+@with_shell
+def test_commands_reach_the_rerun_of_an_archived_job(shell):
+    def archive_finished_jobs():
+        act(shell, "cancel", *submit(shell, *[HELD] * 12, user="ben"), user="ben")
+        shell.advance(15)
+
+    shell.start_cluster([HostSpec(config={"scheduler": {"history_jobs_max": 10}})])
+    ana = shell.login("ana")
+    job = int(ana.output("sbatch --parsable --wrap true"))
+    shell.finish(job, exit_code=1)
+    shell.advance(5)
+    archive_finished_jobs()
+    assert act(shell, "cancel", job) == [{"job": str(job), "state": "failed"}]
+    ana.output(f"scontrol requeuehold {job}")
+    assert "Invalid job id" in shell.login("ben").run(f"scancel {job}").err
+    assert ana.output(f"sacct -nXP -o state -j {job}").split() == ["FAILED", "PENDING"]
+    ana.output(f"scancel {job}")
+    archive_finished_jobs()
+    assert ana.output(f"sacct -nXP -o state -j {job}").split()[:2] == ["FAILED", "CANCELLED"]
