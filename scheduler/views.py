@@ -433,38 +433,3 @@ def startable_wait_s(leader: QueueLeader, view: ClusterView, now: float) -> floa
         if not eq_class.nodes and view.place(eq_class.amount, eq_class.constraints, 1, first.queued.job):
             startable.append(first)
     return max((now - each.queued.rank.since_s for each in startable), default=0.0)
-
-
-def queue_view(leader: QueueLeader, now: float, owner: str | None, count: int | None) -> list[WaitingView]:
-    """Return the first `count` waiting jobs in order, optionally for one owner only, if this node is the leader.
-
-    Jobs that exceed a quota or the cluster's capacity come last, with position -1. The limit matters because the queue
-    can have 100,000 jobs, and the agent serves no other request during this call.
-    """
-    starts_s, queued = leader.expected_starts_s(), len(leader.waitlist.queue)
-    shown = (
-        (rank if rank < queued else -1, job_id, entry)
-        for rank, (job_id, entry) in enumerate(leader.waitlist.in_order())
-        if owner in (None, entry.pending.owner)
-    )
-    return [
-        WaitingView(
-            job=job_id,
-            home=entry.home,
-            wanted=entry.pending.wanted * (entry.pending.nodes or 1) * entry.pending.per_node,
-            priority=entry.pending.priority,
-            position=position,
-            owner=entry.pending.owner,
-            account=entry.pending.account,
-            waiting_s=max(0.0, now - entry.queued.rank.since_s),
-            quota=leader.waitlist.over_quota.limit_of(job_id)[0],
-            tier=entry.pending.tier,
-            priority_s=entry.pending.priority * leader.waitlist.ranking.priority_s,
-            share_s=leader.waitlist.share_s(entry),
-            start_in_s=max(0.0, starts_s[job_id] - now) if job_id in starts_s else None,
-            making_room=leader.preemption.preempting_node_count(job_id),
-            cpu_milli=entry.pending.request.cpu_milli,
-            memory_bytes=entry.pending.request.memory_bytes,
-        )
-        for position, job_id, entry in islice(shown, count)
-    ]

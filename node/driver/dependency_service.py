@@ -6,7 +6,6 @@ secrets again after a key rotation.
 
 from __future__ import annotations
 
-from node.peers.dependents import UNKNOWN_JOBS_METHOD
 from collections.abc import Callable, Iterable
 from itertools import islice
 
@@ -24,6 +23,7 @@ from node.peers.dependents import (
     LABELS_MAX,
     QUERY_METHOD,
     REENCRYPT_METHOD,
+    UNKNOWN_JOBS_METHOD,
     Dependents,
     Labels,
     Query,

@@ -18,12 +18,13 @@ from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_TASKS, READ_JOB_TASKS, JobTasks
-from node.cli.bulk import for_each
+from node.cli.bulk import change_each
 from node.cli.compact_table import table_width, wide_option
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.job_list import print_jobs
 from node.cli.summaries import ROWS_MAX, job_summary
 from node.command_support import connect
+from node.command_support.job_actions import JobResult
 from node.command_support.task_pages import fetch_full_job, tasks_from
 from scheduler.model.ranges import index_ranges, ranges_contain
 
@@ -195,20 +196,18 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
     """Cancel jobs or array tasks (12001.0-24,30). Pending tasks never start, and running tasks are stopped."""
     agents = connect.agents()
 
-    def cancel_one(job: JobTasks) -> bool:
-        try:
-            state = agents.cancel_job(job.selector).json().get("state")
-        except ApiProblem as problem:
+    def report(job: JobTasks, result: JobResult) -> bool:
+        if isinstance(result, ApiProblem):
             # A node stops all orphans of a job, which is too much if the user has selected tasks.
-            if problem.status not in WITHOUT_HOME or job.tasks or not _stop_orphans(agents, job.id):
-                raise
+            if result.status not in WITHOUT_HOME or job.tasks or not _stop_orphans(agents, job.id):
+                raise result
             return True
-        ended = not job.tasks and state not in ("cancelled", "pending", "running")
+        ended = not job.tasks and result not in ("cancelled", "pending", "running")
         if ended:
-            print(f"fofoca: Job {job.id} has already finished ({state}).", file=sys.stderr)
+            print(f"fofoca: Job {job.id} has already finished ({result}).", file=sys.stderr)
         return not ended
 
-    for_each(ids, cancel_one)
+    change_each(agents, "cancel", ids, report)
 
 
 def _stop_orphans(agents: Agents, job: int) -> bool:
