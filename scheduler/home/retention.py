@@ -19,7 +19,7 @@ from scheduler.settings.shared import Component, Shared
 ENDED_TASKS_MAX = 100_000
 """The number of tasks of finished jobs above which the oldest jobs are archived at once."""
 ENDED_BYTES_MAX = 256 << 20
-"""The same for their size."""
+"""The size of finished jobs above which `BATCH_BYTES` of them are archived at once."""
 BATCH_BYTES = 64 << 20
 BATCH_JOBS = 1000
 BATCH_TASKS = 100_000
@@ -78,7 +78,7 @@ class JobRetention(Component):
         for job, count in self._ended.values():
             age_s = unix_s - job.last_active_unix_s
             is_excess = len(batch) < excess_jobs and not (spares_needed and job.id in self._needed)
-            is_excess = is_excess or tasks < excess_tasks or self._bytes - size_bytes > ENDED_BYTES_MAX
+            is_excess = is_excess or tasks < excess_tasks or self._bytes > ENDED_BYTES_MAX
             if not is_excess and (age_s < min(RECENT_S, keep_s) or job.id in self._needed):
                 continue
             if age_s < RECENT_S and may_change(job):

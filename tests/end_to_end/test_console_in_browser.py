@@ -314,6 +314,18 @@ def test_user_sees_not_found_errors_and_no_release_button_for_operator_hold() ->
         browser.until("document.getElementById('filter')?.value === 'web'")
 
 
+def test_node_with_many_tasks_lists_its_busiest_jobs() -> None:
+    with CannedCluster(4) as cluster, Browser(width=1440) as browser:
+        template = cluster.responses._tasks_on(cluster.responses.names[0])[0]
+        tasks = [{**template, "job": 1 + index // 10, "index": index, "used_cpu_milli": index} for index in range(1000)]
+        cluster.responses._tasks_on = lambda _: tasks
+        browser.open(f"{cluster.url}#/cluster/{cluster.responses.names[0]}")
+        browser.until_text("1,000 tasks of 100 jobs", "caption")
+        assert browser.text("td[data-label=job]") == "100"
+        browser.until_text("70 more jobs", "main")
+        assert browser.console_errors == []
+
+
 def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:
     with CannedCluster(4) as cluster, Browser(width=1440) as browser:
         browser.resize(1440, 900)

@@ -139,6 +139,16 @@ def test_larger_address_pool_holds_at_most_1000_containers(pool: str, capacity: 
 # --- Retention
 
 
+def test_recent_jobs_are_archived_past_256_mib() -> None:
+    retention = JobRetention(make_shared(SCHEDULER_CONFIG), ())
+    for number in range(1, 130):
+        assert retention.next_batch(0.0, 1e9, lambda _: False) == []
+        job = finished_job(number, 1)
+        job.size_bytes = 2 << 20
+        retention.add(job)
+    assert [job.id for job in retention.next_batch(0.0, 1e9, lambda _: False)] == list(range(1, 33))
+
+
 def finished_job(number: int, tasks: int) -> Job:
     return Job(JobRecord(number, "ana", SPEC, 0.0), 0.0, dict.fromkeys(range(tasks), UNATTEMPTED))
 

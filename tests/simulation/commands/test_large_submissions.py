@@ -33,7 +33,8 @@ def test_largest_lists_of_indices_and_dependencies(shell):
     array = ana.at("n1").output(f"sbatch --parsable -H -a {','.join(indices)} --wrap true")
     elements = [f"{array}_{index}" for index in indices]
     assert "10,000 dependencies" in refusal(ana, f"sbatch -d afterany:{':'.join(elements)} --wrap true")
-    merge = int(ana.at("n2").output(f"sbatch --parsable -d afterany:{':'.join(elements[1:])} --wrap true"))
+    (ana.home / "merge.sh").write_text(f"#!/bin/sh\n#SBATCH -d afterany:{':'.join(elements[1:])}\ntrue\n")
+    merge = int(ana.at("n2").output("sbatch --parsable merge.sh"))
     assert "and 9,995 more" in ana.output(f"fofoca job explain {merge}")
     shell.cluster.hosts["n2"].destroy()
     ana.output(f"scancel {array}")
@@ -46,8 +47,8 @@ def test_largest_workflow(shell):
     steps = [f'[jobs.s{number}]\ncommand = ["true"]\nneeds = "s{number - 1}"\n' for number in range(1, 10_000)]
     (shell.home / "flow.toml").write_text('[jobs.s0]\ncommand = ["serve"]\n' + "".join(steps))
     shell.ok("submit", "--image", IMAGE, "--file", "flow.toml")
-    (first,) = shell.ok("job", "ls", "--name", "s0", "--json").json()
-    (last,) = shell.ok("job", "ls", "--name", "s9999", "--json").json()
+    (first,) = shell.ok("job", "ls", "--name", "s0", "--json").json
+    (last,) = shell.ok("job", "ls", "--name", "s9999", "--json").json
     shell.finish(first["id"], 1)
     shell.wait_for_task(last["id"], "cancelled")
     assert "s9999" in shell.output(f"fofoca job rerun --failed {first['id']}")
