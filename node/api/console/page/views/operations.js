@@ -36,7 +36,7 @@ export function projects(context) {
   });
 }
 
-export function context.services.operations {
+export function operations(context) {
   return listView(context, {
     title: 'Operations',
     noun: 'operation',
