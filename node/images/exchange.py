@@ -50,6 +50,7 @@ from scheduler.dependencies import CONTAINER
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.placement.image_locality import encode as holdings
 
+SOURCES_MAX = 3
 CALL_TIMEOUT_S = 2.0
 HAS = Method("image.has", TEXT, optional(DECIMAL))
 """Returns the size of an image, or None if the node does not store it."""
@@ -80,6 +81,8 @@ class ImageExchange:
         self._alive = alive
         self.on_imported: Callable[[str], Awaitable[None]] | None = None
         """Called with the digest of an imported or built image, before the user receives a response."""
+        self.is_announced_by: Callable[[str, str], bool] = lambda _node, _digest: False
+        """Returns whether a node gossips that it has an image. That list can be outdated or truncated."""
         self._sources: dict[str, str] = {}
         self.settings = settings or ImagesSection()
         if client is not None:
@@ -138,7 +141,7 @@ class ImageExchange:
 
     async def _digest_of(self, reference: str, owner: str) -> str:
         if is_digest(reference):
-            if self.store.resolve(reference) is None and not await self._holders(reference):
+            if self.store.resolve(reference) is None and not await self._some_holders(reference):
                 raise UnknownImage(reference, "No reachable node has this image.")
             return reference
         try:
@@ -158,7 +161,7 @@ class ImageExchange:
 
     async def _resolve_pinned(self, reference: str, name: ImageName, digest: str) -> str:
         """Resolve NAME@DIGEST to content stored in the cluster, or else to a registry reference."""
-        if self.store.resolve(digest) is not None or await self._holders(digest):
+        if self.store.resolve(digest) is not None or await self._some_holders(digest):
             return digest
         if self.pulls is None or not self.pulls.is_allowed(name.name):
             raise UnknownImage(reference, self._not_allowed_message(name))
@@ -366,7 +369,7 @@ class ImageExchange:
     async def ensure(self, digest: str) -> Path:
         """Return the image's local root file system, fetching it if necessary. Raises ImageError on failure."""
         if self.store.resolve(digest) is None:
-            holders = await self._holders(digest)
+            holders = await self._some_holders(digest)
             if not holders:
                 raise ImageUnreachable(digest)
             log.info("fetching image", digest=digest, sources=" ".join(holders))
@@ -433,15 +436,23 @@ class ImageExchange:
         holder = self._sources[digest] = next(holders)
         return self._transfers.stream(holder, digest, offset)
 
+    async def _some_holders(self, digest: str) -> dict[str, int]:
+        """Return a few nodes that store the image. All nodes are queried only if gossip leads to none."""
+        likely = [node for node in self._alive() if self.is_announced_by(node, digest)]
+        sample = random.sample(likely, min(len(likely), SOURCES_MAX))
+        return await self._holders_among(sample, digest) or await self._holders(digest)
+
     async def _holders(self, digest: str, *, lasting: bool = False) -> dict[str, int]:
         """Return the other reachable nodes that store the image, each with the size that it reports."""
+        return await self._holders_among(self._alive(), digest, lasting=lasting)
 
+    async def _holders_among(self, nodes: Sequence[str], digest: str, *, lasting: bool = False) -> dict[str, int]:
         async def query_size(node: str) -> int | None:
             with suppress(PeerError, Busy):
                 return await self._peers.call(node, HAS, LASTING * lasting + digest, CALL_TIMEOUT_S)
             return None
 
-        sizes = await call_all(self._alive(), query_size)
+        sizes = await call_all(nodes, query_size)
         return {node: size for node, size in sizes.items() if size is not None}
 
     async def holders(self, digest: str, local_node: str) -> Sequence[str]:

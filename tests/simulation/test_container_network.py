@@ -11,6 +11,7 @@ import dns.message
 import pytest
 import trio
 
+from node.images.exchange import HAS, SOURCES_MAX
 from node.network import container_network
 from node.peers.rpc import Peers
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
@@ -177,9 +178,11 @@ def test_calls_per_job_do_not_grow_with_the_cluster(monkeypatch):
 
     async def scenario(cluster, nodes):
         await cluster.start([HostSpec()] * nodes)
+        calls.clear()
         for node in cluster.hosts:
             await submit(cluster, "ana", node)
         await trio.sleep(2 * nodes + 5)
+        assert 0 < calls[HAS.name] <= (SOURCES_MAX + 1) * nodes, "a first task does not search all nodes for its image"
         calls.clear()
         for number in range(jobs):
             # Half of the jobs have an owner with tasks on all nodes, and the others have a new owner each.

@@ -17,6 +17,7 @@ from node.ledger.managed_etcd.local_member import LocalMember
 from scheduler.model.events import GossipReceived
 from scheduler.model.job import JobSpec
 from scheduler.placement.image_locality import GOSSIP_KEY as IMAGES
+from scheduler.placement.image_locality import prefix
 
 
 def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, member: LocalMember | None) -> None:
@@ -35,7 +36,11 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, member: LocalM
         if base.store.has_quorum_writes:
             await replicas.copy_imported(digest)
 
+    def is_announced_by(node: str, digest: str) -> bool:
+        return prefix(digest) in base.gossip.state_of(node).get(IMAGES, b"")
+
     images.announce(publish)
+    images.is_announced_by = is_announced_by
     images.on_imported = on_imported
     parts.home.on_submitted = on_submitted
     parts.sites.local_sites.on_awake = replicas.copy_now
