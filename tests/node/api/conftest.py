@@ -49,6 +49,7 @@ from node.images.exchange import ImageExchange
 from node.images.registry.shared import SharedRegistries
 from node.images.store import Image
 from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.operations.rebalancer import Rebalancer
 from node.peers.events.cluster import ClusterEvents
 from node.peers.events.log import EventLog
 from node.peers.gossip import GossipService
@@ -484,7 +485,7 @@ def _idle_components() -> dict[type, Any]:
     """Return the components that most tests do not use."""
     catalogue = SimpleNamespace(policies={}, count_damaged=int, latest=lambda _: None, state=lambda _: BackupState.NONE)
     return {
-        **dict.fromkeys([BackupCollector, HighAvailability, Invitations, VersionMonitor]),
+        **dict.fromkeys([BackupCollector, HighAvailability, Invitations, Rebalancer, VersionMonitor]),
         **dict.fromkeys([ExecSessions, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
         Catalogue: Catalogue(),
         LoadHistory: FakeLoad(),
