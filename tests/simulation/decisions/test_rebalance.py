@@ -210,3 +210,19 @@ def test_automatic_rebalance_unblocks_a_job_and_does_not_move_back(shell):
     assert shell.job(job)["state"] == "succeeded"
     assert len(runs(shell, "web")) == 4
     assert shell.ok("cluster", "rebalance", "--plan", "--json").json["moves"]
+
+
+@with_shell
+def test_backlog_does_not_take_the_room_while_a_batch_task_finishes(shell):
+    start(shell)
+    deploy(shell, "web", 3)
+    on_n1 = (*SMALL, "--constraint", "node=n1")
+    running = shell.submit(*on_n1, "--cpu", "3900m", "--", "serve")
+    shell.wait_for_task(running, "running")
+    backlog = shell.with_token("bob").submit(*on_n1, "--cpu", "100m", "--array", "1-50", "--time", "5h", "--", "serve")
+    job = shell.submit(*on_n1, "--cpu", 4, "--", "serve")
+    assert "once batch tasks have finished" in shell.ok("cluster", "rebalance", "--for", job).out
+    shell.advance(100)
+    shell.finish(running)
+    eventually("the job runs", lambda: shell.running(job))
+    assert not shell.attempts(backlog)
