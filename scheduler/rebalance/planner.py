@@ -71,14 +71,20 @@ def _relief(host: Host) -> Goal:
 
 
 def _relieve(layout: Layout, moves_max: int) -> list[Move]:
+    """Relieve all overloaded hosts together, because they compete for targets. If that fails, relieve them singly."""
+    hosts = sorted(filter(_overload, layout.hosts), key=_overload, reverse=True)
+    reasons = {
+        host: f"{host.name} is overloaded ({'cpu' if host.margin.cpu_milli < 0 else 'memory'})" for host in hosts
+    }
+    groups = [hosts, hosts[::-1]] if len(hosts) > 1 else []
+    groups += [[host] for host in hosts]
     moves = []
-    for host in sorted(filter(_overload, layout.hosts), key=_overload, reverse=True):
-        reason = f"{host.name} is overloaded ({'memory' if host.margin.memory_bytes < 0 else 'cpu'})"
-        steps = Search(layout, moves_max).reach([_relief(host)], frozenset({host}), shortest=True) or []
+    for group in groups:
+        steps = Search(layout, moves_max).reach([_relief(host) for host in group], frozenset(), shortest=True) or []
         layout.redo(steps)
         for step in steps:
             effect = f"{step.source.name} uses {_amounts(step.task.resident.used)} less"
-            moves.append(_move(step, MoveCause.OVERLOAD, reason if step.source is host else DETOUR, effect))
+            moves.append(_move(step, MoveCause.OVERLOAD, reasons.get(step.source, DETOUR), effect))
     return moves
 
 
