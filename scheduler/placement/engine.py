@@ -34,6 +34,7 @@ UNPLACEABLE_MAX = 1000
 SHORT_LIST = 4
 NO_NODES: frozenset[str] = frozenset()
 RESIDUE_WEIGHT = 30
+COARSE_AMOUNTS = (0, 999, 1 << 30)
 
 Key = tuple[tuple[Constraint, ...], tuple[str, ...], tuple[bytes, ...]]
 
@@ -277,6 +278,8 @@ class PlacementEngine:
         avoid: Container[str] = NO_NODES,
     ) -> list[str]:
         """Return up to `count` nodes on which one task fits, best first."""
+        if self._unplaceable and (request, constraints) in self._unplaceable:
+            return []
         key = constraints, _extras(request), images
         full: set[int] = set()
         scan = self._scan(request, avoid, full)
@@ -375,7 +378,8 @@ class PlacementEngine:
         for slot in slots:
             if (node := self._nodes[slot]) is not None:
                 level = self._level(free[slot], node) - self._bonus(candidates.images, node)
-                index.put(slot, amounts[slot], level, self._rings[slot])
+                amount = amounts[slot] if self._rank is None else _coarse(amounts[slot])
+                index.put(slot, amount, level, self._rings[slot])
 
     def _belongs(self, candidates: _CandidateIndex, slot: int, node: Node) -> bool:
         if not candidates.constraints and not candidates.extras:
@@ -492,6 +496,14 @@ class PlacementEngine:
         assert self._residue is not None, "this policy has neither a scorer nor a residue model"
         growth = self._residue.growth((request.cpu_milli, request.memory_bytes), (free.cpu_milli, free.memory_bytes))
         return -RESIDUE_WEIGHT * growth - (sum(shares) - sum(request_shares)) / len(shares)
+
+
+def _coarse(amount: int) -> int:
+    """Round an amount up to one of a few values, because a search by rank visits every bucket that is large enough."""
+    for bound in COARSE_AMOUNTS:
+        if amount <= bound:
+            return bound
+    return amount
 
 
 def _within(free: Resources, old: Resources) -> bool:

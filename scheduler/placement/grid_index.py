@@ -265,7 +265,10 @@ class GridIndex:
         """
         cpus, memories, origin = self._cpus, self._memories, seed << SLOT_BITS
         cpu, memory = need or (0, 0)
-        for entries, at, until in self._candidate_spans(amount, rest, bonus):
+        # The search for runners-up directly follows a placement, which has found the first level with a fitting node.
+        known, seen = self._searched.get((cpu, memory), (0, 0))
+        lowest = known if seen == self._recent_offset + len(self._recent) else 0
+        for entries, at, until in self._candidate_spans(amount, rest, bonus, lowest):
             distances: Iterable[int]
             if need is not None and every and until - at <= LINEAR_SCAN_MAX:
                 distances = sorted(
@@ -281,13 +284,15 @@ class GridIndex:
             for distance in distances:
                 yield distance & SLOT_MASK
 
-    def _candidate_spans(self, amount: int, rest: int, bonus: int) -> Iterator[tuple[list[int], int, int]]:
+    def _candidate_spans(
+        self, amount: int, rest: int, bonus: int, lowest: int = 0
+    ) -> Iterator[tuple[list[int], int, int]]:
         """Yield (entries, start, end) for each level (quantized score) that may have a fitting node, best level first.
 
-        Only the nodes in `entries[start:end]` can fit the request.
+        Only the nodes in `entries[start:end]` can fit the request. Levels below `lowest` are skipped.
         """
         amount_level, lowered = amount * self._growth, self._bonus - bonus
-        level = (amount_level + rest >> FRACTION_BITS) + lowered
+        level = max(lowest, (amount_level + rest >> FRACTION_BITS) + lowered)
         filled = self._filled >> level << level
         while filled:
             level = (filled & -filled).bit_length() - 1
