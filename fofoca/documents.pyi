@@ -320,6 +320,7 @@ class ExplanationDocument(TypedDict):
     start_in_s: float | None
     leader: str
     tasks: list[ExplainedTaskDocument]
+    evictions: NotRequired[list[str]]
     last_failure: FailureDocument | None
     schedule: str
     unschedulable: str
@@ -781,6 +782,7 @@ class PartialTaskDocument(TypedDict, total=False):
     time_limit_s: ReadOnly[float | None]
     asked: ReadOnly[TermsDocument]
     resize: ReadOnly[ResizeDocument]
+    evictions: ReadOnly[list[str]]
     result: ReadOnly[ResultDocument | None]
     previous: ReadOnly[list[PreviousAttemptDocument]]
 
@@ -1314,6 +1316,7 @@ class TaskDocument(TypedDict):
     time_limit_s: NotRequired[float | None]
     asked: NotRequired[TermsDocument]
     resize: NotRequired[ResizeDocument]
+    evictions: NotRequired[list[str]]
     result: ResultDocument | None
     previous: list[PreviousAttemptDocument]
 
