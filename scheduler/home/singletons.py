@@ -6,7 +6,7 @@ announces its job, so if two homes query concurrently, the later job waits (Rica
 submission time). A home that reported a blocking job is polled until that job has finished.
 
 Unreachable homes are not waited for, so one job can run on each side of a network partition. The state is not durable.
-After a restart, the homes are queried again.
+After a restart, the homes are queried again, and those that gossip has not reported yet get `lost_grace_s` to appear.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from scheduler.home.jobs import Job
 from scheduler.model.job import JobSpec, PendingReason
 from scheduler.model.job_name import job_name
 from scheduler.model.messages import SingletonQuery, SingletonResponse
+from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
 
 SingletonKey = tuple[str, str]
@@ -40,8 +41,10 @@ class Singletons(Component):
         self._queues: dict[SingletonKey, SortedList[SubmissionOrder]] = {}
         self._responses: dict[int, dict[str, int]] = {}
         self._cleared: dict[int, None] = {}
+        self._awaits_unseen_until_s = inf
 
     def enter(self, fx: Effects, job: Job) -> None:
+        self._awaits_unseen_until_s = min(self._awaits_unseen_until_s, fx.now + self._config.lost_grace_s)
         if job.finished:
             return
         name = _name(job)
@@ -88,6 +91,8 @@ class Singletons(Component):
         blockers += [responses.get(home, 0) for home in homes]
         blocker = next((each for each in blockers if each), 0)
         silent = [home for home in homes if home not in responses]
+        if self._job_policy.wall.now < self._awaits_unseen_until_s:
+            silent += [node.name for node in self._view.nodes() if node.membership is Membership.UNHEARD]
         if blocker:
             yield PendingReason("dependency", f"waiting for job {blocker}, which has the same name (singleton)")
         elif silent:
