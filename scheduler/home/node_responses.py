@@ -94,6 +94,7 @@ class NodeResponses(HomeComponent):
         if job is not None and is_reserved:
             self._restarts.node_reserved(fx, job, node, response.cause)
         members = []
+        earlier_refusals = job.refusals if job is not None else 0
         for index, attempt in response.tasks:
             id_ = AllocationId(response.job, index, attempt)
             self._attempts.on_response(node, id_)
@@ -111,7 +112,8 @@ class NodeResponses(HomeComponent):
                 notify_lost(fx, job, index, reason)
             self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason, is_lost=has_restarted)
             if response.cause != addresses.EXHAUSTED or not self._view.are_addresses_scarce():
-                job.refusals += 1  # Otherwise the next placement counts addresses, and needs no backoff.
+                # Otherwise the next placement counts addresses, and needs no backoff.
+                job.refusals = earlier_refusals + 1  # All tasks of one response were placed with the same view.
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
             self._queue_client.resend(job)
         if job is not None and members:
