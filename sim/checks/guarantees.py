@@ -10,6 +10,7 @@ from math import inf
 from typing import NamedTuple
 
 from scheduler.model.job import OnLost
+from scheduler.model.job_id import home_number
 from scheduler.model.resources import Resources
 
 
@@ -59,3 +60,19 @@ def schedule_errors(runs: Sequence[tuple[Hashable, int]]) -> Iterator[str]:
     for scheduled_time, ids in jobs.items():
         if len(ids) > 1:
             yield f"the scheduled time {scheduled_time} has the jobs {sorted(ids)}"
+
+
+def writer_errors(node_number: int, written_jobs: Iterable[int]) -> Iterator[str]:
+    """Judge the IDs of the jobs whose rows a node has written."""
+    for job in written_jobs:
+        if home_number(job) != node_number:
+            yield f"node number {node_number} writes job {job} of another home node"
+
+
+def job_id_errors(submissions: Iterable[tuple[int, object]]) -> Iterator[str]:
+    """Judge accepted jobs, given as (job ID, a value that differs between submissions)."""
+    first_of: dict[int, object] = {}
+    for job, submission in submissions:
+        first = first_of.setdefault(job, submission)
+        if first != submission:
+            yield f"the ID {job} belongs to both {first} and {submission}"

@@ -30,7 +30,16 @@ from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.queue.leader import NODE_NUMBER_RADIX
 from scheduler.views import JobView
-from sim.checks.guarantees import Attempt, Violation, attempt_errors, capacity_errors, schedule_errors
+from sim.checks.durability import difference_errors, durable_state, restored_state
+from sim.checks.guarantees import (
+    Attempt,
+    Violation,
+    attempt_errors,
+    capacity_errors,
+    job_id_errors,
+    schedule_errors,
+    writer_errors,
+)
 from sim.checks.policy import is_dependency_met
 from sim.faults.host import Host
 from sim.faults.interfaces import Disk, WorldView
@@ -123,7 +132,7 @@ class Checkers:
         """Check a change that is about to become durable."""
         if change.table in (JOBS, TASKS):
             job = int(change.key.split(".")[0])
-            if home_number(job) == self._world.hosts[node].number:
+            if not any(writer_errors(self._world.hosts[node].number, [job])):
                 self._homes.setdefault(job, node)
             if self._homes.get(job) != node:
                 self.report_violation(
@@ -176,11 +185,9 @@ class Checkers:
     def _job_written(self, node: str, change: Put, disk: Disk) -> None:
         record = _job.decode(change.value)
         name = JobIdentity(node, record.owner, record.spec.name, record.submitted_unix_s)
-        if self._identities.setdefault(record.id, name) != name:
-            self.report_violation(
-                "job IDs are never reused",
-                f"ID {record.id} is assigned to {name}, but was already assigned to {self._identities[record.id]}",
-            )
+        former = self._identities.setdefault(record.id, name)
+        for error in job_id_errors([(record.id, former), (record.id, name)]):
+            self.report_violation("job IDs are never reused", error)
             self._identities[record.id] = name
         schedule, scheduled_time = parse_run_key(record.key)
         scheduled = schedule and record.key == run_key(schedule, scheduled_time)  # Manual runs may share a second.
@@ -603,6 +610,8 @@ class Checkers:
     def _check_agent(self, name: str) -> None:
         agent = self._world.hosts[name].agent
         assert agent is not None
+        for error in difference_errors(durable_state(agent), restored_state(agent, self._world.hosts[name].disk)):
+            self.report_violation("acknowledged changes are durable", f"on {name}, {error}")
         for node in agent.nodes():
             committed = node.report.committed if node.report is not None else Resources()
             excused = self._world.hosts[node.name].lost or self._has_orphans(node.name)

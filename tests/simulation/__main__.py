@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import fnmatch
 import os
 import sys
 from collections import Counter, defaultdict
@@ -10,8 +11,9 @@ from contextlib import nullcontext
 
 from sim.checks.guarantees import Violation
 from tests.simulation import cluster, planted, statements, stored
-from tests.simulation.purposeful.catalogue import WORKLOADS, fixed_seeds, plan_of
+from tests.simulation.purposeful.catalogue import PURPOSEFUL, WORKLOADS, fixed_seeds, plan_of
 from tests.simulation.run import CHECK_NAMES, COUNTED, Outcome, run_plans
+from tests.simulation.scenarios import player
 from tests.simulation.shrink import RUNS_MAX, shrink
 from tests.simulation.workload.commands import format_plan
 from tests.simulation.workload.plan import RANDOM, Plan
@@ -21,7 +23,7 @@ from tests.simulation.workload.requests import USED_ROUTES
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     add = parser.add_argument
-    add("--workload", nargs="+", choices=(*WORKLOADS, "all"), help="the workloads (default: random)")
+    add("--workload", nargs="+", metavar="NAME", help="names, patterns such as 'jobs/*', or all (default: random)")
     add("--fixed", action="store_true", help="run the fixed seeds, and fail if a check has judged nothing")
     add("--planted", nargs="*", metavar="FAULT", help="show that the fixed seeds find these planted faults, or all")
     add("--counts", action="store_true", help="print the number of situations that each check has judged")
@@ -46,8 +48,12 @@ def _parse_options() -> argparse.Namespace:
         parser.error("--replay and --store apply only to random plans, so omit --workload")
     if unknown := set(options.planted or ()) - planted.load().keys():
         parser.error(f"{planted.TABLE} has no fault named {', '.join(sorted(unknown))}")
-    if "all" in (options.workload or ()):
-        options.workload = WORKLOADS
+    patterns, options.workload = options.workload or (), []
+    for pattern in patterns:
+        names = [*PURPOSEFUL, RANDOM] if pattern == "all" else fnmatch.filter(WORKLOADS, pattern)
+        if not names:
+            parser.error(f"no workload matches {pattern}. Choose from {', '.join(WORKLOADS)}")
+        options.workload += names
     return options
 
 
@@ -95,7 +101,7 @@ def _run_seeds(options: argparse.Namespace) -> bool:
         judged += outcome.judged
         unsuccessful_routes -= outcome.successful_routes
         if options.trace:
-            print(format_plan(plan), *outcome.trace, sep="\n")
+            print(format_plan(plan) if isinstance(plan, Plan) else name, *outcome.trace, sep="\n")
         violations = _reported(outcome, options)
         result = "FAILED" if violations else "passed"
         summary = f"{name} seed {seed} {result}: trace {outcome.digest[:12]}, {outcome.cpu_s:.1f} s of CPU time"
@@ -150,6 +156,7 @@ def _run_planted(names: list[str]) -> bool:
 
 def main() -> int:
     options = _parse_options()
+    player.preload()
     cluster.preload()
     if options.planted is not None:
         return 0 if _run_planted(options.planted) else 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import importlib
 from collections.abc import Iterator
 from pathlib import Path
 from types import CodeType, FunctionType
@@ -39,6 +40,7 @@ class PlantedFault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def plant(self) -> None:
         """Replace the code of the changed function, so that all existing references to it have the fault."""
         path = ROOT / self.file
+        importlib.import_module(self.file.removesuffix(".py").replace("/", "."))
         changed_line = path.read_text().partition(self.old)[0].count("\n") + 1
         module = compile(self.changed_source(), str(path), "exec", dont_inherit=True)
         codes = {(code.co_qualname, code.co_firstlineno): code for code in _nested_code(module)}

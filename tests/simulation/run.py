@@ -24,6 +24,8 @@ from tests.simulation.checks.registry import CHECKS, Evidence
 from tests.simulation.cluster import Cluster, simulate
 from tests.simulation.edges.tripwire import RESPONSE, STEPS
 from tests.simulation.planted import PlantedFault
+from tests.simulation.scenarios.player import SCENARIO_CHECKS, play
+from tests.simulation.scenarios.table import Scenario
 from tests.simulation.workload import faults, thresholds
 from tests.simulation.workload.plan import RANDOM, Fault, Plan, Request
 from tests.simulation.workload.session import WAIT_S_MAX, Session, host_spec
@@ -35,14 +37,19 @@ CPU_S_MAX = 120
 SLOW_RESPONSE_S = 1.0
 """After this time, a random plan's next step begins although a request has no response yet."""
 COMPLETES = "simulation_completes"
-CHECK_NAMES = (COMPLETES, *CHECKS, *(check.__name__ for check in (ending.cluster_recovers, *ending.CONDITIONS)))
+CHECK_NAMES = (
+    COMPLETES,
+    *CHECKS,
+    *SCENARIO_CHECKS,
+    *(check.__name__ for check in (ending.cluster_recovers, *ending.CONDITIONS)),
+)
 COUNTED = (*CHECK_NAMES, *(f"interrupted_{step}" for step in (*STEPS, RESPONSE)))
 """The situations that the fixed seeds must bring about."""
 
 
 @dataclass
 class Outcome:
-    plan: Plan
+    plan: Plan | Scenario
     violations: list[Violation]
     digest: str = ""
     cpu_s: float = 0.0
@@ -52,7 +59,7 @@ class Outcome:
 
 
 def run_plans(
-    plans: Iterable[Plan], processes: int = 1, *, traced: bool = False, planted: PlantedFault | None = None
+    plans: Iterable[Plan | Scenario], processes: int = 1, *, traced: bool = False, planted: PlantedFault | None = None
 ) -> Iterator[Outcome]:
     """Yield the outcomes as they arrive. A new process keeps caches and thresholds from affecting the next plan."""
     context = multiprocessing.get_context("fork")
@@ -81,14 +88,17 @@ def run_plans(
         yield next_outcome()
 
 
-def _run_child(plan: Plan, writer: Connection, traced: bool, planted: PlantedFault | None) -> None:
+def _run_child(plan: Plan | Scenario, writer: Connection, traced: bool, planted: PlantedFault | None) -> None:
     gc.set_threshold(200_000)
     signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
     try:
         if planted is not None:
             planted.plant()
-        thresholds.apply(plan.thresholds)
-        outcome = simulate(plan.seed, partial(_scenario, plan, traced))
+        if isinstance(plan, Scenario):
+            outcome = _run_scenario(plan, traced)
+        else:
+            thresholds.apply(plan.thresholds)
+            outcome = simulate(plan.seed, partial(_run_plan, plan, traced))
     except Exception:  # noqa: BLE001 (the parent prints it)
         outcome = Outcome(plan, [Violation(0.0, COMPLETES, traceback.format_exc())])
     outcome.cpu_s = time.process_time()
@@ -96,7 +106,14 @@ def _run_child(plan: Plan, writer: Connection, traced: bool, planted: PlantedFau
     writer.send(outcome)
 
 
-async def _scenario(plan: Plan, traced: bool, cluster: Cluster) -> Outcome:
+def _run_scenario(scenario: Scenario, traced: bool) -> Outcome:
+    player = play(scenario)
+    history = player.history
+    trace = _merged_with_logs(player.trace, player.cluster, history.start_unix_s) if traced else []
+    return Outcome(scenario, history.violations, player.cluster.trace_digest(), trace=trace, judged=history.judged)
+
+
+async def _run_plan(plan: Plan, traced: bool, cluster: Cluster) -> Outcome:
     await cluster.start([host_spec(plan, machine) for machine in plan.machines.values()], ha=plan.ha)
     session = Session(cluster, plan)
     await _perform_steps(session)
@@ -152,8 +169,7 @@ async def _perform_steps(session: Session) -> None:
 
 def _trace(session: Session) -> list[str]:
     history = session.history
-    lines = [(line.unix_s, f"{line.host} {line.message}") for line in session.cluster.logs]
-    lines += [(exchange.sent_unix_s, f"{exchange} {exchange.request.body or ''}") for exchange in history.exchanges]
+    lines = [(exchange.sent_unix_s, f"{exchange} {exchange.request.body or ''}") for exchange in history.exchanges]
     for outage in history.outages:
         lines += [(outage.start_unix_s, f"{outage.fault} begins"), (outage.end_unix_s, f"{outage.fault} ends")]
     for run in session.cluster.runs():
@@ -162,4 +178,9 @@ def _trace(session: Session) -> list[str]:
             lines.append((run.stopped_unix_s, f"container {run.name} is stopped"))
         if run.ended_unix_s is not None:
             lines.append((run.ended_unix_s, f"container {run.name} exits with {run.exit and run.exit.exit_code}"))
-    return [f"{unix_s - history.start_unix_s:9.3f}  {text}" for unix_s, text in sorted(lines, key=lambda line: line[0])]
+    return _merged_with_logs(lines, session.cluster, history.start_unix_s)
+
+
+def _merged_with_logs(lines: list[tuple[float, str]], cluster: Cluster, start_unix_s: float) -> list[str]:
+    lines = [(line.unix_s, f"{line.host} {line.message}") for line in cluster.logs] + lines
+    return [f"{unix_s - start_unix_s:9.3f}  {text}" for unix_s, text in sorted(lines, key=lambda line: line[0])]

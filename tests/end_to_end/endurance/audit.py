@@ -15,7 +15,7 @@ from typing import Any
 
 from node.lab import status
 from scheduler.model.job import OnLost
-from sim.checks.guarantees import Attempt, attempt_errors
+from sim.checks.guarantees import Attempt, attempt_errors, job_id_errors
 from tests.end_to_end.census import Node, diff_resources
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.endurance.load import Load, Submission
@@ -82,13 +82,12 @@ class Audit:
     # --- Jobs
 
     def _check_jobs(self) -> Iterator[str]:
-        by_id: dict[int, Submission] = {}
-        for each in self._load.submissions:
-            other = by_id.setdefault(each.id, each)
-            if other is not each:
-                yield f"doubled: {each.id} is a {other.kind} of {other.node} and a {each.kind} of {each.node}"
-            if not each.excused:
-                yield from self._check_job(each)
+        accepted = []
+        for number, submission in enumerate(self._load.submissions):
+            accepted.append((submission.id, f"submission {number} (a {submission.kind} of {submission.node})"))
+            if not submission.excused:
+                yield from self._check_job(submission)
+        yield from (f"doubled: {error}" for error in job_id_errors(accepted))
 
     def _check_job(self, submission: Submission) -> Iterator[str]:
         via_node = self._lab.nodes[submission.id // 1000 % len(self._lab.nodes)]

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from tests.simulation.checks.ledgers import ledger_errors
 from tests.simulation.workload.history import SPREAD_S, Exchange
 from tests.simulation.workload.session import UNFINISHED, Session, poll
 
@@ -86,6 +87,16 @@ async def nodes_agree(session: Session) -> str:
         if any(view != views[session.nodes[0]] for view in views.values()):
             return f"the {collection} differ: {views}"
     session.history.converged_unix_s = start_unix_s
+    return ""
+
+
+async def ledgers_match_memory(session: Session) -> str:
+    for name in session.nodes:
+        errors = await ledger_errors(session.cluster.hosts[name])
+        if errors is None:
+            return f"the ledger of {name} cannot be read"
+        if errors:
+            return errors[0]
     return ""
 
 
@@ -217,6 +228,7 @@ async def nothing_leaks(session: Session) -> str:
 
 CONDITIONS = (
     nodes_agree,
+    ledgers_match_memory,
     etcd_trusts_the_current_keys,
     accepted_jobs_are_visible,
     restrictions_can_be_lifted,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterator
+from functools import lru_cache
 from typing import NamedTuple
 
 from scheduler.model.resources import Resources
@@ -125,6 +126,7 @@ def _booking(state: Snapshot, job: Job, node: str, start_unix_s: float, error_s:
     return Booking(start_unix_s, start_unix_s + state.expected_s(job) + error_s, state.demand(job, node))
 
 
+@lru_cache
 def _bookings(state: Snapshot, node: str) -> list[Booking]:
     return [_booking(state, state.model.jobs[run.job], node, run.started_unix_s) for run in state.running_on(node)]
 
@@ -179,6 +181,11 @@ def backfill_delays_no_planned_start(evidence: Evidence):
                 yield verdict(min(delays_s) <= PLAN_ERROR_S, run.started_unix_s, text)
 
 
+@lru_cache(maxsize=1024)
+def _planned_start(state: Snapshot, job: Job, node: str) -> float:
+    return max(_earliest_start(state, job, node, _bookings(state, node)), _shadow_time(state, job, {}))
+
+
 def _harms_no_rival(state: Snapshot, job: Job, node: str) -> bool:
     """Return whether a job could start on a node now, whichever of the jobs ahead of it have reserved that node."""
     if state.model.queue_policy == "fcfs":
@@ -190,7 +197,7 @@ def _harms_no_rival(state: Snapshot, job: Job, node: str) -> bool:
         rivals = [rival for rival in rivals if not state.outranks(rivals[0], rival)]
     bookings = _bookings(state, node)
     own = _booking(state, job, node, state.unix_s, PLAN_ERROR_S)
-    starts = [max(_earliest_start(state, rival, node, bookings), _shadow_time(state, rival, {})) for rival in rivals]
+    starts = [_planned_start(state, rival, node) for rival in rivals]
     if len(rivals) == 1 and not rivals[0].spec.array and starts[0] < math.inf:
         return _earliest_start(state, rivals[0], node, [*bookings, own]) <= starts[0]
     return own.end_unix_s < min(starts)

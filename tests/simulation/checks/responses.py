@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from sim.checks.guarantees import job_id_errors
 from tests.simulation.checks.model import end_of
-from tests.simulation.checks.registry import Evidence, check, verdict
+from tests.simulation.checks.registry import Evidence, check, verdict, verdict_of
 from tests.simulation.workload.faults import KEY_ROTATION, POWER_CUT
 from tests.simulation.workload.history import NO_RESPONSE
 from tests.simulation.workload.plan import RANDOM, USERS
@@ -67,9 +68,9 @@ def users_access_only_their_own(evidence: Evidence):
 def job_ids_are_not_reused(evidence: Evidence):
     for exchange in evidence.history.exchanges:
         has_key = "key" in exchange.request.query or "key" in (exchange.request.body or ())
-        is_new = all(evidence.submissions[job] is exchange for job in exchange.job_ids)
         if exchange.job_ids and not has_key:
-            yield verdict(is_new, exchange.sent_unix_s, exchange)
+            accepted = [(job, source) for job in exchange.job_ids for source in (evidence.submissions[job], exchange)]
+            yield verdict_of(job_id_errors(accepted), exchange.sent_unix_s, "In one cluster,")
 
 
 @check

@@ -2,47 +2,53 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 from msgspec.structs import replace
 
 from tests.simulation import stored
 from tests.simulation.purposeful import controllers, failures, preemption, queues, recovery, restrictions
 from tests.simulation.purposeful.script import Script
+from tests.simulation.scenarios import table
 from tests.simulation.workload.generate import generate
 from tests.simulation.workload.plan import RANDOM, Plan
 
 FIXED_SEEDS = {
     restrictions.access: 1,
-    queues.ranking: 3,
-    queues.backfill: 3,
+    queues.ranking: 2,
+    queues.backfill: 2,
     restrictions.limits: 2,
-    restrictions.conditions: 2,
-    recovery.recovery: 3,
-    queues.reservations: 2,
+    restrictions.conditions: 1,
+    recovery.recovery: 2,
+    queues.reservations: 1,
     queues.shares: 2,
     queues.contention: 2,
     queues.placement: 2,
     preemption.preemption: 2,
     preemption.workers: 1,
-    failures.restarts: 2,
-    failures.outages: 5,
+    failures.restarts: 1,
+    failures.outages: 3,
     failures.crashes: 2,
     failures.storage: 2,
     failures.memory: 1,
     failures.maintenance: 1,
-    controllers.rollouts: 2,
-    controllers.schedules: 3,
+    controllers.rollouts: 1,
+    controllers.schedules: 2,
 }
-"""The number of fixed seeds of each purposeful workload. It must cover the workload's variants."""
-RANDOM_SEEDS = 4
+"""The number of fixed seeds of each purposeful workload. Scenarios and fresh seeds cover its other variants."""
+RANDOM_SEEDS = 1
 PURPOSEFUL = {workload.__name__: workload for workload in FIXED_SEEDS}
-WORKLOADS = (*PURPOSEFUL, RANDOM)
+SCENARIOS = table.load()
+WORKLOADS = (*SCENARIOS, *PURPOSEFUL, RANDOM)
 
 
-def plan_of(workload: str, seed: int) -> Plan:
+def plan_of(workload: str, seed: int) -> Plan | table.Scenario:
     """Return the plan of a workload's seed. The name of a stored plan selects that plan, with another schedule."""
     if workload not in WORKLOADS:
         plan = stored.load(workload)
         return replace(plan, seed=plan.seed + seed)
+    if workload in SCENARIOS:
+        return dataclasses.replace(SCENARIOS[workload], seed=seed)
     if workload == RANDOM:
         return generate(seed)
     script = Script(workload, seed)
@@ -51,8 +57,9 @@ def plan_of(workload: str, seed: int) -> Plan:
 
 
 def fixed_seeds() -> list[tuple[str, int]]:
-    """Return the first seed of every purposeful workload, then their other seeds, the stored plans and random ones."""
-    seeds = [(workload.__name__, seed) for workload, count in FIXED_SEEDS.items() for seed in range(count)]
+    """Return the first seed of every scenario and workload, then the other seeds, the stored plans and random ones."""
+    seeds = [(name, 0) for name in SCENARIOS]
+    seeds += [(workload.__name__, seed) for workload, count in FIXED_SEEDS.items() for seed in range(count)]
     seeds.sort(key=lambda pair: pair[1])
     seeds += [(name, 0) for name in stored.names()]
     return seeds + [(RANDOM, seed) for seed in range(RANDOM_SEEDS)]

@@ -48,7 +48,7 @@ def rollouts(script: Script) -> None:
 
 def schedules(script: Script) -> None:
     """Run frequent schedules while each node in turn, and therefore each controller, fails."""
-    kind, script.ha = script.variant(("partition", False), (POWER_CUT, False), ("partition", True))
+    kind, script.ha = script.variant(("partition", False), ("partition", True), (POWER_CUT, False))
     script.copy_image()
     definitions = [("tick", "sleep 0.1", "replace", "requeue")]
     definitions += [(overlap, "sleep 11", overlap, "fail") for overlap in ("skip", "queue", "replace")]
