@@ -15,13 +15,13 @@ from tests.simulation.workload.plan import RANDOM, Plan
 
 FIXED_SEEDS = {
     restrictions.access: 1,
-    queues.ranking: 2,
+    queues.ranking: 1,
     queues.backfill: 2,
     restrictions.limits: 2,
     restrictions.conditions: 1,
     recovery.recovery: 2,
     queues.reservations: 1,
-    queues.shares: 2,
+    queues.shares: 1,
     queues.contention: 2,
     queues.placement: 2,
     preemption.preemption: 2,
@@ -32,7 +32,7 @@ FIXED_SEEDS = {
     failures.storage: 2,
     failures.memory: 1,
     failures.maintenance: 1,
-    controllers.rollouts: 1,
+    controllers.rollouts: 2,
     controllers.schedules: 2,
 }
 """The number of fixed seeds of each purposeful workload. Scenarios and fresh seeds cover its other variants."""
