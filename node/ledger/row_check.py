@@ -100,8 +100,8 @@ def find_bad_rows(rows: Content) -> Iterator[BadRow]:
     for table in _KINDS:
         if not _table_error(rows, table, shared):  # check single rows only if the table fails
             continue
-        for key, value in rows[table].items():
-            if why := _table_error({table: {key: value}}, table, shared):
+        for key, row in rows[table].items():
+            if why := _table_error({table: {key: row}}, table, shared):
                 shared.discard(key)
                 yield BadRow(table, key, why)
     for table, key in _NUMBERS:

@@ -51,7 +51,7 @@ def test_largest_workflow(shell):
     (last,) = shell.ok("job", "ls", "--name", "s9999", "--json").json
     shell.finish(first["id"], 1)
     shell.wait_for_task(last["id"], "cancelled")
-    assert "s9999" in shell.output(f"fofoca job rerun --failed {first['id']}")
+    assert len(shell.ok("job", "rerun", "--failed", first["id"]).out.split()) == 10_000
 
 
 @pytest.mark.parametrize(("option", "count"), [("--publish {}", 256), ("--tmpfs /t{}:1M", 64)])
