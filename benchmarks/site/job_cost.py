@@ -52,8 +52,10 @@ async def submit(cluster: Cluster, user: int, seconds: int, **options: object) -
 
 async def fill(cluster: Cluster, nodes: int) -> None:
     await cluster.start([HOST] * 3, ha=True)
+    began_s = trio.current_time()
     for host in [cluster.add_host(HOST) for _ in range(nodes - 3)]:
         await host.wait_ready()
+    print(f"{nodes - 3} hosts joined together in {trio.current_time() - began_s:.0f} virtual s", flush=True)
     await trio.sleep(SETTLE_S)
     await submit(cluster, 0, 36_000, array=f"1-{nodes * TASKS_PER_NODE}")
     await trio.sleep(SETTLE_S)
