@@ -1,0 +1,54 @@
+"""Containers on two nodes reach their owner's others, and no other user's, at every stage of an upgrade."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from scheduler.model.cluster_version import CURRENT
+from tests.end_to_end.command_line import eventually
+from tests.upgrade import released
+from tests.upgrade.checks import NEEDS_LXC
+from tests.upgrade.mixed_lab import MixedLab
+
+pytestmark = [pytest.mark.slow, NEEDS_LXC]
+NODES = ("n1", "n2")
+SERVE = "nc -ll -p 80 -e echo served"
+
+
+def submit(lab: MixedLab, token: str, node: str, script: str) -> int:
+    body = {"image": "busybox", "cpu_milli": 200, "argv": ["sh", "-c", script], "constraints": [f"node={node}"]}
+    return int(lab.client("n1", token).post("/v1/jobs", body).json()["id"])
+
+
+def check_connections(lab: MixedLab, servers: dict[str, int]) -> None:
+    clients = []
+    for node, other in (NODES, NODES[::-1]):
+        server = servers[other]
+        address = eventually("the server runs", lambda job=server: lab.job("n1", job)["tasks"][0]["addresses"])[0]
+        resolve = f"nslookup job-{server}.fofoca | grep -w {address}"
+        connect = f"nc -w 3 {address} 80 </dev/null | grep served"
+        clients.append(submit(lab, lab.ana, node, f"until {resolve} && {connect}; do sleep 0.5; done"))
+        clients.append(submit(lab, lab.bob, node, f"! {resolve} && ! {connect}"))
+    eventually("the clients succeed", lambda: all(lab.job("n1", job)["state"] == "succeeded" for job in clients), 60)
+
+
+@pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])
+def test_owners_stay_connected_and_isolated_during_an_upgrade(released_code, tmp_path):
+    lab = MixedLab(f"net{os.getpid() % 10_000}", released_code, tmp_path, NODES)
+
+    def is_upgraded(node: str) -> bool:
+        return lab.client(node).get("/v1/cluster").json()["version"]["active"] == CURRENT
+
+    try:
+        lab.up()
+        servers = {node: submit(lab, lab.ana, node, SERVE) for node in NODES}
+        check_connections(lab, servers)
+        lab.run_present_on(frozenset({"n1"}))
+        check_connections(lab, servers)
+        lab.run_present_on(frozenset(NODES))
+        eventually("the version rises", lambda: all(map(is_upgraded, NODES)), 120)
+        check_connections(lab, servers)
+    finally:
+        lab.fofoca("lab", "down", timeout_s=120)
