@@ -1,6 +1,6 @@
 """Run the reference site with whole simulated agents: submit its backlog, read it, and lose its home node.
 
-    python -m benchmarks.site.backlog [--hosts 32] [--jobs 20000] [--seconds 30]
+    python -m benchmarks.site.backlog [--hosts 32] [--jobs 20000] [--seconds 20]
 
 The cluster is highly available and has default settings. All users submit to one login node, which is the home of
 every job. The figures are CPU times. They include work that a real agent does in threads, and exclude garbage
@@ -21,13 +21,21 @@ import trio
 
 from benchmarks.site import reference
 from benchmarks.site.loop_meter import LoopMeter
+from node.slurm.brief_lists import BRIEF_FIELDS
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, preload, simulate
 
 HOME = "n2"
 OTHER = "n3"
 READERS = 10
 READ_INTERVAL_S = 10.0
-READS = ("jobs?state=pending,running", "nodes", "queue")
+READS = (
+    f"jobs?whole=1&tasks=live&state=pending,running&fields={BRIEF_FIELDS}",
+    f"jobs?whole=1&tasks=all&active_since=1&archived=2000&steps=1&fields={BRIEF_FIELDS}",
+    "jobs",
+    "queue",
+    "nodes",
+)
+"""The requests of squeue, sacct, `fofoca job ls`, `fofoca queue` and `fofoca node ls`."""
 JOBS_PER_REQUEST = 10
 REQUESTS_PER_S = 50
 MEAN_THREADS = 5
@@ -56,11 +64,11 @@ class Site:
         for name in reference.PARTITIONS:
             await self.call(HOME, "PUT", f"settings/partition/{name}", json={"constraints": [f"pool={name}"]})
 
-    async def submit(self, jobs: int, node: str = HOME) -> None:
+    async def submit(self, jobs: int) -> None:
         for _ in range(0, jobs, JOBS_PER_REQUEST):
             drawn = [reference.draw_job(self._rng) for _ in range(JOBS_PER_REQUEST)]
             user = drawn[0].user
-            response = await self.call(node, "POST", "jobs", user=user, json=[job_body(job, user) for job in drawn])
+            response = await self.call(HOME, "POST", "jobs", user=user, json=[job_body(job, user) for job in drawn])
             self.submitted.update(response["ids"])
             await trio.sleep(1 / REQUESTS_PER_S)
 
@@ -129,7 +137,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--hosts", type=int, default=reference.HOSTS)
     parser.add_argument("--jobs", type=int, default=reference.PENDING_JOBS, help="Number of pending jobs.")
-    parser.add_argument("--seconds", type=float, default=30, help="Virtual duration of the steady phases.")
+    parser.add_argument("--seconds", type=float, default=20, help="Virtual duration of the steady phases.")
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
