@@ -191,6 +191,7 @@ class MemoryGuard(NodePart):
             requested = self._allocations[id_].allocation.spec.request.memory_bytes
             self._cap(fx, id_, max(burstable[id_], requested), share)
             self._report_throttling(fx, id_, burstable[id_] - requested)
+        self._report_kills(fx, event)
         if has_sleeping_sites:
             self._sleeping_sites.reclaim_memory(fx, event, urgent=is_low)
         elif free < CRITICAL_FREE * allocatable or event.stalled > CRITICAL_STALL:
@@ -242,6 +243,15 @@ class MemoryGuard(NodePart):
         if old == UNKNOWN or not is_similar or (size_bytes and self._is_low != was_firm):
             self._caps[id_] = size_bytes, self._is_low
             fx.act(CapMemory(id_, size_bytes, self._is_low))
+
+    def _report_kills(self, fx: Effects, event: MemoryMeasured) -> None:
+        """Emit an event for killed processes, because their task may survive them and still appear healthy."""
+        for id_, count in event.killed:
+            if (local := self._allocations.get(id_)) is not None and local.live:
+                requested = format_amount("memory", local.allocation.spec.request.memory_bytes)
+                reason = f"the kernel killed {count} of its processes on {self._me}; request more than {requested}"
+                text = format_notice_text("out of memory", reason)
+                emit_task_event(fx, self._me, local, NoticeKind.TASK_SQUEEZED, text)
 
     def _report_throttling(self, fx: Effects, id_: AllocationId, excess_bytes: int) -> None:
         throttled = self._is_low and excess_bytes > 0

@@ -356,6 +356,8 @@ class MemoryMeasured(Event, frozen=True, gc=False):
     swap_free_bytes: int = 0
     swapping: bool = False
     """Whether a `SwapOut` action is in progress."""
+    killed: tuple[tuple[AllocationId, int], ...] = ()
+    """The number of processes that the kernel has newly killed in each task that has a temporary cap."""
 
 
 class VolumeGrowth(NamedTuple):

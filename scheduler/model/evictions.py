@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import format_amount
-from scheduler.model.task import TaskRecord
+from scheduler.model.task import Result, TaskRecord
 
 SEARCHED_TASKS_MAX = 100
 """Every status request explains its job, so the search must stay short for a large array."""
 DESCRIBED_MAX = 10
+SIGKILL = 9
 
 
 class Eviction(NamedTuple):
@@ -22,10 +23,13 @@ class Eviction(NamedTuple):
     node: str
     reason: str
     memory_peak_bytes: int
+    is_partial: bool = False
+    """Whether the command may have survived a kill of its children, and exited later for another reason."""
 
     def describe(self) -> str:
         peak = f" at a peak of {format_amount('memory', self.memory_peak_bytes)}" if self.memory_peak_bytes else ""
-        return f"attempt {self.attempt} was evicted from {self.node}{peak}: {self.reason}"
+        event = "met a memory shortage on" if self.is_partial else "was evicted from"
+        return f"attempt {self.attempt} {event} {self.node}{peak}: {self.reason}"
 
 
 def evictions(record: TaskRecord) -> list[Eviction]:
@@ -36,10 +40,15 @@ def evictions(record: TaskRecord) -> list[Eviction]:
     if record.state.final:
         attempts.setdefault(record.attempt, (record.node, record.result))
     return [
-        Eviction(attempt, node, result.describe(), result.memory_peak_bytes)
+        Eviction(attempt, node, result.describe(), result.memory_peak_bytes, _survived_kill(result))
         for attempt, (node, result) in attempts.items()
         if result is not None and result.evicted
     ]
+
+
+def _survived_kill(result: Result) -> bool:
+    was_killed = result.signal == SIGKILL or result.exit_code == 128 + SIGKILL
+    return result.oom_killed and not result.unfit and not was_killed
 
 
 def describe_evictions(tasks: Iterable[tuple[int, TaskRecord]]) -> tuple[str, ...]:

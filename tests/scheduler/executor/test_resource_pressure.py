@@ -192,6 +192,16 @@ def test_low_memory_caps_tasks_above_request_and_exhaustion_kills_largest():
     assert ("task.eased", burstable.job) in [(kind, job) for kind, job, _ in node.pop_notices()]
 
 
+def test_kill_in_a_surviving_task_emits_an_event():
+    node = Node()
+    task = node.run(1, 8)
+    node.pop_notices()
+    node.handle(MemoryMeasured(4 * GIB, ((task, GIB),), killed=((task, 3),)))
+    ((_, job, text),) = node.pop_notices()
+    assert job == task.job
+    assert "killed 3 of its processes" in text
+
+
 def test_node_admits_again_after_memory_hog_exits():
     node = Node(learn_memory=True)
     node.run(9)

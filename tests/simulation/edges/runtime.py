@@ -291,6 +291,9 @@ class Throttler:
             raise FileNotFoundError(name)
         return self._workloads.memory_bytes(container)
 
+    def oom_kills(self, name: str) -> int:
+        return 0
+
     def swap_free_bytes(self) -> int:
         return 0
 

@@ -96,6 +96,16 @@ class MemoryPool:
     def needed_bytes(self, name: str) -> int:
         return read_memory(self._payload(name), unified=self._unified).used_bytes
 
+    def oom_kills(self, name: str) -> int:
+        """Return how many processes of a container the kernel has killed. v1 counts a kill only in its own group."""
+        group = self._payload(name)
+        if self._unified:
+            files = [group / "memory.events"]
+        else:
+            files = [counted / "memory.oom_control" for counted in (group, *child_groups(group))]
+        lines = (line for file in files for line in read(file).splitlines())
+        return sum(int(line.split()[1]) for line in lines if line.startswith("oom_kill "))
+
     def cap(self, name: str, limits: Limits, size_bytes: int, *, firm: bool) -> None:
         """Temporarily cap a container's memory at `size_bytes`. Pass 0 to restore the container's own limits.
 

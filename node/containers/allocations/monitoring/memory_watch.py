@@ -64,6 +64,8 @@ class MemoryWatch:
         self._nursery: trio.Nursery | None = None
         self._caps: dict[AllocationId, CapMemory] = {}
         self._capping: set[AllocationId] = set()
+        self._kills: dict[AllocationId, int] = {}
+        """The kernel's count of OOM kills in each capped container, at the last reading."""
         self._swapping = 0
         self._poll_started_s = 0.0
         """The thread's CPU time at the start of the poll, adjusted to exclude the work of other tasks during its
@@ -127,8 +129,32 @@ class MemoryWatch:
         cache.
         """
         while (action := self._caps.pop(id_, None)) is not None:
+            if not action.size_bytes:
+                self._kills.pop(id_, None)
+            elif id_ not in self._kills:
+                self._new_kills(id_)
             await trio.to_thread.run_sync(self._apply, action)
         self._capping.discard(id_)
+
+    def _new_kills(self, id_: AllocationId) -> int:
+        """Return the number of a container's OOM kills since the last call, or 0 at the first one."""
+        before = self._kills.pop(id_, None)
+        try:
+            self._kills[id_] = self._throttler.oom_kills(str(id_))
+        except (OSError, ValueError):
+            return 0  # It has exited, and its result reports any kill.
+        return 0 if before is None else self._kills[id_] - before
+
+    async def _poll_kills(self) -> tuple[tuple[AllocationId, int], ...]:
+        killed = []
+        for number, id_ in enumerate(list(self._kills), start=1):
+            if number % TASKS_PER_CHECKPOINT == 0:
+                await self._pause()
+            if self._spec(str(id_)) is None:
+                self._kills.pop(id_, None)
+            elif id_ in self._kills and (count := self._new_kills(id_)) > 0:
+                killed.append((id_, count))
+        return tuple(killed)
 
     async def _swap_out(self, action: SwapOut) -> None:
         for id_ in action.ids:
@@ -172,7 +198,8 @@ class MemoryWatch:
             except (OSError, ValueError):
                 continue  # it has just exited
         swap_free = self._throttler.swap_free_bytes()
-        return MemoryMeasured(max(0, free), tuple(tasks), _stall_fraction(), swap_free, self._swapping > 0)
+        killed = await self._poll_kills()
+        return MemoryMeasured(max(0, free), tuple(tasks), _stall_fraction(), swap_free, self._swapping > 0, killed)
 
     async def _pause(self) -> None:
         paused_s = time.thread_time()

@@ -39,6 +39,9 @@ class CgroupThrottler:
     def needed_bytes(self, name: str) -> int:
         return self._pool.needed_bytes(self._warm.container_of(name))
 
+    def oom_kills(self, name: str) -> int:
+        return self._pool.oom_kills(self._warm.container_of(name))
+
     def cap(self, spec: ContainerSpec, size_bytes: int, *, firm: bool) -> None:
         """Cap a task's memory at `size_bytes`, or restore its normal limit if that is 0.
 
