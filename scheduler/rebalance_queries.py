@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from itertools import islice
 from math import inf
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -152,8 +153,14 @@ def _demands(parts: Components, job: int) -> Iterator[Demand]:
             yield Demand(job, wanted.amount, wanted.constraints, wanted.nodes or 1, entry.pending.partition)
 
 
-def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, list[str]]:
-    """Return the services, with their nodes, without whose departure a job can never start. Raises UnknownJob."""
+class Blocker(NamedTuple):
+    nodes: list[str]
+    obstacle: str
+    """The reason why the service cannot move, or ""."""
+
+
+def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, Blocker]:
+    """Return the services without whose departure a job can never start. Raises UnknownJob."""
     job = parts.home.job(job_id)
     if not job.placeable or job.pending_reasons or job.live or job.queue_status.preempting_nodes:
         return {}
@@ -172,11 +179,13 @@ def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, l
         if RoomSearch(idle, demand, may_wait=True).fits_already():
             searches.append(search)
     goals = [goal for search in searches for goal in search.goals() if goal.lack()]
-    blockers: dict[str, dict[str, None]] = defaultdict(dict)
+    blockers: dict[str, set[str]] = defaultdict(set)
+    obstacles = {}
     for goal in sorted(goals, key=lambda goal: goal.lack())[:BLOCKED_NODES_MAX]:
         for task in helpful_tasks(goal):
-            blockers[task.resident.service][goal.host.name] = None
-    return {service: sorted(nodes) for service, nodes in blockers.items()}
+            blockers[task.resident.service].add(goal.host.name)
+            obstacles[task.resident.service] = task.resident.obstacle
+    return {service: Blocker(sorted(nodes), obstacles[service]) for service, nodes in blockers.items()}
 
 
 def _has_start_time(parts: Components, spec: JobSpec, now: float) -> bool:
@@ -196,7 +205,10 @@ def _gossiped_inventories(parts: Components) -> list[Inventory]:
             node = parts.view.get(name)
             if spec is not None and node is not None and instance.state is not InstanceState.LEAVING:
                 request = _occupied(spec, node.largest)
-                residents[name].append(Resident(instance.id.job, request, service=service.key, tags=tags(0, spec)))
+                resident = Resident(
+                    instance.id.job, request, service=service.key, obstacle=move_obstacle(spec), tags=tags(0, spec)
+                )
+                residents[name].append(resident)
     return [
         Inventory(node.name, node.labels, node.largest, node.free, NOTHING, NOTHING, tuple(residents[node.name]))
         for node in parts.view.nodes()

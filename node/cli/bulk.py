@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
+from typing import TypeVar, cast
 
 import click
 
@@ -52,8 +52,7 @@ def change_each(
     """Cancel, hold or release jobs in bulk. `on_result` reports a failure like the action of `for_each`."""
 
     def send(request: Request[T]) -> T:
-        document: T = agents.request(request.method, request.target, request.body).json()
-        return document
+        return cast("T", agents.request(request.method, request.target, request.body).json())
 
     results = change_jobs(send, action, [str(job.selector) for job in jobs])
     for_each(zip(jobs, results, strict=True), lambda pair: on_result(*pair))

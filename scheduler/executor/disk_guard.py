@@ -38,9 +38,8 @@ class DiskGuard(NodePart):
         critical = event.minimum // CRITICAL_DIVISOR
         for volume in (each for each in event.volumes if event.free < critical <= each.amount):
             for writer in self._volume_writers(volume, event):
-                self._stop(
-                    fx, writer, f"{_format_usage(volume.amount, event.counts_files)} in the volume {volume.name}", event
-                )
+                usage = _format_usage(volume.amount, event.counts_files)
+                self._stop(fx, writer, f"{usage} in the volume {volume.name} after the disk had become low", event)
         reclaimable, excess = 0, dict[AllocationId, int]()
         for id_, amount in event.tasks:
             local = self._allocations.get(id_)

@@ -140,11 +140,28 @@ def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
     )
     remaining = [task for host in layout.hosts for task in occupants(host) if task.resident.service]
     stuck = [task for task in remaining if not layout.has_alternative(task) or dependent_of(task)]
+    unmoved = _unmoved(layout, stuck) + _one_reason_per_host(layout, remaining, {task.host for task in stuck})
     summary = f"Empty after {_count(len(moves), 'move')}" if moves else "Nothing to move. Empty hosts"
     summary += f": {', '.join(empty) or 'none'}."
     if busy := [host.name for host in layout.hosts if len(host.tasks) > host.service_count]:
         summary += f" Batch tasks keep {abbreviate_list(busy, NAMES_MAX)} in use."
-    return RebalancePlan(summary, moves, _unmoved(layout, stuck), empty, warnings=_warnings(layout))
+    return RebalancePlan(summary, moves, unmoved, empty, warnings=_warnings(layout))
+
+
+def _one_reason_per_host(layout: Layout, tasks: Iterable[Task], explained: set[Host]) -> tuple[Unmoved, ...]:
+    """Return, for each further host, an instance that no other occupied host accepts."""
+    occupied = {host for host in layout.hosts if occupants(host)}
+    found: dict[Host, Unmoved] = {}
+    for task in tasks:
+        if task.host in explained or task.host in found:
+            continue
+        others = [host for host in layout.eligible(task) if host in occupied and host is not task.host]
+        if others and not any(layout.accepts(task, host) for host in others):
+            has_capacity = any(fits(task.resident.request, host.free) for host in others)
+            cause = "placement rules, measured load or waiting jobs exclude" if has_capacity else "it does not fit on"
+            reason = f"{cause} the other nodes in use"
+            found[task.host] = Unmoved(task.resident.service, task.resident.job, task.host.name, reason)
+    return tuple(found.values())
 
 
 def plan_room(inventories: Iterable[Inventory], demands: Sequence[Demand], moves_max: int = MOVES_MAX) -> RebalancePlan:

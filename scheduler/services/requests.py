@@ -386,7 +386,8 @@ def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceS
     current = [each for each in instances if each.version == service.version]
     if service.version != service.proven or len(current) != len(instances):
         return ServiceState.UPDATING
-    all_ready = len(current) == service.replicas and all(each.ready for each in current)
+    # A move adds an instance that is not ready yet. Once it is ready, the old one leaves.
+    all_ready = sum(instance.ready for instance in current) == service.replicas
     return ServiceState.HEALTHY if all_ready else ServiceState.DEGRADED
 
 

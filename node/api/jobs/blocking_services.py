@@ -8,6 +8,7 @@ import trio
 from node.api.framework.request import RequestContext
 from node.api.schema.documents import ExplanationDocument
 from scheduler.model.formatting import abbreviate_list
+from scheduler.rebalance_queries import Blocker
 
 NAMES_MAX = 5
 
@@ -19,11 +20,19 @@ def with_blocking_services(context: RequestContext, document: ExplanationDocumen
         return document
     caller = context.principal
     visible = [key for key in blockers if caller.operator or key.startswith(f"{caller.name}/")]
-    names = [f"{key} ({abbreviate_list(blockers[key], NAMES_MAX)})" for key in visible]
+    names = [_describe(key, blockers[key]) for key in visible]
     if len(visible) < len(blockers):
         names.append("services of other users")
     command = f"`fofoca cluster rebalance --for {document.id}`"
     advice = f"Run {command}" if caller.operator else f"An operator can run {command}"
-    text = f"blocked by services, which never finish: {abbreviate_list(names, NAMES_MAX)}. {advice} to move them"
+    advice += " to move them"
+    if all(blocker.obstacle for blocker in blockers.values()):
+        advice = "A rebalance cannot move them, so they must be stopped or redeployed on other nodes"
+    text = f"blocked by services, which never finish: {abbreviate_list(names, NAMES_MAX)}. {advice}"
     reason = {"kind": "services", "text": text, "services": visible}
     return msgspec.structs.replace(document, reasons=[*document.reasons, reason])
+
+
+def _describe(key: str, blocker: Blocker) -> str:
+    nodes = abbreviate_list(blocker.nodes, NAMES_MAX)
+    return f"{key} ({nodes}, stays because {blocker.obstacle})" if blocker.obstacle else f"{key} ({nodes})"

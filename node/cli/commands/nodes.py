@@ -122,7 +122,9 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     capacity = node["capacity"]
     print(printable(f"{name}: {node['state']}, at {node['address'] or 'an unknown address'}"))
     amounts = [f"{output.cores(capacity['cpu_milli'])} CPU", f"{output.size(capacity['memory_bytes'])} memory"]
-    amounts += [f"{count} {resource}" for resource, count in capacity.get("extra", {}).items()]
+    in_use = node["committed"].get("extra", {})
+    for resource, count in node["allocatable"].get("extra", {}).items():
+        amounts.append(f"{count} {resource} ({in_use.get(resource, 0)} allocated)")
     print(printable(f"capacity: {', '.join(amounts)}"))
     if node["state"] == "alive":
         print(node_summary(node))

@@ -102,6 +102,24 @@ def test_freed_capacity_goes_to_the_named_job(shell, options):
 
 
 @with_shell
+def test_explanation_advises_no_rebalance_for_a_service_with_data(shell):
+    shell.start_cluster([HostSpec(config={"files": {"own_volumes_bytes": 4 << 30}})])
+    shell.ok("volume", "create", "data")
+    shell.ok("service", "deploy", "db", *SMALL, "--volume", "data:/data", "--", "sleep", 9000)
+    job = shell.submit(*SMALL, "--exclusive", "--", "sleep", 9000)
+    explanation = shell.ok("job", "explain", job).out
+    assert "stays because it has data in a volume" in explanation
+    assert "--for" not in explanation
+
+
+@with_shell
+def test_packing_names_the_rule_that_keeps_a_host_in_use(shell):
+    shell.start_cluster([HostSpec()] * 3)
+    shell.ok("service", "deploy", "web", *SMALL, "--replicas", 2, "--per-node", 1, "--", "sleep", 9000)
+    assert "placement rules" in shell.ok("cluster", "rebalance", "--pack", "--plan").out
+
+
+@with_shell
 def test_command_explains_why_it_cannot_make_room(shell):
     start(shell)
     deploy(shell, "web", 3, "--per-node", "1")
