@@ -35,6 +35,7 @@ SEARCHED_NODES_PER_S = 50
 CONFIRM_TIMEOUT_S = 0.3
 """How long a query waits for newer addresses if some are already known."""
 SEARCH_TIMEOUT_S = 2.0
+ROUTES_TTL_S = 5.0
 ANSWERS_MAX = 5_000
 """More addresses than fit in any DNS response."""
 
@@ -65,6 +66,8 @@ class TaskNames:
         self._peers = peers
         self._nursery = nursery
         self._lookups: dict[tuple[str, int], _Lookup] = {}
+        self._routes: dict[str, bool] = {}
+        self._routes_expire_s = 0.0
 
     def tasks_of(self, query: NameQuery) -> list[TaskAddresses]:
         """Return the known tasks that match a query."""
@@ -88,8 +91,16 @@ class TaskNames:
         pools = self._book.peers[node].pools
         if not tasks or len(pools) == 1:
             return tasks
-        routed = tuple(filter(has_route_to, pools))
+        routed = tuple(filter(self._has_route_to, pools))
         return tasks if routed == pools else [_restricted(task, routed) for task in tasks]
+
+    def _has_route_to(self, pool: str) -> bool:
+        if trio.current_time() >= self._routes_expire_s:
+            self._routes.clear()
+            self._routes_expire_s = trio.current_time() + ROUTES_TTL_S
+        if pool not in self._routes:
+            self._routes[pool] = has_route_to(pool)
+        return self._routes[pool]
 
     async def refresh(self, query: NameQuery, requester: Requester) -> None:
         """Update the listings on which the response to a query depends."""
