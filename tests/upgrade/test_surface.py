@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -33,9 +34,13 @@ def surface(code: Path) -> Surface:
     return surface
 
 
-@pytest.fixture(scope="module")
-def before(released_code: Path) -> Surface:
-    return surface(released_code)
+@pytest.fixture(scope="module", params=released.COMMITS, ids=lambda commit: commit[:7])
+def before(request: pytest.FixtureRequest) -> Surface:
+    """Return a release's surface. The fixture `released_code` would also compile its C programs, which is slow."""
+    with tempfile.TemporaryDirectory(prefix="fofoca-surface.") as directory:
+        if error := released.export(Path(directory), request.param):
+            pytest.skip(error)
+        return surface(Path(directory))
 
 
 @pytest.fixture(scope="module")
