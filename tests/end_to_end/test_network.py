@@ -12,7 +12,9 @@ import pytest
 
 from node.containers.runtime.factory import lxc_problems
 from node.lab import layout
-from tests.end_to_end.command_line import CommandLine, eventually
+from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
+from tests.end_to_end.forked_commands import launcher
+from tests.waiting import HANG_S
 
 pytestmark = [
     pytest.mark.slow,
@@ -32,14 +34,14 @@ class Owners:
 
     def __init__(self, lab: CommandLine) -> None:
         self.lab = lab
-        lab.ok("lab", "up", "--nodes", 2, timeout_s=60)
+        lab.ok("lab", "up", "--nodes", 2)
         eventually("both nodes are alive", lambda: [n["state"] for n in lab.nodes().values()] == ["alive", "alive"])
         self.ann, self.bob = (self._user(name) for name in ("ann", "bob"))
 
     def _user(self, name: str) -> CommandLine:
         state = Path("/run") / f"fofoca-lab-{self.lab.lab}"
         token = self.lab.ok("token", "create", "--user", name, "--key", state / "cluster.key").out.strip()
-        return CommandLine(self.lab.lab, {"FOFOCA_TOKEN": token, "FOFOCA_API": "http://10.78.0.1:8642"})
+        return CommandLine(self.lab.lab, {"FOFOCA_TOKEN": token})
 
     def run(self, user: str, node: str, line: str, *options: str) -> int:
         """Submit a task that runs a shell command on a node."""
@@ -53,14 +55,9 @@ class Owners:
         return int(done.stdout)
 
     def command(self, *words: str, user: str) -> subprocess.CompletedProcess[str]:
-        """Run `fofoca` as the user inside the first node's network, because the lab's network is separate from the
-        machine's.
-        """
-        from tests.end_to_end.command_line import FOFOCA
-
+        """Run `fofoca` as the user."""
         environment = {"ann": self.ann, "bob": self.bob}[user].full_environment()
-        inside = ["ip", "netns", "exec", f"fofoca-{self.lab.lab}-n1", FOFOCA, *words]
-        return subprocess.run(inside, env=environment, capture_output=True, text=True, timeout=60, check=False)
+        return launcher.run([FOFOCA, *words], input="", env=environment, capture_output=True, text=True, timeout=HANG_S)
 
     def wait_until_running(self, job: int, user: str = "ann") -> dict[str, object]:
         """Wait until a job's only task runs and has an address, and return the task."""
@@ -76,12 +73,9 @@ class Owners:
         """Run a short task and return its exit code."""
         print(line)
         job = self.run(user, node, line, *options)
-
-        def finished() -> dict[str, object] | None:
-            task = json.loads(self.command("job", str(job), "--json", user=user).stdout)["tasks"][0]
-            return task if task["exit_code"] is not None else None
-
-        return int(eventually(f"job {job} ends", finished, 60)["exit_code"])
+        self.command("wait", str(job), user=user)
+        (task,) = json.loads(self.command("job", str(job), "--json", user=user).stdout)["tasks"]
+        return int(task["exit_code"])
 
     def output(self, job: int, user: str) -> str:
         return self.command("logs", str(job), user=user).stdout
@@ -99,9 +93,14 @@ def owners(fofoca: CommandLine) -> Iterator[Owners]:
 
 
 def connect(address: object, port: int = 80) -> str:
-    """Return a shell command that succeeds if a server responds at the address within a few seconds."""
-    once = f"nc -w 1 {address} {port} </dev/null | grep -q served && exit 0"
-    return f"for i in 1 2 3 4 5 6; do {once}; sleep 0.3; done; exit 9"
+    """Return a shell command that waits until a server responds at the address."""
+    return f"until nc -w 1 {address} {port} </dev/null | grep -q served; do sleep 0.1; done"
+
+
+def probe(address: object) -> str:
+    """Return a shell command that exits with 9 if none of six overlapping connections to the address is served."""
+    attempts = f"for i in 1 2 3 4 5 6; do nc -w 1 {address} 80 </dev/null & sleep 0.2; done"
+    return f"{attempts} | grep -q served || exit 9"
 
 
 @pytest.fixture(scope="module")
@@ -120,13 +119,13 @@ def server(owners: Owners) -> tuple[str, str, int]:
 def test_containers_reach_only_containers_of_same_owner(
     owners: Owners, server: tuple[str, str, int], node: str
 ) -> None:
-    assert owners.outcome("ann", node, connect(server[0])) == 0
-    assert owners.outcome("bob", node, connect(server[0])) == 9
+    assert owners.outcome("ann", node, f"until ({probe(server[0])}); do :; done") == 0
+    assert owners.outcome("bob", node, probe(server[0])) == 9
 
 
 def test_owner_isolation_applies_to_ipv6(owners: Owners, server: tuple[str, str, int]) -> None:
     assert owners.outcome("ann", "n1", connect(server[1])) == 0
-    assert owners.outcome("bob", "n1", connect(server[1])) == 9
+    assert owners.outcome("bob", "n1", probe(server[1])) == 9
     assert owners.host("n1", "busybox", "ping", "-6", "-c", "1", "-W", "3", server[1]).returncode == 0
 
 
@@ -189,7 +188,7 @@ def test_gang_members_resolve_each_other_from_the_start(
         return outputs if all("finished" in output for output in outputs) else None
 
     try:
-        assert eventually(f"all of job {job} have looked up their peers", finished, 60) == ["finished\n"] * 4
+        assert eventually(f"all of job {job} have looked up their peers", finished) == ["finished\n"] * 4
     finally:
         owners.command("cancel", str(job), user="ann")
 
@@ -250,15 +249,14 @@ def test_job_dns_names_resolve_across_nodes_only_for_owner(owners: Owners) -> No
     owners.command("cancel", str(job), user="ann")
     alive = owners.run("ann", "n2", SLEEP)
     owners.wait_until_running(alive)
-    lookup = f"nslookup task-0.job-{alive}.fofoca | grep -q Name: && exit 0; sleep 1"
-    lookup = f"for t in 1 2 3; do {lookup}; done; exit 9"
+    lookup = f"nslookup task-0.job-{alive}.fofoca | grep -q Name:"
+    assert owners.outcome("ann", "n1", f"until {lookup}; do sleep 0.1; done") == 0
+    assert owners.outcome("bob", "n1", f"for t in 1 2 3; do {lookup} && exit 0; done; exit 9") == 9
     # These nodes have no IPv6 route between them, and wget tries only the first address. DNS must therefore return no
     # IPv6 address.
     ipv6_lookup = f"nslookup task-0.job-{alive}.fofoca | grep -c fd77: | grep"
-    assert owners.outcome("ann", "n1", f"sleep 2; {ipv6_lookup} -x 0") == 0
+    assert owners.outcome("ann", "n1", f"{ipv6_lookup} -x 0") == 0
     assert owners.outcome("ann", "n2", f"{ipv6_lookup} -x 1") == 0
-    assert owners.outcome("ann", "n1", lookup) == 0
-    assert owners.outcome("bob", "n1", lookup) == 9
 
 
 @pytest.mark.parametrize("option", ["--rate-in", "--rate-out"])
@@ -272,7 +270,7 @@ def test_bandwidth_limit_is_enforced(owners: Owners, option: str) -> None:
     addresses = sender["addresses"]
     assert isinstance(addresses, list)
     get = f"wget -q -O /dev/null http://{addresses[0]}:81/zeros"
-    line = f"for t in 1 2 3; do {get} && exit 0; sleep 1; done; exit 9"
+    line = f"until {get}; do sleep 0.1; done"
     before = time.monotonic()
     assert owners.outcome("ann", "n1", line, *(rate if option == "--rate-in" else ())) == 0
     assert time.monotonic() - before > 3.0
@@ -286,7 +284,7 @@ def test_task_with_open_network_is_reachable_by_other_owners_but_cannot_reach_th
     assert isinstance(addresses, list)
     for node in ("n1", "n2"):
         assert owners.outcome("ann", node, connect(addresses[0])) == 0
-    assert owners.outcome("bob", "n1", connect(server[0]), "--open") == 9
+    assert owners.outcome("bob", "n1", probe(server[0]), "--open") == 9
 
 
 @pytest.mark.parametrize(
@@ -306,8 +304,8 @@ def test_removed_host_network_state_is_restored_for_running_tasks(
     owners.wait_until_running(near)
     assert owners.host("n1", "sh", "-c", taken).returncode == 0
     assert owners.outcome("ann", "n1", "true", "--attempts", "1") == 0
-    probe = f"nslookup task-0.job-{far}.fofoca | grep -q 10.77.2 && nc -w 1 {addresses[0]} 80 </dev/null"
-    again = ("exec", str(near), "--", "sh", "-c", probe)
+    request = f"nslookup task-0.job-{far}.fofoca | grep -q 10.77.2 && nc -w 1 {addresses[0]} 80 </dev/null"
+    again = ("exec", str(near), "--", "sh", "-c", request)
     eventually("names and routes lead there", lambda: "served" in owners.command(*again, user="ann").stdout)
     wait_until_served(owners, "n2", 8099)
     assert owners.outcome("ann", "n1", connect(server[0])) == 0
@@ -325,7 +323,6 @@ def test_firewall_rules_are_rebuilt_after_agent_kill_and_cleaned_up(
     stranger = owners.run("bob", "n2", f"exec </dev/null 2>&0; while :; do {probes} sleep 0.1; done")
     owners.wait_until_running(stranger, "bob")
     lab.ok("lab", "kill", "n2")
-    time.sleep(0.5)
     lab.ok("lab", "start", "n2")
     tasks = [owners.wait_until_running(job) for job in jobs]
     assert owners.output(stranger, "bob") == "", "while the new agent has heard of no other node, all stays closed"
