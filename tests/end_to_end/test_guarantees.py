@@ -105,27 +105,24 @@ def test_1_acknowledged_job_survives_sigkill_of_home_at_any_time(tmp_path: Path)
         agents.end()
 
 
-@pytest.mark.parametrize("ends_by_itself", [False, True])
-def test_2_outdated_attempt_is_stopped_and_its_result_ignored(
-    ends_by_itself: bool, cluster: Agents, tmp_path: Path
-) -> None:
+def test_2_outdated_attempt_is_stopped_and_its_result_ignored(cluster: Agents, tmp_path: Path) -> None:
+    """tests/simulation/decisions/test_outdated_attempts.py also covers an attempt that exits by itself."""
     line = f"echo $$ > {tmp_path}/pid.$FOFOCA_ATTEMPT; "
     line += f"while ! [ -e {tmp_path}/go.$FOFOCA_ATTEMPT ]; do sleep 0.05; done; exit $((FOFOCA_ATTEMPT - 2))"
     job_id = cluster["n1"].submit(argv=shell(line), constraints=["part=work"], stop_grace_s=1.0)
     old = running(cluster, job_id)
     lost = cluster[old["node"]]
     old_pid = int(eventually("its process", lambda: read(tmp_path / "pid.1")))
+    container = lost.data / "containers" / f"{job_id}.0.1"
+    assert container.exists()
     lost.signal(signal.SIGSTOP)
     new = running(cluster, job_id, attempt=2)
     assert new["node"] != old["node"]
     assert is_running(old_pid), "nobody could tell it to stop so far"
-    if ends_by_itself:
-        (tmp_path / "go.1").touch()
-        eventually("the old attempt ends", lambda: not is_running(old_pid))
     lost.signal(signal.SIGCONT)
     eventually("the old attempt is stopped", lambda: not is_running(old_pid))
     cluster.round_up()
-    time.sleep(1.0)
+    eventually("its node has removed it", lambda: not container.exists())
     assert running(cluster, job_id, attempt=2)["node"] == new["node"]
     (tmp_path / "go.2").touch()
     task = cluster["n1"].wait(job_id)
