@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import time
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,8 @@ HANG_S = 120.0
 """The time after which a wait counts as a hang. A task that must outlast a wait needs to run longer than this."""
 PAUSE_MIN_S = 0.01
 PAUSE_MAX_S = 1.0
+CLOCK_REALTIME_COARSE = 5
+"""The Linux clock that file timestamps use. Python has no name for it."""
 
 
 def eventually(description: str, condition: Callable[[], Any], timeout_s: float = HANG_S) -> Any:
@@ -27,11 +31,27 @@ def eventually(description: str, condition: Callable[[], Any], timeout_s: float 
 
 
 async def until(condition: Callable[[], Any], timeout_s: float = HANG_S) -> Any:
-    """Act like `eventually`, on trio's clock."""
+    """Act like `eventually`, on trio's clock. The condition can be an async function."""
     pauses = _pauses("the condition holds", trio.current_time, timeout_s)
-    while not (value := condition()):
+    while True:
+        value = condition()
+        if inspect.iscoroutine(value):
+            with trio.fail_after(timeout_s * TIMEOUT_FACTOR):
+                value = await value
+        if value:
+            return value
         await trio.sleep(next(pauses))
-    return value
+
+
+def fail_on_hang() -> AbstractContextManager[trio.CancelScope]:
+    """Return a scope that raises TooSlowError if its block hangs."""
+    return trio.fail_after(HANG_S * TIMEOUT_FACTOR)
+
+
+def next_clock_tick() -> None:
+    """Wait until new timestamps exceed all earlier ones, both of files and in whole milliseconds."""
+    later_ns = time.time_ns() + 1_000_000
+    eventually("the clock advances", lambda: time.clock_gettime_ns(CLOCK_REALTIME_COARSE) > later_ns)
 
 
 def _pauses(description: str, clock: Callable[[], float], timeout_s: float) -> Iterator[float]:

@@ -66,10 +66,12 @@ class Browser:
         self._selector.close()
         os.close(self._to)
         os.close(self._from)
-        deadline = time.monotonic() + TIMEOUT_S
-        while os.path.exists(self._profile):  # helper processes can write there until they exit
-            shutil.rmtree(self._profile, ignore_errors=True)
-            assert time.monotonic() < deadline, f"{self._profile} can't be removed"
+        eventually(f"{self._profile} is removed", self._remove_profile)
+
+    def _remove_profile(self) -> bool:
+        """Return whether the profile is gone. Chromium's child processes can write there until they exit."""
+        shutil.rmtree(self._profile, ignore_errors=True)
+        return not os.path.exists(self._profile)
 
     def _attach(self) -> None:
         targets = self.call("Target.getTargets")["targetInfos"]
@@ -118,16 +120,17 @@ class Browser:
         Chromium drops requests in flight when another test creates a bridge, so this method retries after a network
         change.
         """
-        deadline = time.monotonic() + TIMEOUT_S
-        while True:
+
+        def load() -> bool:
             before = self._dropped
-            failure = self.call("Page.navigate", url=url).get("errorText", "")
-            if failure != NETWORK_CHANGED:
+            if self.call("Page.navigate", url=url).get("errorText", "") != NETWORK_CHANGED:
                 self.until("document.readyState === 'complete'")
                 if self._dropped == before:
-                    return
-            assert time.monotonic() < deadline, f"{url} never came whole: {failure}"
+                    return True
             self.call("Page.navigate", url="about:blank")  # the same URL would not reload the page
+            return False
+
+        eventually(f"{url} loads completely", load)
 
     @contextmanager
     def tab(self, url: str) -> Iterator[None]:

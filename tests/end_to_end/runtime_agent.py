@@ -32,6 +32,7 @@ from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec
 from node.network.pools import AddressPool, AddressRange
 from scheduler.model.spec.files import Scratch
+from tests.waiting import HANG_S, until
 
 BRIDGE, POOL = "ffcensus", AddressRange.parse("10.213.9.0/24")
 FATES = ("exits", "stopped", "removed", "supervisor", "lxc-execute", "command", "early supervisor", "early lxc-execute")
@@ -105,8 +106,7 @@ class Census:
         if fate == "stopped" or fate.startswith("early"):  # an early kill may have missed
             await self.runtime.stop(name, 10)
         elif fate != "exits":
-            while not self.kill_process(name, fate):  # the target may not exist yet
-                await trio.sleep(0.005)
+            await until(lambda: self.kill_process(name, fate))  # the target may not exist yet
         exit_status = await self.runtime.wait(name)
         expected = {"exits": 7, "stopped": 143}
         if fate in expected and exit_status.exit_code != expected[fate]:
@@ -154,7 +154,8 @@ async def census(root: Path, cgroup_root: str, image: Path, number: int, seed: i
         async with trio.open_nursery() as nursery:
             for index in range(number):
                 nursery.start_soon(checker.run_container, f"{index}.1.1", FATES[index % len(FATES)], limit)
-        await trio.sleep(0.2)  # the kernel removes a dead namespace's interfaces asynchronously
+        with trio.move_on_after(HANG_S / 4):  # the kernel removes a dead namespace's interfaces asynchronously
+            await until(lambda: not checker.leftovers())
         left = checker.leftovers()
         runtime._filesystems.staging._maps.close()  # these descriptors are cached on purpose
         if len(os.listdir("/proc/self/fd")) != descriptors:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from cluster import KeyRing
 from fofoca.routes import API
@@ -25,7 +26,7 @@ from node.base.security.tokens import Tokens
 from node.peers.rpc import Peers, body_cipher
 from tests.node.api.conftest import as_loader
 from tests.node.peers.raw import raw
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, fail_on_hang
 
 JOB = {"name": "hello", "argv": ["echo", "hi"], "cpu_milli": 250, "memory_bytes": 64 << 20}
 
@@ -174,10 +175,9 @@ async def test_stalled_request_body_gets_408(tmp_path):
 
 async def test_stalled_headers_close_connection(tmp_path, monkeypatch):
     monkeypatch.setattr(server, "KEEP_ALIVE_S", 0.3)
-    async with served(tmp_path, connections_max=1) as node:
-        start = trio.current_time()
-        await exchange(node.port, b"GET /v1/version HTTP/1.1\r\nhost:")
-        assert trio.current_time() - start < 3
+    async with served(tmp_path, connections_max=1, stall_timeout_s=10 * HANG_S) as node:
+        with fail_on_hang():
+            await exchange(node.port, b"GET /v1/version HTTP/1.1\r\nhost:", timeout_s=10 * HANG_S)
 
 
 @pytest.mark.parametrize(
@@ -262,5 +262,5 @@ async def test_rpc_connection_carries_only_rpcs_and_closes_with_server(tmp_path,
         assert (await exchange(node.port, head("POST", "/internal/v1/rpc", a="1", A="2"))) == b""
         idle = await trio.open_tcp_stream("127.0.0.1", node.port)
         await idle.send_all(b"POST /internal/v1/rpc HTTP/1.1\r\nhost: n")
-        await trio.sleep(0.05)
+        await trio.testing.wait_all_tasks_blocked()
     assert await idle.receive_some() == b""

@@ -17,6 +17,7 @@ from node.containers.runtime.lxc import layer_usage, warm_containers
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec, FileMounts
+from tests.waiting import until
 
 TRACES = Path(__file__).with_name("traces.c")
 
@@ -116,7 +117,7 @@ async def test_each_task_has_own_environment_output_and_confinement(
 async def test_limits_signals_and_timeouts_do_not_affect_next_task(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
-    late, _ = await run(lxc_runtime, spec(busybox_image, 0, "sleep 60", time_limit_s=0.3, stop_grace_s=1.0))
+    late, _ = await run(lxc_runtime, spec(busybox_image, 0, "sleep 600", time_limit_s=0.3, stop_grace_s=1.0))
     assert (late.timed_out, late.signal) == (True, 15)
     full, _ = await run(lxc_runtime, spec(busybox_image, 1, "x=a; while :; do x=$x$x; done"))
     assert (full.oom_killed, full.exit_code) == (True, 137)
@@ -154,14 +155,12 @@ async def test_writes_to_root_do_not_use_up_later_tasks_quota(
     monkeypatch.setattr(layer_usage, "LEFTOVER_BYTES_MAX", 1 << 20)
     await run(lxc_runtime, spec(busybox_image, 3, "true"))
     await run(lxc_runtime, spec(busybox_image, 4, "dd if=/dev/zero of=/left bs=1M count=2", reuse="2"))
-    with trio.fail_after(30):
-        while "kept.1.4.1" in containers(lxc_runtime):
-            await trio.sleep(0.1)
+    await until(lambda: "kept.1.4.1" not in containers(lxc_runtime))
     assert "kept.1.3.1" in containers(lxc_runtime)
 
 
 async def test_container_with_killed_supervisor_is_not_reused(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    frozen = spec(busybox_image, 0, "sleep 60")
+    frozen = spec(busybox_image, 0, "sleep 600")
     await start_task(lxc_runtime, frozen)
     await lxc_runtime.freezer.freeze(frozen.name)
     os.kill(lxc_runtime._children[frozen.name].pid, signal.SIGKILL)
@@ -190,7 +189,7 @@ async def test_container_helper_does_not_count_against_task_pid_limit(
 async def test_only_identical_tasks_share_container_and_idle_ones_are_removed(
     lxc_runtime: LxcRuntime, busybox_image: Path, idle_timeout_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sleeping = spec(busybox_image, 0, "sleep 60")
+    sleeping = spec(busybox_image, 0, "sleep 600")
     await start_task(lxc_runtime, sleeping)
     await run(lxc_runtime, spec(busybox_image, 1, "true"))
     await run(lxc_runtime, spec(busybox_image, 2, "true", memory_bytes=32 << 20))
@@ -198,9 +197,7 @@ async def test_only_identical_tasks_share_container_and_idle_ones_are_removed(
     await run(lxc_runtime, spec(busybox_image, 4, "true"))
     assert len(containers(lxc_runtime)) == 4, "one in use, one for each kind"
     monkeypatch.setattr(warm_containers, "IDLE_S", idle_timeout_s)
-    with trio.fail_after(30):
-        while len(containers(lxc_runtime)) > 1:
-            await trio.sleep(0.1)
+    await until(lambda: len(containers(lxc_runtime)) <= 1)
     await lxc_runtime.kill(sleeping.name)
 
 

@@ -24,6 +24,7 @@ from node.ledger.factory import make_etcd_client
 from node.ledger.protocol import LedgerError
 from scheduler.model.actions import Put
 from tests.node.ledger.etcd_stores import ETCD, RealEtcd
+from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(ETCD is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 PREFIX = "/fofoca/test/homes/n1/"
@@ -165,17 +166,17 @@ async def test_full_etcd_is_unavailable_until_write_succeeds(tmp_path: Path) -> 
                 nursery.start_soon(ledger.run)
                 await operator.call("/v3/maintenance/alarm", {"action": "ACTIVATE", **alarm})
                 nursery.start_soon(ledger.commit, [Put("t", "1", b"")])
-                with trio.fail_after(15):
-                    while not ledger.write_error:
-                        await trio.sleep(0.1)
-                for _ in range(20):  # two lease periods, so the lease must be renewed
-                    await trio.sleep(0.2)
+                await until(lambda: ledger.write_error)
+                first_expiry_s = ledger.held_until_s
+
+                def has_renewed_for_two_periods() -> bool:
                     assert "space" in ledger.write_error
-                assert ledger.held_until_s > trio.current_time()
+                    return ledger.held_until_s > max(first_expiry_s + 4.0, trio.current_time())
+
+                await until(has_renewed_for_two_periods)
                 await operator.call("/v3/maintenance/alarm", {"action": "DEACTIVATE", **alarm})
                 with trio.fail_after(15):
-                    while ledger.write_error:
-                        await trio.sleep(0.1)
+                    await until(lambda: not ledger.write_error)
                     await ledger.commit([Put("t", "2", b"")])
                 nursery.cancel_scope.cancel()
             assert await ledger.load() == {"t": {"1": b"", "2": b""}}

@@ -23,6 +23,7 @@ from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.managed_etcd.membership_manager import MembershipManager
 from node.ledger.managed_etcd.space import lacks_space, reclaim_if_full
+from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(shutil.which("etcd") is None, reason="no etcd (on Debian: apt-get install etcd-server)")
 HOST = "127.0.0.1"
@@ -136,9 +137,7 @@ async def test_homes_are_listed_and_a_damaged_log_is_diagnosed(member: EtcdProce
         file.seek(16)
         file.write(b"\xff" * 200)
     member.ensure_running()
-    with trio.fail_after(120):
-        while (exited := member.take_exit()) is None:
-            await trio.sleep(0.05)
+    exited = await until(member.take_exit)
     assert exited[0] is Fault.DAMAGED
 
 

@@ -29,6 +29,7 @@ from tests.node.gateway.http_parts import (
     scripted,
     send_response,
 )
+from tests.waiting import until
 
 EXAMPLES = Path(__file__).parents[2] / "docs/examples/gateway"
 HOST = "shimoo.com.br"
@@ -53,15 +54,16 @@ def free_ports(count: int) -> list[int]:
 
 
 async def wait_until_listening(port: int, process: trio.Process) -> None:
-    with trio.fail_after(PATIENCE_S):
-        while True:
-            try:
-                await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
-            except OSError:
-                assert process.poll() is None, "it ended instead of listening"
-                await trio.sleep(0.02)
-            else:
-                return
+    async def is_listening() -> bool:
+        assert process.poll() is None, "the proxy has exited"
+        try:
+            stream = await trio.open_tcp_stream("127.0.0.1", port)
+        except OSError:
+            return False
+        await stream.aclose()
+        return True
+
+    await until(is_listening)
 
 
 @asynccontextmanager

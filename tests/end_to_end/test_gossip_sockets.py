@@ -23,7 +23,7 @@ import trio
 from cluster import InvalidConfig, MemberChanged, StateChanged, Status
 from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_identity import FILE_NAME
-from tests.waiting import eventually
+from tests.waiting import eventually, until
 
 KEY = bytes(range(32))
 AGENT = Path(__file__).parents[2] / "benchmarks" / "gossip" / "agent.py"
@@ -211,16 +211,11 @@ async def test_services_join_share_state_and_detect_refused_port() -> None:
                 await last.run(task_status=task_status)
 
         await nursery.start(run_last)
-        with trio.fail_after(20):
-            while len(first.members()) < 4:
-                await trio.sleep(0.02)
-            last.set_state("load", b"7")
-            while first.state_of("d") != {"load": b"7"}:
-                await trio.sleep(0.02)
+        await until(lambda: len(first.members()) >= 4)
+        last.set_state("load", b"7")
+        await until(lambda: first.state_of("d") == {"load": b"7"})
         scope.cancel()
-        with trio.fail_after(10):
-            while not any(change.new == Status.DOWN for change in changes):
-                await trio.sleep(0.02)
+        await until(lambda: any(change.new == Status.DOWN for change in changes))
         assert StateChanged("d", "load", b"7") in state_changes
         document = {member["name"]: member for member in first.document()}
         assert document["d"]["state"] == "down"
@@ -236,14 +231,14 @@ async def test_boot_epoch_and_peers_are_persisted_in_one_file(tmp_path: Path) ->
         await nursery.start(first.run)
         other = GossipService(settings("b", (first.address,)))
         await nursery.start(other.run)
-        with trio.fail_after(20):
-            while len(first.members()) < 2:
-                await trio.sleep(0.02)
+        await until(lambda: len(first.members()) >= 2)
         first._save_due.set()
-        with trio.fail_after(5):
-            while not json.loads((tmp_path / FILE_NAME).read_bytes())["peers"]:
-                first._save_due.set()
-                await trio.sleep(0.05)
+
+        def has_saved_peers() -> bool:
+            first._save_due.set()
+            return bool(json.loads((tmp_path / FILE_NAME).read_bytes())["peers"])
+
+        await until(has_saved_peers)
         nursery.cancel_scope.cancel()
     saved = json.loads((tmp_path / FILE_NAME).read_bytes())
     saved["boot_epoch"] = 2**40
@@ -275,9 +270,7 @@ async def test_node_without_saved_state_starts_above_boot_epoch_known_to_peers(t
         async with trio.open_nursery() as first_run:
             first = GossipService(settings("a", (other.address,), tmp_path))
             await first_run.start(first.run)
-            with trio.fail_after(20):
-                while len(other.members()) < 2:
-                    await trio.sleep(0.02)
+            await until(lambda: len(other.members()) >= 2)
             first_run.cancel_scope.cancel()
         again = GossipService(settings("a", (other.address,)))
         assert (await again.query_name("a")).boot_epoch == ahead + 1
@@ -292,14 +285,14 @@ async def test_node_that_cannot_persist_boot_epoch_still_joins(tmp_path: Path) -
         await nursery.start(first.run)
         other = GossipService(settings("b", (first.address,)))
         await nursery.start(other.run)
-        with trio.fail_after(20):
-            while len(first.members()) < 2:
-                await trio.sleep(0.02)
+        await until(lambda: len(first.members()) >= 2)
         (tmp_path / "missing").mkdir()
-        with trio.fail_after(5):
-            while not (tmp_path / "missing" / FILE_NAME).exists():
-                first._save_due.set()
-                await trio.sleep(0.05)
+
+        def has_saved() -> bool:
+            first._save_due.set()
+            return (tmp_path / "missing" / FILE_NAME).exists()
+
+        await until(has_saved)
         nursery.cancel_scope.cancel()
 
 
@@ -317,9 +310,7 @@ async def test_garbage_on_both_ports_is_only_counted() -> None:
                 await stream.send_eof()
                 assert await stream.receive_some() == b""
             await stream.aclose()
-        with trio.fail_after(5):
-            while service.counters["packets_bad"] < 5:
-                await trio.sleep(0.02)
+        await until(lambda: service.counters["packets_bad"] >= 5)
         udp.close()
         nursery.cancel_scope.cancel()
 

@@ -24,6 +24,7 @@ from node.images.store import ImageStore
 from tests.end_to_end.test_runtime_crash_recovery import find_leftovers
 from tests.node.base.host.folders import import_folder
 from tests.node.conftest import ALLOCATION_ID, Disk
+from tests.waiting import until
 
 REPOSITORY = Path(__file__).parents[2]
 LAST_PREPARED_FILE = "orders"
@@ -54,11 +55,10 @@ async def test_prepared_but_unpersisted_container_never_runs_and_is_removed(busy
         directory.chmod(0o711)
         container = directory / "containers" / str(ALLOCATION_ID)
         command = [sys.executable, "-m", __spec__.name, name, cgroup_root, str(busybox_image)]
-        with trio.fail_after(60), subprocess.Popen(command, cwd=REPOSITORY) as killed:
+        with subprocess.Popen(command, cwd=REPOSITORY) as killed:
             try:
-                while not (container / LAST_PREPARED_FILE).exists():
-                    assert killed.poll() is None
-                    await trio.sleep(0.01)
+                await until(lambda: (container / LAST_PREPARED_FILE).exists() or killed.poll() is not None)
+                assert killed.poll() is None
             finally:
                 killed.kill()
         assert not (container / "supervisor").exists()

@@ -15,6 +15,7 @@ import trio
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.model.actions import Put
+from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or shutil.which("mkfs.btrfs") is None, reason="needs root and btrfs-progs"
@@ -76,9 +77,7 @@ async def test_commits_wait_for_free_space_and_resume(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(write)
-        with trio.fail_after(60):
-            while not spare.waiting:
-                await trio.sleep(0.05)
+        await until(lambda: spare.waiting)
         assert len(written) < ROWS
         release_space()
     assert all(len(value) == 100_000 for value in (await ledger.load())["t"].values())

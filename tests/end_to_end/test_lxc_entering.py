@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import trio
 
@@ -22,7 +23,7 @@ from node.containers.runtime.session_holder import END, READ, RUNNING
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.spec import Session as HostSession
 from scheduler.model.spec.health import Health
-from tests.waiting import until
+from tests.waiting import fail_on_hang, until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
@@ -48,6 +49,10 @@ async def start_container(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
     await runtime.start(wanted)
 
 
+def output_of(runtime: LxcRuntime) -> str:
+    return runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.decode()
+
+
 async def run_inside(runtime: LxcRuntime, line: str) -> str:
     words = [*runtime.access.attach_command("1.1.1").command, "sh", "-c", line]
     done = await trio.run_process(words, capture_stdout=True, capture_stderr=True, check=False, stdin=b"")
@@ -64,11 +69,8 @@ async def test_exec_command_is_confined_like_container(
     lxc_runtime: LxcRuntime, busybox_image: Path, user: dict[str, Any]
 ) -> None:
     await start_container(lxc_runtime, spec(busybox_image, f"{OWN_STATUS}; exec sleep 60", **user))
-    with trio.fail_after(10):
-        while "uts:" not in (
-            container_status := lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.decode()
-        ):
-            await trio.sleep(0.01)
+    await until(lambda: "uts:" in output_of(lxc_runtime))
+    container_status = output_of(lxc_runtime)
     status = await run_inside(lxc_runtime, OWN_STATUS)
     assert confinement_fields(status) == confinement_fields(container_status)
     assert confinement_fields(status)["Seccomp"] == ["2"]
@@ -88,15 +90,11 @@ async def test_command_health_check_runs_in_the_container(lxc_runtime: LxcRuntim
 async def test_exec_command_has_containers_oom_score(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     """A change of the score also applies to processes that are already running."""
     line = "cat /proc/self/oom_score_adj"
-    wanted = spec(busybox_image, f"{line}; sleep 0.5; while :; do {line}; sleep 0.1; done", oom_score=700)
+    wanted = spec(busybox_image, f"while :; do {line}; sleep 0.1; done", oom_score=700)
 
     async def wait_for_score(score: str) -> list[str]:
-        with trio.fail_after(30):
-            while True:
-                scores = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.decode().split()
-                if score in scores:
-                    return scores
-                await trio.sleep(0.05)
+        await until(lambda: score in output_of(lxc_runtime).split())
+        return output_of(lxc_runtime).split()
 
     await start_container(lxc_runtime, wanted)
     await wait_for_score("700")
@@ -127,10 +125,13 @@ async def test_children_of_exec_command_count_against_pid_limit(lxc_runtime: Lxc
 
 
 async def test_frozen_container_keeps_its_memory_and_refuses_exec(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    await start_container(lxc_runtime, spec(busybox_image, "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done"))
+    counting = spec(busybox_image, "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done")
+    await lxc_runtime.prepare(counting)
+    supervisor_pid = await lxc_runtime.start(counting)
     await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 10).data)
     await lxc_runtime.freezer.freeze("1.1.1")
-    await trio.sleep(0.02)
+    supervisor = psutil.Process(supervisor_pid)
+    await until(lambda: supervisor.status() == psutil.STATUS_SLEEPING)  # It has copied all output to the log.
     frozen_size = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size
     memory_bytes = lxc_runtime.meter.usage()["1.1.1"].memory_bytes
     await trio.sleep(0.1)
@@ -138,7 +139,7 @@ async def test_frozen_container_keeps_its_memory_and_refuses_exec(lxc_runtime: L
     assert lxc_runtime.meter.usage()["1.1.1"].memory_bytes > memory_bytes // 2
     with pytest.raises(EnterError, match="frozen"):
         lxc_runtime.access.attach_command("1.1.1")
-    with trio.fail_after(0.1):
+    with fail_on_hang():
         await lxc_runtime.freezer.thaw("1.1.1")
     await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).size != frozen_size)
     counted = lxc_runtime.output.read_log("1.1.1", "stdout", 0, 65536).data.split()
@@ -168,9 +169,7 @@ async def test_copy_that_outlives_its_container_reaches_no_other_container(
     with subprocess.Popen(
         [*lxc_runtime.access.attach_command("1.1.1").files, "put", "/"], stdin=pipe, stderr=pipe
     ) as copying:
-        with trio.fail_after(10):
-            while os.readlink(f"/proc/{copying.pid}/ns/mnt") == os.readlink("/proc/self/ns/mnt"):
-                await trio.sleep(0.01)
+        await until(lambda: os.readlink(f"/proc/{copying.pid}/ns/mnt") != os.readlink("/proc/self/ns/mnt"))
         await lxc_runtime.remove("1.1.1")
         await start_container(lxc_runtime, replace(first, name="2.1.1"))
         copying.communicate(sent.getvalue(), timeout=10)

@@ -166,7 +166,8 @@ async def test_huge_pages_are_limited_by_size(lxc_runtime: LxcRuntime, busybox_i
 async def test_cpu_period_is_set_and_quota_is_enforced(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = spec(busybox_image, ExtraLimits(cpu_period_us=20_000), argv=SPINNING, cpu_limit_milli=300)
     await start_container(lxc_runtime, wanted)
-    before_ns, started_s = lxc_runtime.meter.usage()["1.1.1"].cpu_ns, trio.current_time()
+    started_s = trio.current_time()
+    before_ns = lxc_runtime.meter.usage()["1.1.1"].cpu_ns
     await trio.sleep(1.0)
     used = (lxc_runtime.meter.usage()["1.1.1"].cpu_ns - before_ns) / 1e9 / (trio.current_time() - started_s)
     assert used < 0.4, "0.3 cores were allowed"
@@ -258,8 +259,9 @@ async def test_disk_weight_is_set(lxc_runtime: LxcRuntime, busybox_image: Path) 
 async def test_pid_limit_is_enforced(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     forks = ("sh", "-c", "for i in 1 2 3 4 5 6 7 8 9 10 11 12; do sleep 30 & done; wait")
     await start_container(lxc_runtime, spec(busybox_image, argv=forks, pids_max=8))
-    await trio.sleep(0.3)
-    assert lxc_runtime.meter.usage().get("1.1.1", None) is None or lxc_runtime.meter.usage()["1.1.1"].pids <= 8
+    await until(lambda: b"can't fork" in lxc_runtime.output.read_log("1.1.1", "stderr", 0, 2000).data)
+    usage = lxc_runtime.meter.usage().get("1.1.1")
+    assert usage is None or usage.pids <= 8
 
 
 async def test_rlimits_apply_inside_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
@@ -332,9 +334,8 @@ def test_device_is_available_only_to_container_it_was_granted_to(
     async def probe_device(name: str, granted: tuple[Device, ...]) -> tuple[str, str]:
         argv = ("sh", "-c", opening)
         await start_container(granting_runtime, spec(busybox_image, name=name, argv=argv, devices=granted))
-        with trio.fail_after(10):
-            while b"no more" not in (output := granting_runtime.output.read_log(name, "stdout", 0, 2000).data):
-                await trio.sleep(0.01)
+        await until(lambda: b"no more" in granting_runtime.output.read_log(name, "stdout", 0, 2000).data)
+        output = granting_runtime.output.read_log(name, "stdout", 0, 2000).data
         group = granting_runtime._cgroups.directory("devices", name)
         listed = (group / "devices.list").read_text() if group is not None and devices is not None else ""
         await granting_runtime.kill(name)
@@ -355,9 +356,8 @@ def test_device_is_available_only_to_container_it_was_granted_to(
 async def test_all_limits_can_be_updated_while_running(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     before = spec(busybox_image, memory_bytes=32 << 20, cpu_milli=100, cpu_limit_milli=500, pids_max=20)
     await start_container(lxc_runtime, before)
-    with trio.fail_after(30):  # a process that is still being forked is in no cgroup, and keeps its old rlimits
-        while not any(map(is_command, lxc_runtime._cgroups.payload_processes("1.1.1"))):
-            await trio.sleep(0.01)
+    # a process that is still being forked is in no cgroup, and keeps its old rlimits
+    await until(lambda: any(map(is_command, lxc_runtime._cgroups.payload_processes("1.1.1"))))
     last, hard = max(os.sched_getaffinity(0)), min(OPEN_FILES_HARD, hard_maximum("nofile"))
     abilities = lxc_runtime._cgroups.supported_settings()
     cores = (last,) if "cpuset" in abilities else ()

@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import tempfile
 import threading
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +23,7 @@ from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import FileMounts, VolumeMount
 from scheduler.model.spec.files import Scratch, Tmpfs
 from tests.end_to_end.inside import BASE, ContainerShell, loop_files
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
@@ -285,9 +285,7 @@ def lxcfs() -> Iterator[Path]:
     command = ["lxcfs", "-f", f"--pidfile={mount_point}.pid", str(mount_point)]
     server = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
-        deadline = time.monotonic() + 10
-        while not mount_point.is_mount() and time.monotonic() < deadline:
-            time.sleep(0.02)
+        eventually("lxcfs is mounted or has exited", lambda: mount_point.is_mount() or server.poll() is not None)
         if not mount_point.is_mount():
             pytest.skip("lxcfs can't be mounted here")
         yield mount_point

@@ -20,6 +20,7 @@ from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import USER_RANGE, ContainerSpec, FileMounts
 from scheduler.model.spec.files import Scratch, Tmpfs
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 BASE = 400_000
@@ -310,8 +311,7 @@ async def test_pid_1_stops_like_any_other_process(
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
     with trio.fail_after(60):
-        while b"begun" not in lxc_runtime.output.read_log(wanted.name, "stdout", 0, 1 << 16).data:
-            await trio.sleep(0.05)
+        await until(lambda: b"begun" in lxc_runtime.output.read_log(wanted.name, "stdout", 0, 1 << 16).data)
         await lxc_runtime.stop(wanted.name, wanted.stop_grace_s)
         exit_status = await lxc_runtime.wait(wanted.name)
     output = lxc_runtime.output.read_log(wanted.name, "stdout", 0, 1 << 16).data.decode()

@@ -113,12 +113,11 @@ async def test_memory_bomb_affects_only_itself(inside: ContainerShell) -> None:
 async def test_node_wide_oom_is_not_reported_as_tasks_own_oom(inside: ContainerShell) -> None:
     assert inside.runtime.throttler is not None
     inside.runtime.throttler.set_total_limit(96 << 20)
-    neighbour = inside.spec("trap 'exit 0' TERM; dd if=/dev/zero of=/x bs=1M count=99; while :; do sleep 0.1; done")
+    fills_cache = "dd if=/dev/zero of=/x bs=1M count=99 && echo written"
+    neighbour = inside.spec(f"trap 'exit 0' TERM; {fills_cache}; while :; do sleep 0.1; done")
     await inside.runtime.prepare(neighbour)
     await inside.runtime.start(neighbour)
-    with trio.fail_after(30):
-        while inside.runtime.meter.usage()[neighbour.name].memory_bytes < 32 << 20:
-            await trio.sleep(0.05)  # the page cache grows up to the task's limit
+    await until(lambda: inside.runtime.output.read_log(neighbour.name, "stdout", 0, 1).data)
     bomb, _ = await inside.run("exec tail /dev/zero", memory_bytes=512 << 20)
     assert (bomb.signal, bomb.killed_for_others, bomb.oom_killed) == (9, True, False)
     await inside.runtime.stop(neighbour.name, 10.0)
@@ -149,13 +148,14 @@ async def test_fork_bomb_is_capped_by_pid_limit(inside: ContainerShell) -> None:
     spec = inside.spec("b() { b | b & }; b; sleep 60", time_limit_s=1.0, stop_grace_s=0.2)
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)
-    max_pids = 0
-    with trio.fail_after(30):
-        while (usage := inside.runtime.meter.usage().get(spec.name)) is not None:
-            max_pids = max(max_pids, usage.pids)
-            await trio.sleep(0.05)
-        exit_status = await inside.runtime.wait(spec.name)
-    assert max_pids <= 40
+
+    def has_exited() -> bool:
+        usage = inside.runtime.meter.usage().get(spec.name)
+        assert usage is None or usage.pids <= 40
+        return usage is None
+
+    await until(has_exited)
+    exit_status = await inside.runtime.wait(spec.name)
     assert exit_status.timed_out or exit_status.exit_code != 0
 
 

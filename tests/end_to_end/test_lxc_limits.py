@@ -29,7 +29,7 @@ SETTINGS = (
 
 
 def spec(image: Path, **changes: object) -> ContainerSpec:
-    fields: dict[str, object] = {"name": "1.1.1", "argv": ("sleep", "60"), "rootfs": image, "user_base": 300_000}
+    fields: dict[str, object] = {"name": "1.1.1", "argv": ("sleep", "600"), "rootfs": image, "user_base": 300_000}
     return ContainerSpec(**{**fields, **changes})  # type: ignore[arg-type]
 
 
@@ -64,9 +64,7 @@ async def test_containers_together_leave_pids_for_host(
         wanted = spec(busybox_image, name=name, argv=("sh", "-c", line), pids_max=70)
         await lxc_runtime.prepare(wanted)
         await lxc_runtime.start(wanted)
-        with trio.move_on_after(20 * TIMEOUT_FACTOR):
-            while name == "1.1.1" and lxc_runtime.meter.usage()[name].pids < 61:
-                await trio.sleep(0.05)
+        await until(lambda: lxc_runtime.meter.usage()["1.1.1"].pids >= 61)
     with trio.fail_after(20 * TIMEOUT_FACTOR):
         assert (await lxc_runtime.wait("2.1.1")).exit_code != 0
     assert b"can't fork" in lxc_runtime.output.read_log("2.1.1", "stderr", 0, 1 << 14).data
@@ -168,7 +166,9 @@ async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it
     assert squeezer is not None
     squeezer.set_total_limit(offered)
     holds = "dd if=/dev/zero bs=105M count=1 2>/dev/null | sleep 600"
-    bomb = "for i in 1 2 3 4 5 6 7 8; do (dd if=/dev/zero bs=16M count=1 2>/dev/null | sleep 600) & done; wait"
+    # `head` returns once `dd` has filled its buffer or was killed.
+    grows = "dd if=/dev/zero bs=16M count=1 2>/dev/null | { head -c 1 >/dev/null; echo; sleep 600; }"
+    bomb = f"for i in 1 2 3 4 5 6 7 8; do ({grows}) & done; wait"
     within_request = spec(
         busybox_image, argv=("sh", "-c", holds), memory_bytes=128 << 20,
         oom_score=kernel_score(128 << 20, offered, within_request=True),
@@ -182,7 +182,7 @@ async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it
     await until(lambda: squeezer.needed_bytes("1.1.1") >= 105 << 20)
     await lxc_runtime.prepare(greedy)
     await lxc_runtime.start(greedy)
-    await trio.sleep(3 * TIMEOUT_FACTOR)
+    await until(lambda: lxc_runtime.output.read_log("2.1.1", "stdout", 0, 1).size == 8)
     assert squeezer.needed_bytes("1.1.1") > 105 << 20, "its process was ended, the largest of all"
     assert squeezer.used_bytes() > 120 << 20, "the others took what there was"
     await lxc_runtime.kill("2.1.1")
@@ -205,11 +205,9 @@ async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
     await lxc_runtime.start(wanted)
     squeezer = lxc_runtime.throttler
     assert squeezer is not None
-    with trio.fail_after(30 * TIMEOUT_FACTOR):
-        while charged_bytes(lxc_runtime) < 60 << 20:
-            await trio.sleep(0.05)
-        while squeezer.needed_bytes("1.1.1") >= 10 << 20:  # The kernel updates memory.stat later than the usage.
-            await trio.sleep(0.05)
+    await until(lambda: charged_bytes(lxc_runtime) >= 60 << 20)
+    # The kernel updates memory.stat later than the usage.
+    await until(lambda: squeezer.needed_bytes("1.1.1") < 10 << 20)
     assert charged_bytes(lxc_runtime) >= 50 << 20
     squeezer.cap(wanted, 32 << 20, firm=True)
     assert charged_bytes(lxc_runtime) <= 33 << 20
@@ -283,10 +281,12 @@ async def test_prestarted_lxc_process_exits_once_container_runs(lxc_runtime: Lxc
     prestarted = set(lxc_runtime._prewarm_pids)
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
-    with trio.fail_after(30):
-        while lxc_runtime._prewarm_pids:
-            lxc_runtime._reap_prewarm_processes()
-            await trio.sleep(0.005)
+
+    def have_exited() -> bool:
+        lxc_runtime._reap_prewarm_processes()
+        return not lxc_runtime._prewarm_pids
+
+    await until(have_exited)
     assert len(prestarted) == (len(lxc_runtime._program) == 1)
     assert not prestarted & set(psutil.pids())
 
@@ -351,7 +351,9 @@ async def test_usage_includes_cpu_wait_time_and_excludes_caches(lxc_runtime: Lxc
     await lxc_runtime.prepare(wanted)
     await lxc_runtime.start(wanted)
     await until(lambda: charged_bytes(lxc_runtime) >= 16 << 20)
-    await trio.sleep(0.7)
+    if Path("/proc/pressure/cpu").exists():
+        await until(lambda: lxc_runtime.meter.usage()["1.1.1"].waited_ns > 1e8)
+    await until(lambda: lxc_runtime.meter.usage()["1.1.1"].memory_bytes < 12 << 20)  # memory.stat lags behind.
     usage = lxc_runtime.meter.usage()["1.1.1"]
     assert 0 < usage.memory_bytes < 12 << 20
     assert lxc_runtime.meter.total().cpu_ns >= usage.cpu_ns

@@ -19,6 +19,7 @@ from node.images.sources import from_archive
 from tests.conftest import shared_directory
 from tests.end_to_end.docker.images import SYSTEMD, archives
 from tests.end_to_end.inside import ContainerShell
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 NAME = "1.1.1"
@@ -49,10 +50,12 @@ async def boot(runtime: LxcRuntime, system: Path, **changes: Any) -> ContainerSp
     )  # fmt: skip
     await runtime.prepare(spec)
     await runtime.start(spec)
-    with trio.fail_after(120):
-        while (state := await run_inside(runtime, "systemctl is-system-running --wait")) not in ("running", "degraded"):
-            await trio.sleep(0.1)
-    assert state == "running", await run_inside(runtime, "systemctl --failed; journalctl")
+
+    async def final_state() -> str | None:
+        state = await run_inside(runtime, "systemctl is-system-running --wait")
+        return state if state in ("running", "degraded") else None
+
+    assert await until(final_state) == "running", await run_inside(runtime, "systemctl --failed; journalctl")
     return spec
 
 
@@ -72,8 +75,7 @@ async def assert_nothing_is_left(runtime: LxcRuntime) -> None:
 async def test_units_run_and_shut_down_cleanly(runtime: LxcRuntime, system: Path, changes: dict[str, Any]) -> None:
     await boot(runtime, system, terminal=True, **changes)
     with trio.fail_after(120):
-        while b"ready" not in runtime.output.read_log(NAME, "stdout", 0, 1 << 16).data:
-            await trio.sleep(0.05)
+        await until(lambda: b"ready" in runtime.output.read_log(NAME, "stdout", 0, 1 << 16).data)
         assert await run_inside(runtime, "systemctl daemon-reload && systemctl is-active app") == "active"
         await runtime.stop(NAME, 100.0)
         exit_status = await runtime.wait(NAME)

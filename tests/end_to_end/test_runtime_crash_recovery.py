@@ -23,7 +23,8 @@ from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.process import ProcessRuntime
 
-AGENT = Path(__file__).with_name("runtime_agent.py")
+AGENT = (sys.executable, "-m", "tests.end_to_end.runtime_agent")
+REPOSITORY = Path(__file__).parents[2]
 MISSING = [*lxc_problems(), *([] if shutil.which("busybox") else ["no busybox"])]
 needs_lxc = pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
 ISOLATED_HOST = """
@@ -79,9 +80,9 @@ def test_killing_many_containers_leaks_no_resources(root: Path, busybox_image: P
         "sh",
         f"{root}/cgroup",
     ]
-    command += [sys.executable, str(AGENT), "census", f"{root}/run", cgroup_root, str(busybox_image), "32", str(seed)]
+    command += [*AGENT, "census", f"{root}/run", cgroup_root, str(busybox_image), "32", str(seed)]
     (root / "run").mkdir(mode=0o711)
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, f"seed {seed}: {done.stderr}"
     assert json.loads(done.stdout) == {"wrong": [], "left": []}, f"seed {seed}"
     assert find_leftovers(root, cgroup_root) == [], f"seed {seed}"
@@ -113,7 +114,7 @@ async def test_agent_can_be_killed_between_any_two_steps(kind: str, root: Path, 
 
 
 def kill_agent_after(delay_s: float, arguments: list[str]) -> None:
-    with subprocess.Popen([sys.executable, str(AGENT), "start", *arguments], stdout=subprocess.PIPE) as agent:
+    with subprocess.Popen([*AGENT, "start", *arguments], cwd=REPOSITORY, stdout=subprocess.PIPE) as agent:
         assert agent.stdout is not None
         assert agent.stdout.readline() == b"ready\n"
         time.sleep(delay_s)

@@ -13,7 +13,6 @@ EXCEPTIONS = Path(__file__).with_name("real_time_exceptions.txt")
 NOT_CHECKED = ("waiting.py", "simulation/", "end_to_end/endurance/", "end_to_end/slurm/clients/")
 """The polling functions, virtual time, and programs that generate load."""
 VIRTUAL_CLOCK = re.compile(r"autojump|mock_clock|MockClock|tests\.simulation")
-REAL_CLOCKS = {"time.monotonic", "time.perf_counter"}
 
 
 def calls(tree: ast.AST, names: set[str]) -> list[ast.Call]:
@@ -23,17 +22,20 @@ def calls(tree: ast.AST, names: set[str]) -> list[ast.Call]:
 
 def timed_lines(source: str) -> list[int]:
     """Return the lines that sleep, or that assert a reading of a real clock."""
-    if not re.search(r"\.sleep\(|monotonic|perf_counter", source):
+    if not re.search(r"\.sleep\(|monotonic|perf_counter|current_time", source):
         return []
     tree = ast.parse(source)
-    sleeps = {"time.sleep"} if VIRTUAL_CLOCK.search(source) else {"time.sleep", "trio.sleep"}
+    sleeps, clocks = {"time.sleep"}, {"time.monotonic", "time.perf_counter"}
+    if not VIRTUAL_CLOCK.search(source):
+        sleeps.add("trio.sleep")
+        clocks.add("trio.current_time")
     lines = [call.lineno for call in calls(tree, sleeps) if ast.unparse(call.args[0]) != "0"]
     assignments = [node for node in ast.walk(tree) if isinstance(node, ast.Assign)]
-    readings = {ast.unparse(node.targets[0]) for node in assignments if calls(node, REAL_CLOCKS)}
+    readings = {ast.unparse(node.targets[0]) for node in assignments if calls(node, clocks)}
     for node in ast.walk(tree):
         if isinstance(node, ast.Assert):
             names = {name.id for name in ast.walk(node.test) if isinstance(name, ast.Name)}
-            if names & readings or calls(node.test, REAL_CLOCKS):
+            if names & readings or calls(node.test, clocks):
                 lines.append(node.lineno)
     return sorted(lines)
 
@@ -43,11 +45,22 @@ def timed_lines_by_file() -> dict[str, list[int]]:
     return {name: timed_lines((TESTS / name).read_text()) for name in names if not name.startswith(NOT_CHECKED)}
 
 
-def test_no_file_gains_a_sleep_or_an_assertion_on_elapsed_time() -> None:
-    rows = [line.split() for line in EXCEPTIONS.read_text().splitlines() if not line.startswith("#")]
-    allowed = {name: int(count) for name, count in rows}
-    excess = {name: lines for name, lines in timed_lines_by_file().items() if len(lines) > allowed.get(name, 0)}
+def allowed_counts() -> dict[str, int]:
+    counts = {}
+    for line in EXCEPTIONS.read_text().splitlines():
+        if line and not line.startswith("#"):
+            name, count, *reason = line.split()
+            assert reason, f"Give a reason for {name} in {EXCEPTIONS.name}"
+            counts[name] = int(count)
+    return counts
+
+
+def test_only_listed_files_sleep_or_assert_elapsed_time() -> None:
+    allowed, found = allowed_counts(), timed_lines_by_file()
+    excess = {name: lines for name, lines in found.items() if len(lines) > allowed.get(name, 0)}
     assert not excess, f"Use the functions of tests/waiting.py, or virtual time, in {excess}"
+    outdated = [name for name, count in allowed.items() if len(found.get(name, ())) < count]
+    assert not outdated, f"Lower the counts of {outdated} in {EXCEPTIONS.name}"
 
 
 @pytest.mark.parametrize(
@@ -56,6 +69,7 @@ def test_no_file_gains_a_sleep_or_an_assertion_on_elapsed_time() -> None:
         ("time.sleep(1)", [1]),
         ("await trio.sleep(1)", [1]),
         ("assert time.monotonic() - started_s < 5", [1]),
+        ("assert trio.current_time() - started_s < 5", [1]),
         ("took_s = time.perf_counter() - started_s\nassert took_s < 5", [2]),
         ("async def test(autojump_clock): await trio.sleep(1)", []),
         ("task = 'time.sleep(600)'", []),

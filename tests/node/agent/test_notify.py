@@ -36,6 +36,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.spec.notify import Notify, Occasion
 from scheduler.model.task import Result
 from scheduler.views import JobSummary, TaskView
+from tests.waiting import fail_on_hang, until
 
 JOB = 1001
 NOW = 1_700_000_000.0
@@ -111,15 +112,19 @@ def ended(state: str = "succeeded") -> Notice:
 
 async def wait_until_delivered(directory: Path) -> None:
     """Wait until no notification is pending."""
-    with trio.fail_after(10):
-        while any((directory / "notices").iterdir()):
-            await trio.sleep(0.01)
+    await until(lambda: not any((directory / "notices").iterdir()))
 
 
 async def test_unwritable_directory_does_not_stop_agent(tmp_path: Path):
+    receiver = tmp_path / "sendmail"
+    receiver.write_text(f"#!/bin/sh\ncat > {tmp_path}/mail\n")
+    receiver.chmod(0o755)
+    home = Home(Notify(mail="ana", on=(Occasion.END,)))
+    sender = notifier(tmp_path / "missing", home, NotifySection(sendmail=str(receiver), mail_to=("ana",)))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(notifier(tmp_path / "missing", Home(Notify())).run)
-        await trio.sleep(0.1)
+        nursery.start_soon(sender.run)
+        sender.handle_notices([ended("succeeded")])
+        await until((tmp_path / "mail").exists)
         nursery.cancel_scope.cancel()
 
 
@@ -239,9 +244,7 @@ async def test_mail_is_sent_through_sendmail_to_allowed_recipient(tmp_path: Path
         sender = notifier(tmp_path, home, settings)
         nursery.start_soon(sender.run)
         sender.handle_notices([ended("failed")])
-        with trio.fail_after(10):
-            while not await trio.Path(tmp_path / "to").exists():
-                await trio.sleep(0.01)
+        await until(lambda: (tmp_path / "to").exists())
         await wait_until_delivered(tmp_path)
         nursery.cancel_scope.cancel()
     assert (tmp_path / "to").read_text() == "-i -- ana@example.org\n"
@@ -257,9 +260,7 @@ async def test_each_recipient_gets_separate_mail(tmp_path: Path):
         sender = notifier(tmp_path, home, NotifySection(sendmail=str(program), mail_to=("@example.org", "ben")))
         nursery.start_soon(sender.run)
         sender.handle_notices([ended("succeeded")])
-        with trio.fail_after(10):
-            while not all([await trio.Path(tmp_path / name).exists() for name in ("ana@example.org", "ben")]):
-                await trio.sleep(0.01)
+        await until(lambda: all((tmp_path / name).exists() for name in ("ana@example.org", "ben")))
         await wait_until_delivered(tmp_path)
         nursery.cancel_scope.cancel()
 
@@ -338,7 +339,7 @@ async def test_unresponsive_receiver_does_not_delay_other_deliveries():
             await trio.sleep_forever()
 
     async def assert_not_blocked(owner: str, receiver: str) -> None:
-        with trio.fail_after(1):
+        with fail_on_hang():
             async with turns.slot(owner, receiver):
                 pass
 

@@ -61,7 +61,10 @@ async def test_waiting_agent_counts_as_down_and_yields_its_name_to_a_failover_ag
     assert not (tmp_path / "gossip.json").exists()
 
     failover = GossipService(settings("n2", address))
-    while not (await failover.query_name("n2")).response_count:
-        await trio.sleep(0.02)
+
+    async def has_response() -> bool:
+        return (await failover.query_name("n2")).response_count > 0
+
+    await until(has_response)
     await nursery.start(failover.run)
     await until(lambda: waiting.services is None and peer.state("n2") == "alive")

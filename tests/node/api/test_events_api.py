@@ -6,8 +6,10 @@ from contextlib import aclosing
 
 import pytest
 import trio
+import trio.testing
 
 from scheduler.model.notice import Notice, NoticeKind
+from tests.waiting import until
 
 
 async def emit(cluster, node: str, *notices: Notice) -> None:  # type: ignore[no-untyped-def]
@@ -58,7 +60,8 @@ async def test_long_poll_returns_when_event_arrives(cluster) -> None:
         start = (await client.get("/v1/events")).headers["x-next-after"]
 
         async def later() -> None:
-            await trio.sleep(0.1)
+            await until(lambda: cluster["n1"].services.events._feed._followers)
+            await trio.testing.wait_all_tasks_blocked()
             await emit(cluster, "n2", ended(7, "bob"), ended(8, "ana"))
 
         nursery.start_soon(later)
@@ -89,7 +92,7 @@ async def test_stream_resumes_after_last_event_id(cluster, way: str, monkeypatch
 
         async def end() -> None:
             await last_sent.wait()
-            await trio.sleep(0.1)
+            await trio.testing.wait_all_tasks_blocked()
             services.events.finish()
 
         monkeypatch.setattr(services.events, "follow", observed_follow)

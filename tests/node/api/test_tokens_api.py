@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
-import trio.testing
 
 from node.api.framework import auth
 from node.base.errors import DiskFull
@@ -15,7 +15,7 @@ from node.base.security.tokens import Tokens, id_of
 from node.store import token_registry
 from node.store.token_registry import TokenRegistry
 from tests.node.store.nodes import lone_store
-from tests.waiting import until
+from tests.waiting import fail_on_hang, until
 
 KEY = bytes(range(32))
 TRUNCATED = 0
@@ -78,6 +78,8 @@ async def test_revocation_reports_a_node_that_did_not_confirm_it(cluster) -> Non
 async def test_revocation_aborts_long_polls_and_streams(cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "RECHECK_INTERVAL_S", 0.01)
     n1 = cluster["n1"].services
+    is_valid = Mock(wraps=n1.authenticator._is_valid)
+    monkeypatch.setattr(n1.authenticator, "_is_valid", is_valid)
     async with cluster["n1"].client("ana") as ana, cluster["n2"].client("root", "admin") as root:
         job = (await ana.post("/v1/jobs", json={"argv": ["x"]})).json()["id"]
         statuses: dict[str, int] = {}
@@ -89,15 +91,17 @@ async def test_revocation_aborts_long_polls_and_streams(cluster, monkeypatch: py
                 statuses[path] = TRUNCATED
 
         waiting = (f"/v1/jobs/{job}?wait_s=50", "/v1/events?follow=1", "/v1/events?wait_s=50")
-        with trio.fail_after(10):
+        with fail_on_hang():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(n1.authenticator.watch)
                 async with trio.open_nursery() as fetching:
                     for path in waiting:
                         fetching.start_soon(fetch, path)
-                    while n1.events._feed._followers < 2:  # The stream has sent its status by then.
-                        await trio.sleep(0.01)
-                    await trio.sleep(0.2)
+                    # The stream has sent its status by then.
+                    await until(lambda: n1.events._feed._followers >= 2)
+                    await until(lambda: len(n1.authenticator._active_requests) == len(waiting))
+                    is_valid.reset_mock()
+                    await until(lambda: is_valid.called)
                     assert not statuses
                     await root.delete(f"/v1/tokens/{id_of(ana.headers['authorization'].split()[1])}")
                 nursery.cancel_scope.cancel()

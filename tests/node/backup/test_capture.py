@@ -10,7 +10,6 @@ import stat
 import struct
 import subprocess
 import sys
-import time
 from contextlib import asynccontextmanager, nullcontext, suppress
 from types import SimpleNamespace
 
@@ -21,6 +20,7 @@ from node.backup.volumes import capture, view_worker
 from node.backup.volumes.restic import TOP, Restic
 from node.backup.volumes.view import VIEWS
 from node.volumes.registry import UserVolume
+from tests.waiting import next_clock_tick
 
 pytestmark = [
     pytest.mark.root,
@@ -250,7 +250,7 @@ def test_files_of_directories_that_moved_and_returned_are_copied(tmp_path, monke
     monkeypatch.chdir(root)
     view = view_worker.View(bytes(tmp_path), since_ns=sys.maxsize)
     view.scan()
-    time.sleep(0.02)  # The kernel's clock for files is coarse.
+    next_clock_tick()
     swap(root / "first", root / "second")
     swap(root / "first", root / "second")
     (root / "busy/new").touch()

@@ -11,6 +11,7 @@ import trio
 
 from node.base import logs
 from node.base.http.connections import ServerConnections, accept
+from tests.waiting import fail_on_hang, until
 
 
 class FailingListener:
@@ -40,13 +41,12 @@ async def test_connections_are_limited_by_slots_and_accept_errors_leak_none() ->
         await release.wait()
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    with trio.fail_after(20):
+    with fail_on_hang():
         async with listener, trio.open_nursery() as nursery:
             slots = trio.Semaphore(2)
             nursery.start_soon(accept, FailingListener(listener, 3), slots, nursery, serve, logs.get("test"))
             callers = [await dial(listener) for _ in range(3)]
-            while len(serving) < 2:
-                await trio.sleep(0.01)
+            await until(lambda: len(serving) >= 2)
             await trio.testing.wait_all_tasks_blocked(0.05)
             assert (len(serving), slots.value) == (2, 0)
             release.set()
@@ -75,7 +75,7 @@ async def test_shutdown_closes_idle_connections_and_gives_active_ones_a_grace_pe
 
     connections, ending = ServerConnections(serve, 60.0, grace_s, logs.get("test")), trio.Event()
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    with trio.fail_after(15):
+    with fail_on_hang():
         async with listener, trio.open_nursery() as nursery:
             idle, busy = await dial(listener), await dial(listener)
             await idle.send_all(b"idle")

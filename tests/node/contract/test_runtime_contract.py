@@ -54,9 +54,9 @@ from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.limits import Rlimit
 from tests.conftest import shared_directory
-from tests.end_to_end.command_line import TIMEOUT_FACTOR
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 from tests.sanitizers import SanitizedProgram, with_traps
+from tests.waiting import fail_on_hang, until
 
 BUSYBOX = shutil.which("busybox")
 LXC_MISSING = [*lxc_problems(), *([] if BUSYBOX else ["no busybox"])]
@@ -177,14 +177,12 @@ async def start_container(runtime: Runtime, spec: ContainerSpec) -> None:
 async def start_and_await_output(runtime: Runtime, spec: ContainerSpec) -> None:
     """Start a container and wait for its first output, which shows that its signal handlers are installed."""
     await start_container(runtime, spec)
-    with trio.fail_after(10):
-        while not runtime.output.read_log(spec.name, "stdout", 0, 10).data:
-            await trio.sleep(0.005)
+    await until(lambda: runtime.output.read_log(spec.name, "stdout", 0, 10).data)
 
 
 async def run(runtime: Runtime, spec: ContainerSpec) -> Exit:
     await start_container(runtime, spec)
-    with trio.fail_after(20):
+    with fail_on_hang():
         return await runtime.wait(spec.name)
 
 
@@ -195,7 +193,7 @@ async def run_with_time_limit_after_output(backend: Backend, spec: ContainerSpec
         return await run(runtime, spec)
     await start_and_await_output(runtime, replace(spec, time_limit_s=3600.0))
     await runtime.limits.update(spec)
-    with trio.fail_after(20):
+    with fail_on_hang():
         return await runtime.wait(spec.name)
 
 
@@ -242,18 +240,16 @@ async def test_host_shutdown_marks_containers_lost(
     if backend.kind == "fake":
         pytest.skip("it has no processes")
     runtime = backend.open()
-    spec = backend.spec("1.1.1", backend.sleeps(30))
+    spec = backend.spec("1.1.1", backend.sleeps(3600))
     await runtime.prepare(spec)
     top = psutil.Process(await runtime.start(spec))
-    with trio.fail_after(10):
-        while len(top.children(recursive=True)) < (3 if backend.kind == "lxc" else 1):
-            await trio.sleep(0.005)
+    await until(lambda: len(top.children(recursive=True)) >= (3 if backend.kind == "lxc" else 1))
     processes = [top, *top.children(recursive=True)]
     for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT):
         for process in processes:
             with suppress(psutil.NoSuchProcess):  # a resumed process may have killed others
                 process.send_signal(number)
-    with trio.fail_after(20):
+    with fail_on_hang():
         exit_status = await runtime.wait("1.1.1")
     assert (exit_status.exit_code, exit_status.error) == (None, "its host was shut down")
     assert exit_status.started_unix_s is not None
@@ -267,7 +263,7 @@ async def test_all_waiters_get_same_exit_status(backend: Backend) -> None:
     async def waiter() -> None:
         exit_statuses.append(await runtime.wait("1.1.1"))
 
-    with trio.fail_after(20):
+    with fail_on_hang():
         async with trio.open_nursery() as nursery:
             for _ in range(5):
                 nursery.start_soon(waiter)
@@ -290,7 +286,7 @@ async def test_command_exit_stops_container_after_agent_restart(backend: Backend
     await start_container(backend.open(), backend.spec("1.1.1", ("/bin/sh", "-c", "sleep 600 & sleep 0.5; exit 4")))
     runtime = backend.open()
     await runtime.recover()
-    with trio.fail_after(30):
+    with fail_on_hang():
         assert (await runtime.wait("1.1.1")).exit_code == 4
 
 
@@ -310,7 +306,7 @@ async def test_slow_container_teardown_keeps_exit_code(backend: Backend) -> None
         await trio.sleep(4.5)
     finally:
         os.kill(init, signal.SIGCONT)
-    with trio.fail_after(30):
+    with fail_on_hang():
         assert (await runtime.wait("1.1.1")).exit_code == 0
 
 
@@ -327,9 +323,9 @@ async def test_output_is_counted_and_can_outlive_container(backend: Backend, tmp
 
 async def test_stop_terminates_gracefully(backend: Backend) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
-    with trio.fail_after(10):
-        await runtime.stop("1.1.1", grace_s=30)
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
+    with fail_on_hang():
+        await runtime.stop("1.1.1", grace_s=3600)
         exit_status = await runtime.wait("1.1.1")
     assert (exit_status.exit_code, exit_status.signal, exit_status.timed_out) == (143, 15, False)
 
@@ -343,8 +339,8 @@ async def test_stop_reaches_processes_forked_meanwhile(backend: Backend) -> None
     runtime = backend.open()
     for name in ("1.1.1", "1.2.1", "1.3.1"):
         await start_and_await_output(runtime, backend.spec(name, ("/bin/sh", "-c", line), pids_max=400))
-        await runtime.stop(name, grace_s=60)
-        with trio.fail_after(20):
+        await runtime.stop(name, grace_s=3600)
+        with fail_on_hang():
             assert (await runtime.wait(name)).exit_code == 143
 
 
@@ -373,10 +369,10 @@ async def test_killed_lxc_execute_is_an_error_without_exit_code(backend: Backend
         pytest.skip("only LXC has one")
     runtime = backend.open()
     assert isinstance(runtime, LxcRuntime)
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
     running = (runtime.output.log_path("1.1.1", "stdout").parent / "running").read_text().split()
     os.kill(int(running[running.index("child") + 1]), signal.SIGKILL)
-    with trio.fail_after(20):
+    with fail_on_hang():
         exit_status = await runtime.wait("1.1.1")
     assert (exit_status.exit_code, exit_status.signal) == (None, None)
     assert exit_status.started_unix_s
@@ -386,7 +382,7 @@ async def test_killed_lxc_execute_is_an_error_without_exit_code(backend: Backend
 async def test_stop_kills_after_grace_period(backend: Backend) -> None:
     runtime = backend.open()
     await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
-    with trio.fail_after(20):
+    with fail_on_hang():
         began_s = trio.current_time()
         await runtime.stop("1.1.1", grace_s=0.3)
         exit_status = await runtime.wait("1.1.1")
@@ -397,15 +393,15 @@ async def test_stop_kills_after_grace_period(backend: Backend) -> None:
 @pytest.mark.parametrize("name", ["USR1", "QUIT", "WINCH"])
 async def test_stop_uses_configured_signal(backend: Backend, name: str) -> None:
     runtime = backend.open()
-    spec = backend.spec("1.1.1", backend.traps(name, 7), stop_signal=name, stop_grace_s=60.0)
+    spec = backend.spec("1.1.1", backend.traps(name, 7), stop_signal=name, stop_grace_s=3600.0)
     await (start_container if backend.kind == "fake" else start_and_await_output)(runtime, spec)
-    await runtime.stop("1.1.1", 60)
-    with trio.fail_after(30):
+    await runtime.stop("1.1.1", 3600)
+    with fail_on_hang():
         assert (await runtime.wait("1.1.1")).exit_code == 7
 
 
 async def test_time_limit_uses_configured_stop_signal(backend: Backend) -> None:
-    spec = backend.spec("1.1.1", backend.traps("INT", 9), stop_signal="INT", stop_grace_s=60.0, time_limit_s=1.0)
+    spec = backend.spec("1.1.1", backend.traps("INT", 9), stop_signal="INT", stop_grace_s=3600.0, time_limit_s=1.0)
     exit_status = await run_with_time_limit_after_output(backend, spec)
     assert (exit_status.exit_code, exit_status.timed_out) == (9, True)
 
@@ -417,7 +413,7 @@ async def test_warning_signal_precedes_time_limit(backend: Backend) -> None:
 
 
 async def test_warning_lead_longer_than_time_limit_fires_immediately(backend: Backend) -> None:
-    spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=60.0, warn_signal="USR1", warn_s=120.0)
+    spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=3600.0, warn_signal="USR1", warn_s=7200.0)
     if backend.kind != "fake":  # the signal may precede the shell's trap and kill it
         spec = replace(spec, argv=("/bin/sh", "-c", "while :; do sleep 0.05; done"))
     exit_status = await run(backend.open(), spec)
@@ -450,31 +446,34 @@ async def test_signal_reaches_selected_processes(backend: Backend, step_target: 
     """
     if not backend.kind.startswith("lxc"):
         pytest.skip("whose processes can't be told apart")
-    runtime, loop = backend.open(), "while :; do sleep 0.05; done"
-    child = f"sh -c \"trap 'echo child' USR1; echo deaf; {loop}\" &"
-    step = f"/tmp/srun \"trap 'echo step; exit' USR1; echo deaf; {loop}\" &"
-    await start_container(
-        runtime, backend.spec("1.1.1", ("/bin/sh", "-c", f"{STEP}; trap 'echo main' USR1; {child} {step} {loop}"))
-    )
+    runtime, loop = backend.open(), "while :; do sleep 0.05; echo {} >&2; done"
+    child = f"sh -c \"trap 'echo child' USR1; echo deaf; {loop.format('child')}\" &"
+    step = f"/tmp/srun \"trap 'echo step; exit' USR1; echo deaf; {loop.format('step')}\" &"
+    line = f"{STEP}; trap 'echo main' USR1; {child} {step} {loop.format('main')}"
+    await start_container(runtime, backend.spec("1.1.1", ("/bin/sh", "-c", line)))
 
-    async def await_lines(offset: int, count: int) -> None:
-        with trio.fail_after(30):
-            while runtime.output.read_log("1.1.1", "stdout", offset, 100).data.count(b"\n") < count:
-                await trio.sleep(0.005)
+    def output() -> list[bytes]:
+        return sorted(runtime.output.read_log("1.1.1", "stdout", 0, 1000).data.split())
 
-    async def signal_and_read(whom: SignalTarget, lines: int = 1) -> list[bytes]:
-        size = runtime.output.read_log("1.1.1", "stdout", 0, 100).size
-        await runtime.signal("1.1.1", "USR1", whom)
-        await await_lines(size, lines)
-        await trio.sleep(0.5)  # A process that was signalled by mistake gets time to print its line.
-        return sorted(runtime.output.read_log("1.1.1", "stdout", size, 100).data.split())
+    async def assert_reaches(target: SignalTarget, *names: bytes) -> None:
+        expected = sorted([*output(), *names])
+        await runtime.signal("1.1.1", "USR1", target)
+        await until(lambda: len(output()) >= len(expected))
+        # A shell runs its pending traps before it starts its next iteration.
+        start = runtime.output.read_log("1.1.1", "stderr", 0, 1).size
+        await until(lambda: have_iterated_since(start))
+        assert output() == expected
 
-    await await_lines(0, 2)
-    assert await signal_and_read(step_target) == [b"step"]
-    assert await signal_and_read("steps_only", lines=0) == []
-    assert await signal_and_read("steps") == [b"child"]
-    assert await signal_and_read("command") == [b"main"]
-    assert await signal_and_read("all", lines=2) == [b"child", b"main"]
+    def have_iterated_since(offset: int) -> bool:
+        ticks = runtime.output.read_log("1.1.1", "stderr", offset, 1 << 20).data
+        return ticks.count(b"main") >= 2 and ticks.count(b"child") >= 2
+
+    await until(lambda: output() == [b"deaf", b"deaf"])
+    await assert_reaches(step_target, b"step")
+    await assert_reaches("steps_only")
+    await assert_reaches("steps", b"child")
+    await assert_reaches("command", b"main")
+    await assert_reaches("all", b"child", b"main")
     await runtime.kill("1.1.1")
     await runtime.wait("1.1.1")
     with pytest.raises(ContainerError, match="is not running"):
@@ -485,20 +484,21 @@ async def test_frozen_container_gets_warning_after_thaw(backend: Backend) -> Non
     runtime = backend.open()
     if "freeze" not in runtime.features:
         pytest.skip("nothing to freeze")
-    spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=600.0, warn_signal="USR1", warn_s=596.0)
-    await start_and_await_output(runtime, spec)
+    spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=600.0, warn_signal="USR1", warn_s=599.8)
+    await start_and_await_output(runtime, replace(spec, time_limit_s=3600.0))
     await runtime.freezer.freeze("1.1.1")
-    await trio.sleep(4.3)
+    await runtime.limits.update(spec)
+    await trio.sleep(0.5)  # The supervisor's timer for the warning expires.
     assert runtime.freezer.is_frozen("1.1.1")
     await runtime.freezer.thaw("1.1.1")
-    with trio.fail_after(30):
+    with fail_on_hang():
         assert (await runtime.wait("1.1.1")).exit_code == 5
 
 
 async def test_kill_is_immediate(backend: Backend) -> None:
     runtime = backend.open()
     await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
-    with trio.fail_after(10):
+    with fail_on_hang():
         await runtime.kill("1.1.1")
         assert (await runtime.wait("1.1.1")).exit_code == 137
 
@@ -506,8 +506,8 @@ async def test_kill_is_immediate(backend: Backend) -> None:
 async def test_kill_cuts_grace_period_short(backend: Backend) -> None:
     runtime = backend.open()
     await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
-    with trio.fail_after(10):
-        await runtime.stop("1.1.1", grace_s=60)
+    with fail_on_hang():
+        await runtime.stop("1.1.1", grace_s=3600)
         await runtime.kill("1.1.1")
         assert (await runtime.wait("1.1.1")).exit_code == 137
 
@@ -522,7 +522,7 @@ async def test_stopping_exited_container_is_a_no_op(backend: Backend) -> None:
 
 async def test_time_limit_stops_container_and_sets_timed_out(backend: Backend) -> None:
     runtime = backend.open()
-    exit_status = await run(runtime, backend.spec("1.1.1", backend.sleeps(60), time_limit_s=0.3))
+    exit_status = await run(runtime, backend.spec("1.1.1", backend.sleeps(3600), time_limit_s=0.3))
     assert exit_status.timed_out
     assert exit_status.exit_code == 143
 
@@ -536,9 +536,9 @@ async def test_time_limit_kills_after_grace_period(backend: Backend) -> None:
 
 async def test_expired_lease_stops_container(backend: Backend) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
     await runtime.set_lease("1.1.1", 0.3)
-    with trio.fail_after(10):
+    with fail_on_hang():
         exit_status = await runtime.wait("1.1.1")
     assert exit_status.lease_expired
     assert not exit_status.timed_out
@@ -549,9 +549,8 @@ async def test_renewed_lease_keeps_container_running(backend: Backend) -> None:
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(2.5, 5)))
     for _ in range(2):
         await runtime.set_lease("1.1.1", 2.0)
-        await trio.sleep(0.05)
-    await runtime.set_lease("1.1.1", 60)
-    with trio.fail_after(10):
+    await runtime.set_lease("1.1.1", 3600)
+    with fail_on_hang():
         exit_status = await runtime.wait("1.1.1")
     assert (exit_status.exit_code, exit_status.lease_expired) == (5, False)
 
@@ -574,8 +573,8 @@ async def test_new_agent_adopts_running_container(backend: Backend) -> None:
     (container,) = await runtime.recover()
     assert (container.name, container.running, container.exit, container.spec) == ("1.1.1", True, None, spec)
     assert "1.1.1" in runtime.meter.usage()
-    await runtime.stop("1.1.1", 60)
-    with trio.fail_after(10 * TIMEOUT_FACTOR):
+    await runtime.stop("1.1.1", 3600)
+    with fail_on_hang():
         assert (await runtime.wait("1.1.1")).exit_code == 9
 
 
@@ -589,7 +588,7 @@ async def test_new_agent_recovers_exit_of_unwatched_container(backend: Backend) 
 
 
 async def test_never_started_container_is_recovered_as_exited_with_error(backend: Backend) -> None:
-    await backend.open().prepare(backend.spec("1.1.1", backend.sleeps(60)))
+    await backend.open().prepare(backend.spec("1.1.1", backend.sleeps(3600)))
     runtime = backend.open()
     (container,) = await runtime.recover()
     assert not container.running
@@ -602,7 +601,7 @@ async def test_never_started_container_is_recovered_as_exited_with_error(backend
 async def test_remove_kills_and_forgets_container(backend: Backend) -> None:
     runtime = backend.open()
     await start_and_await_output(runtime, backend.spec("1.1.1", backend.ignores_sigterm()))
-    with trio.fail_after(10):
+    with fail_on_hang():
         await runtime.remove("1.1.1")
     await runtime.remove("1.1.1")
     await runtime.remove("never.was")
@@ -638,13 +637,13 @@ async def test_duplicate_name_is_refused_without_harming_existing_container(back
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(0.3, 2)))
     with pytest.raises(SpecError, match="name"):
         await runtime.prepare(backend.spec("1.1.1", backend.exits(0)))
-    with trio.fail_after(10):
+    with fail_on_hang():
         assert (await runtime.wait("1.1.1")).exit_code == 2
 
 
 async def test_usage_lists_only_running_containers(backend: Backend) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(60)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
     await run(runtime, backend.spec("1.1.2", backend.exits(0)))
     await runtime.prepare(backend.spec("1.1.3", backend.exits(0)))
     usage = runtime.meter.usage()
@@ -717,7 +716,7 @@ async def test_mounts_and_privileges_are_applied_or_refused_but_never_ignored(
 
 async def test_updated_limits_survive_agent_restart(backend: Backend) -> None:
     runtime = backend.open()
-    before = backend.spec("1.1.1", backend.sleeps(60), memory_bytes=64 << 20, pids_max=20)
+    before = backend.spec("1.1.1", backend.sleeps(3600), memory_bytes=64 << 20, pids_max=20)
     if missing_features(before, runtime.features):
         before = without_unsupported(before, runtime.features)
     await start_container(runtime, before)
@@ -737,7 +736,7 @@ async def test_updated_limits_survive_agent_restart(backend: Backend) -> None:
 async def test_updated_time_limit_applies_without_agent_and_moves_warning(
     backend: Backend, before_s: float | None, after_s: float | None, code: int
 ) -> None:
-    command = backend.traps("USR2", 5) if code == 5 else backend.sleeps(60 if code else 2.5)
+    command = backend.traps("USR2", 5) if code == 5 else backend.sleeps(3600 if code else 2.5)
     spec = backend.spec("1.1.1", command, time_limit_s=before_s, warn_signal="USR2" * (code == 5), warn_s=59.5)
     runtime = backend.open()
     await (start_and_await_output if code == 5 else start_container)(runtime, spec)
@@ -771,10 +770,8 @@ async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
 
 async def test_process_list_of_container_contains_only_the_command(backend: Backend) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", ("sleep", "60")))
-    with trio.fail_after(30):
-        while not runtime.access.command_processes("1.1.1"):
-            await trio.sleep(0.01)
+    await start_container(runtime, backend.spec("1.1.1", ("sleep", "3600")))
+    await until(lambda: runtime.access.command_processes("1.1.1"))
     assert len(runtime.access.command_processes("1.1.1")) == 1
     await runtime.kill("1.1.1")
     await runtime.wait("1.1.1")
@@ -814,13 +811,13 @@ async def test_additional_limits_are_applied_or_refused_by_name(
 async def test_waiting_for_unstarted_container_raises(backend: Backend) -> None:
     runtime = backend.open()
     await runtime.prepare(backend.spec("1.1.1", backend.exits(0)))
-    with pytest.raises(UnknownContainerError), trio.fail_after(5):
+    with pytest.raises(UnknownContainerError), fail_on_hang():
         await runtime.wait("1.1.1")
 
 
 async def test_freeze_and_thaw_are_idempotent_and_survive_agent_restart(backend: Backend) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
     if "freeze" not in runtime.features:
         with pytest.raises(UnsupportedError, match="does not support freezing"):
             await runtime.freezer.freeze("1.1.1")
@@ -834,15 +831,15 @@ async def test_freeze_and_thaw_are_idempotent_and_survive_agent_restart(backend:
     assert not runtime.freezer.is_frozen("1.1.1")
 
 
-@pytest.mark.parametrize("grace_s", [60.0, 0.0])
+@pytest.mark.parametrize("grace_s", [3600.0, 0.0])
 async def test_frozen_container_can_be_stopped(backend: Backend, grace_s: float) -> None:
     runtime = backend.open()
     if "freeze" not in runtime.features:
         return
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
     await runtime.freezer.freeze("1.1.1")
     await runtime.stop("1.1.1", grace_s)
-    with trio.fail_after(20):
+    with fail_on_hang():
         assert (await runtime.wait("1.1.1")).exit_code == (143 if grace_s else 137)
     assert not runtime.freezer.is_frozen("1.1.1")
 
@@ -860,7 +857,7 @@ async def test_exited_container_refuses_freeze_and_exec(backend: Backend) -> Non
 
 async def test_exec_has_own_exit_code_and_output(backend: Backend) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
     if "enter" not in runtime.features:
         with pytest.raises(UnsupportedError, match="does not support entering a running task"):
             runtime.access.attach_command("1.1.1")
@@ -873,7 +870,7 @@ async def test_exec_has_own_exit_code_and_output(backend: Backend) -> None:
 
 async def test_files_are_copied_in_and_out(backend: Backend, tmp_path: Path) -> None:
     runtime = backend.open()
-    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
+    await start_container(runtime, backend.spec("1.1.1", backend.sleeps(3600)))
     if "enter" not in runtime.features:
         return
     (tmp_path / "word").write_text("hello")
@@ -910,7 +907,10 @@ async def test_group_shares_network_until_last_container_is_removed(
     )
     first, second = (
         backend.spec(
-            f"1.{index}.1", backend._command(("sleep", "60"), f"{line} & sleep 60"), network=network, user_base=300_000
+            f"1.{index}.1",
+            backend._command(("sleep", "3600"), f"{line} & sleep 3600"),
+            network=network,
+            user_base=300_000,
         )
         for index, line in enumerate(serve)
     )

@@ -39,6 +39,8 @@ class MemorySites:
     """
 
     start_s: float = 0.0
+    start_gate: trio.Event | None = None
+    """An event that each start also waits for."""
     ports: dict[str, int] = field(default_factory=dict)
     views: dict[str, SiteView] = field(default_factory=dict)
     open: Counter[str] = field(default_factory=Counter)
@@ -81,6 +83,8 @@ class MemorySites:
         return self.views[key]
 
     async def _start(self, key: str) -> None:
+        if self.start_gate is not None:
+            await self.start_gate.wait()
         await trio.sleep(self.start_s)
         self.views[key] = msgspec.structs.replace(self.views[key], phase=SitePhase.AWAKE, address="127.0.0.1")
         self.starting[key].set()

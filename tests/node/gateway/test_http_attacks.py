@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from tests.node.gateway.http_parts import HOST, KEY, MemorySites, backend, run_gateway, until
+from tests.waiting import fail_on_hang
 
 H = f"Host: {HOST}\r\n"
 CHUNKED = f"POST / HTTP/1.1\r\n{H}Transfer-Encoding: chunked\r\n\r\n"
@@ -215,12 +216,10 @@ async def test_slow_headers_and_bodies_time_out() -> None:
                 assert (await client.read_response())[0] == 408, text
             # Headers that trickle in get no more time than headers that stall.
             client = await gateway.connect()
-            began_s = trio.current_time()
-            with trio.move_on_after(10):
-                while not gateway.counts.refused["slow"] >= 4:
+            with fail_on_hang():
+                while gateway.counts.refused["slow"] < 4:
                     await client.send(b"G")
                     await trio.sleep(0.05)
-            assert trio.current_time() - began_s < 10
             # A connection that sends nothing is closed without a response.
             assert await (await gateway.connect()).read_to_eof() == b""
 

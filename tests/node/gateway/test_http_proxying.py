@@ -10,6 +10,7 @@ import h11
 import httpx
 import pytest
 import trio
+import trio.testing
 
 from node.base.errors import PeerUnreachable
 from node.gateway.proxy import exchange
@@ -26,6 +27,7 @@ from tests.node.gateway.http_parts import (
     send_response,
     until,
 )
+from tests.waiting import fail_on_hang
 
 GET = f"GET /a?b=c HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode()
 
@@ -92,7 +94,7 @@ async def test_chunked_bodies_pass_in_both_directions() -> None:
     async with backend(in_chunks) as upstream, run_gateway(sites_at(upstream.port)) as gateway:
         client = await gateway.connect()
         await client.send(f"POST / HTTP/1.1\r\nHost: {HOST}\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nab".encode())
-        await trio.sleep(0.01)
+        await trio.testing.wait_all_tasks_blocked()
         await client.send(b"c\r\n1;x=y\r\nd\r\n0\r\nTrailer-Field: 1\r\n\r\n")
         status, headers, body = await client.read_response("POST")
         assert (status, body) == (200, b"onetwo" + b"x" * 70_000)
@@ -155,10 +157,9 @@ async def test_slow_reader_applies_backpressure_to_backend() -> None:
     async with scripted(endless) as port, run_gateway(sites_at(port)) as gateway:
         client = await gateway.connect()
         await client.send(GET)
-        before = -1
-        while before != sent:
-            before = sent
-            await trio.sleep(0.3)
+        await until(lambda: sent)
+        with fail_on_hang():
+            await trio.testing.wait_all_tasks_blocked(0.1)
         # Only the kernel's socket buffers are filled.
         assert sent < 64 << 20
 
@@ -280,7 +281,7 @@ async def test_bare_line_feeds_from_backend_are_normalized() -> None:
         await stream.receive_some(65_536)
         for piece in (b"HTTP/1.1 200 OK\r", b"\nContent-Type: text/plain\nX-A: 1\n", b"\n", b"\nbody\r\n"):
             await stream.send_all(piece)
-            await trio.sleep(0.01)
+            await trio.testing.wait_all_tasks_blocked()
         await stream.aclose()
 
     async with scripted(script) as port, run_gateway(sites_at(port)) as gateway:
@@ -400,7 +401,7 @@ async def test_pooled_connection_closed_by_backend_is_not_reused() -> None:
         for _ in range(3):
             await client.send(GET.replace(b"GET", b"POST"))
             assert (await client.read_response())[0] == 200
-            await trio.sleep(0.05)
+            await trio.testing.wait_all_tasks_blocked()
 
 
 async def test_request_waits_during_controller_failover() -> None:
@@ -418,7 +419,7 @@ async def test_shutdown_lets_open_requests_finish() -> None:
 
     async def slowly(_: Backend, connection: h11.Connection, stream: trio.SocketStream) -> None:
         await may_respond.wait()
-        await trio.sleep(0.3)
+        await trio.testing.wait_all_tasks_blocked()
         await send_response(connection, stream, b"{}")
 
     async with backend(slowly) as upstream, run_gateway(sites_at(upstream.port), stop_grace_s=PATIENCE_S) as gateway:

@@ -352,12 +352,18 @@ async def test_immediate_thaw_counts_as_cold_start() -> None:
 
 
 async def test_browsers_have_shorter_hold_time() -> None:
-    sites = MemorySites(start_s=0.6)
-    async with backend() as upstream, run_gateway(sites, browser_hold_s=0.05, hold_s=30.0) as gateway:
+    gate = trio.Event()
+    sites = MemorySites(start_s=0.2, start_gate=gate)
+    async with backend() as upstream, run_gateway(sites, browser_hold_s=0.05, hold_s=60.0) as gateway:
         sites.add(port=upstream.port, phase="asleep")
         status, headers, _ = await fetch(gateway, **HTML)
         assert (status, headers["content-type"]) == (503, "text/html; charset=utf-8")
-        status, headers, _ = await fetch(gateway)
+        sites.wake_calls.clear()
+        client = await gateway.connect()
+        await client.send(request())
+        await until(lambda: sites.wake_calls)
+        gate.set()
+        status, headers, _ = await client.read_response()
         assert (status, headers["x-fofoca-cold-start"]) == (200, "1")
 
 

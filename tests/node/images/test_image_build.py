@@ -21,7 +21,7 @@ from node.images.build import BuildRequest
 from node.images.errors import ArchiveError, ImageError
 from node.images.store import Image, ImageStore
 from tests.end_to_end.agents import is_running
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, until
 
 REQUEST = BuildRequest("bookworm", ("curl", "g++"), "minbase")
 InstallScript = Callable[[str], None]
@@ -104,9 +104,7 @@ async def test_build_timeout_kills_all_child_processes(tmp_path: Path, play: Ins
             tmp_path, settings=SimpleNamespace(build_mirror=None, build_timeout_s=2, disk_bytes_max=1 << 36)
         )
     child = int((tmp_path / "child").read_text())
-    with trio.fail_after(30):
-        while is_running(child):
-            await trio.sleep(0.01)
+    await until(lambda: not is_running(child))
     assert leftovers(tmp_path) == []
 
 

@@ -11,7 +11,6 @@ import time
 from pathlib import Path
 
 import pytest
-import trio
 
 from node.images import downloads, exchange
 from node.images.errors import ImageError
@@ -23,6 +22,7 @@ from node.store.store import Store
 from scheduler.placement.image_locality import decode, prefix
 from tests.node.base.host.folders import import_folder
 from tests.node.shell import Wire
+from tests.waiting import next_clock_tick
 
 
 class Cluster:
@@ -146,7 +146,7 @@ async def test_fetch_frees_space_by_evicting_cached_copies(cluster: Cluster) -> 
     digests = [await cluster.put("n1", f"app{number}", text=str(number)) for number in range(4)]
     for digest in digests:
         await small.ensure(digest)
-        await trio.sleep(0.002)
+        next_clock_tick()
     assert [image.name for image in small.list()] == ["app2", "app3"]
     imported = [await cluster.put("n3", f"own{number}", text=f"own {number}") for number in range(2)]
     with pytest.raises(ImageError, match="Not enough space"):
@@ -191,7 +191,7 @@ async def test_image_being_fetched_is_listed_with_progress(cluster: Cluster) -> 
 async def test_all_but_the_newest_tags_of_an_image_name_are_outdated(cluster: Cluster) -> None:
     for tag in ("3", "1", "2"):
         await cluster.put("n1", "app", tag, text=tag)
-        await trio.sleep(0.002)
+        next_clock_tick()
     await cluster.put("n1", "other")
     assert cluster.nodes["n2"].outdated_names(1) == ["app:1", "app:3"]
     assert cluster.nodes["n2"].outdated_names(3) == []

@@ -19,6 +19,7 @@ from node.images.errors import ImageError, ImageInUse
 from node.images.eviction import ImageUseCounts
 from node.images.store import ImageStore
 from tests.node.base.host.folders import import_folder
+from tests.waiting import next_clock_tick
 
 KIB = 1 << 10
 
@@ -56,7 +57,7 @@ async def test_least_recently_used_images_are_evicted_first(shelf: StoreFactory)
     digests = []
     for number in range(5):
         digests.append((await import_folder(store, f"i:{number}", shelf.source(str(number)))).digest)
-        await trio.sleep(0.002)
+        next_clock_tick()
     store.acquire(digests[0])
     store.release(digests[0])
     await import_folder(store, "new", shelf.source("new", 2 * KIB))
@@ -82,7 +83,7 @@ async def test_usage_order_survives_restart(shelf: StoreFactory) -> None:
     digests = []
     for number in range(5):
         digests.append((await import_folder(store, f"i:{number}", shelf.source(str(number)))).digest)
-        await trio.sleep(0.01)
+        next_clock_tick()
     store.acquire(digests[0])
     again = await shelf.open()
     assert [idle.digest for idle in again.idle()] == [*digests[1:], digests[0]]

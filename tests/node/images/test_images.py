@@ -567,7 +567,7 @@ async def test_waiter_takes_over_when_fetching_caller_is_cancelled(store: ImageS
         nursery.start_soon(first)
         await first_part_stored.wait()
         nursery.start_soon(wait)
-        await trio.sleep(0.01)
+        await trio.testing.wait_all_tasks_blocked()
         scope.cancel()
     assert remote.offsets == [5000]
     assert fetched[0].digest == digest
@@ -621,24 +621,14 @@ async def test_import_does_not_block_event_loop(store: ImageStore, tmp_path: Pat
         for number in range(60):
             (big / str(directory) / str(number)).write_bytes(os.urandom(4000))
     (big / "large").write_bytes(os.urandom(20_000_000))
-    lags_s: list[float] = []
-
-    async def watch() -> None:
-        while True:
-            before = time.perf_counter()
-            await trio.sleep(0.001)
-            lags_s.append(time.perf_counter() - before - 0.001)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(watch)
-        image = await import_folder(store, "big", big)
-        async for _ in store.export(image.digest):
-            pass
-        nursery.cancel_scope.cancel()
-    lags_s.sort()
-    print("loop lag ms: median", lags_s[len(lags_s) // 2] * 1e3, "worst", lags_s[-1] * 1e3)
-    # The target is 10 ms. Use the median so that a noisy machine does not fail the test.
-    assert lags_s[len(lags_s) // 2] < 0.010
+    # The CPU time of the loop's thread does not depend on the machine's load.
+    loop_before_s, total_before_s = time.thread_time(), sum(os.times()[:4])
+    image = await import_folder(store, "big", big)
+    async for _ in store.export(image.digest):
+        pass
+    loop_s = time.thread_time() - loop_before_s
+    total_s = sum(os.times()[:4]) - total_before_s
+    assert loop_s < total_s / 4
 
 
 needs_busybox = pytest.mark.skipif(not Path("/bin/busybox").exists(), reason="no busybox on this host")

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -44,6 +45,7 @@ from tests.node.images.docker_registry import (
 from tests.node.images.packing import PLATFORM, configuration, digest, entry, tar
 from tests.node.shell import Wire
 from tests.node.store.nodes import lone_store
+from tests.waiting import HANG_S, until
 
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason="needs docker-registry (tools/prepare-host test)")
 LAYERS = [tar(entry("bin/sh", os.urandom(3_000_000))), tar(entry("srv/version", b"1"))]
@@ -321,8 +323,7 @@ async def test_interrupted_layer_download_resumes_also_after_restart(tmp_path: P
                 node = nodes["n1"]
                 await node.registries.allow(Registry(proxy.host, plain_http=True), None)
                 nursery.start_soon(node.pull, f"{proxy.host}/team/app:1.2")
-                while len(ranges) < 2:
-                    await trio.sleep(0.01)
+                await until(lambda: len(ranges) >= 2)
                 nursery.cancel_scope.cancel()
         assert not scope.cancelled_caught
         assert await pull_through(tmp_path, proxy) == "1"
@@ -416,12 +417,11 @@ async def test_unresponsive_registry_does_not_block_jobs(
             node, name = nodes["n1"], f"{proxy.host}/team/app:1.2"
             await node.registries.allow(Registry(proxy.host, plain_http=True), None)
             await node.pull(name)
-            proxy.before = resume.wait
+            stalled = proxy.before = Mock(wraps=resume.wait)
             monkeypatch.setattr("node.images.registry.cluster_pulls.RESOLVE_TIMEOUT_S", 0.5)
-            start_s = trio.current_time()
             for _ in range(40):
                 await node.pull(name)
-            assert trio.current_time() - start_s < 40 * 0.5 / 2, "one of them waits, and not each"
+            assert stalled.call_count < 40 / 2, "most pulls must not wait for the registry"
             with pytest.raises(RegistryUnavailable, match=r"did not respond .* \(from node n1\)"):
                 await node.images.digest_of(f"{proxy.host}/team/other")
     finally:
@@ -463,19 +463,22 @@ async def test_key_rotation_on_full_disk_does_not_stop_agent(tmp_path: Path) -> 
 
 async def test_pull_reports_progress(tmp_path: Path, registry: DockerRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.images.registry.cluster_pulls.POLL_S", 0.05)
-    proxy = RegistryProxy(
-        registry, once(lambda path: (429, {"retry-after": "1"}, b"") if is_first_layer(path) else None)
-    )
+    may_download = threading.Event()
+
+    def hold_first_layer(path: str, headers: dict[str, str]) -> None:
+        if is_first_layer(path):
+            may_download.wait(HANG_S)
+
+    proxy = RegistryProxy(registry, hold_first_layer)
     try:
         async with cluster(tmp_path, "n1", "n2") as nodes, trio.open_nursery() as nursery:
             node, name = nodes["n1"], f"{proxy.host}/team/app:1.2"
             await node.registries.allow(Registry(proxy.host, plain_http=True), None)
             image = await node.images.digest_of(name)
             nursery.start_soon(node.pull, name)
-            with trio.fail_after(5):
-                while not (progress := node.images.fetch_progress(image, name)).endswith(("%", "% (on n2)")):
-                    await trio.sleep(0.01)
-            assert progress.startswith(f"pulling image {name}: ")
+            await until(lambda: node.images.fetch_progress(image, name).endswith(("%", "% (on n2)")))
+            assert node.images.fetch_progress(image, name).startswith(f"pulling image {name}: ")
+            may_download.set()
     finally:
         proxy.stop()
 

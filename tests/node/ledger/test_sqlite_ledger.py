@@ -18,6 +18,7 @@ from node.ledger.protocol import LedgerClosed, LedgerCorrupt, LedgerError, Ledge
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import STEP_BYTES, SpaceReserve
 from scheduler.model.actions import Put
+from tests.waiting import fail_on_hang, until
 
 WRITER = """
 import sys, trio
@@ -188,11 +189,10 @@ async def test_full_disk_releases_space_reserve_and_then_commits_wait(tmp_path: 
         await ledger.commit([Put("t", "large", b"x" * 100_000)])
         outcome.append("durable")
 
-    with trio.fail_after(30):
+    with fail_on_hang():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(commit)
-            while not reserve.waiting:
-                await trio.sleep(0.01)
+            await until(lambda: reserve.waiting)
             assert not reserve.is_intact()
             assert (tmp_path / "spare").stat().st_size == 0
             assert outcome == []
@@ -208,11 +208,10 @@ async def test_ledger_waiting_for_disk_space_can_be_closed(tmp_path: Path) -> No
     reserve = SpaceReserve(tmp_path / "spare", 0)
     ledger = await SqliteLedger.open(tmp_path / "ledger.db", reserve=reserve)
     ledger._open_connection().execute("PRAGMA max_page_count = 1")
-    with trio.fail_after(30):
+    with fail_on_hang():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(expect_ledger_full, ledger)
-            while not reserve.waiting:
-                await trio.sleep(0.01)
+            await until(lambda: reserve.waiting)
             await ledger.close()
 
 

@@ -18,6 +18,7 @@ from node.base.errors import AgentUnreachable, InvalidConfig, InvalidValue, Keys
 from node.base.security.keys import ClusterKeys, read_keys, write_keys
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
+from tests.waiting import until
 
 OLD, NEW, OTHER = bytes(32), bytes([7]) * 32, bytes([9]) * 32
 
@@ -193,7 +194,10 @@ async def test_concurrent_key_changes_converge_and_loser_gets_error(nodes: KeyNo
         assert key_id in table.nodes[0].ids
 
 
-async def test_paused_node_syncs_keys_on_message_under_unknown_key(nodes: KeyNodes) -> None:
+async def test_paused_node_syncs_keys_on_message_under_unknown_key(
+    nodes: KeyNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.peers.key_rotation.REPAIR_INTERVAL_S", 3600.0)
     nodes.cut.add("n3")
     exchange = nodes["n1"].exchange
     await exchange.add(NEW)
@@ -202,7 +206,5 @@ async def test_paused_node_syncs_keys_on_message_under_unknown_key(nodes: KeyNod
     async with trio.open_nursery() as nursery:
         nursery.start_soon(nodes["n3"].exchange.run)
         assert (await exchange.table()).lacking == ("n3",)
-        with trio.fail_after(5):
-            while NEW not in nodes["n3"].ring.keys:
-                await trio.sleep(0.01)
+        await until(lambda: NEW in nodes["n3"].ring.keys)
         nursery.cancel_scope.cancel()

@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
@@ -218,10 +217,10 @@ def test_kill_on_bad_exit_stops_other_tasks(job: Job) -> None:
 
 
 def test_steps_wait_for_cores_and_killed_step_releases_them(job: Job) -> None:
-    first = job.start("-n2", "sleep", "30")
+    first = job.start("-n2", "sleep", "600")
     eventually("the first step runs", lambda: len(steps.read(job.list)) == 1)
     second = job.start("echo", "now")
-    time.sleep(0.3)
+    eventually("the second step waits", lambda: "nanosleep" in Path(f"/proc/{second.pid}/wchan").read_text())
     assert second.poll() is None
     assert job("--overlap", "echo", "beside")[1] == ["beside"]
     first.kill()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import asynccontextmanager
 
 import trio
@@ -11,6 +12,7 @@ from node.ledger.etcd.client import EtcdAccess, EtcdClient, EtcdError
 from node.ledger.etcd.objects import EtcdObjects
 from node.store.store import Store
 from tests.node.shell import Wire
+from tests.waiting import until
 
 
 def lone_store(path=None, peers=None):
@@ -26,8 +28,7 @@ class Locator:
         self.before = self.after = lambda body: None
 
     async def wait_for_move(self, current):
-        while self.etcd is None:
-            await trio.sleep(0.05)
+        await until(lambda: self.etcd is not None, math.inf)
 
     def client(self):
         locator = self

@@ -16,6 +16,7 @@ from node.volumes.transfer import Transfer, TransferState
 from node.volumes.transfers import VolumeTransfers
 from tests.node.shell import Wire
 from tests.node.volumes.test_own_volumes import Host
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 
@@ -110,8 +111,7 @@ async def test_restarted_agent_removes_an_incomplete_import(tmp_path: Path, nurs
     with pytest.raises(VolumeUnavailable, match="new is being imported"):
         await host.start_task("new")
     nursery.start_soon(VolumeTransfers(host.volumes, wire.nodes["n1"]).run)
-    while staged.exists():
-        await trio.sleep(0.01)
+    await until(lambda: not staged.exists())
     assert host.book.get("ana", "new") is None
 
 
@@ -154,9 +154,7 @@ async def test_import_that_is_cancelled_after_its_last_file_changes_nothing(tmp_
     volume = source.directory / "ana/rows"
     transfer = source.transfers.import_("ana", "rows")
     await transfer.write(0, tarfile.TarInfo("table").tobuf() + bytes(2 << 20), is_last=False)
-    with trio.fail_after(60):
-        while not (volume / staging.PENDING / "0").exists():
-            await trio.sleep(0.01)
+    await until(lambda: (volume / staging.PENDING / "0").exists())
     transfer.scope.cancel()
     assert await outcome(transfer) is TransferState.FAILED
     assert (os.listdir(volume), (volume / "table").stat().st_size) == (["table"], 4_000_000)
@@ -169,7 +167,5 @@ async def test_restarted_agent_deletes_the_pending_files_of_an_import(tmp_path, 
     pending = host.directory / "ana/rows" / staging.PENDING
     pending.mkdir()
     nursery.start_soon(VolumeTransfers(host.volumes, wire.nodes["n1"]).run)
-    with trio.fail_after(60):
-        while pending.exists():
-            await trio.sleep(0.01)
+    await until(lambda: not pending.exists())
     assert host.volumes.is_present("ana", "rows")

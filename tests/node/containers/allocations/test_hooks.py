@@ -14,6 +14,7 @@ from node.containers.allocations.hooks import NodeHooks, PrologFailed
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId, Result
+from tests.waiting import until
 
 SPEC = JobSpec("fit", ("true",), Resources(1000, 1 << 20), env=(("LD_PRELOAD", "/home/ana/own.so"),))
 ALLOCATION = Allocation(AllocationId(1001, 0, 1), "n1", "ana", SPEC)
@@ -80,13 +81,10 @@ def test_node_has_a_fault_until_its_first_health_check_finishes() -> None:
     assert not NodeHooks(HooksSection(), "n1", "lab", drains.append).startup_fault()
 
     async def wait_for_check() -> None:
-        with trio.fail_after(60):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(hooks.check_health_forever)
-                while True:
-                    await trio.sleep(0.01)
-                    if not hooks.startup_fault():
-                        nursery.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(hooks.check_health_forever)
+            await until(lambda: not hooks.startup_fault())
+            nursery.cancel_scope.cancel()
 
     trio.run(wait_for_check)
     assert not drains

@@ -15,6 +15,7 @@ import trio
 from node.base.errors import NotFound
 from node.containers.allocations.sessions.exec_process import ExecRequest, ExecSession, SessionHolders
 from node.containers.runtime.session_holder import BUFFER_BYTES, CONTROL, END, METADATA, READ, RUNNING, WRITE
+from tests.waiting import until
 
 SESSION = ExecSession("ana", "7.0.1", 60, 0.0)
 WAIT_S = 10.0
@@ -123,8 +124,6 @@ async def test_closing_session_kills_command_and_cleans_up(holders: SessionHolde
     client = await SessionClient(holders).start("/bin/sh", "-c", "echo $$; exec sleep 60")
     _, out, _ = await holders.request(client.token, READ, 0, 0, WAIT_S)
     await holders.request(client.token, END)
-    with trio.fail_after(WAIT_S):
-        while Path(f"/proc/{int(out)}").exists() or holders.tokens():
-            await trio.sleep(0.02)
+    await until(lambda: not Path(f"/proc/{int(out)}").exists() and not holders.tokens(), WAIT_S)
     with pytest.raises(NotFound):
         await holders.request(client.token, METADATA)

@@ -62,10 +62,8 @@ async def exit_of(directory: ContainerDirectory) -> Exit:
 
 
 async def output(directory: ContainerDirectory, size: int = 1) -> bytes:
-    with trio.fail_after(10):
-        while len(chunk := read_log(directory.path, "stdout", 0, 1 << 20).data) < size:
-            await trio.sleep(0.005)
-    return chunk
+    await until(lambda: len(read_log(directory.path, "stdout", 0, 1 << 20).data) >= size)
+    return read_log(directory.path, "stdout", 0, 1 << 20).data
 
 
 def now_ms() -> int:
@@ -121,12 +119,12 @@ async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start, 
     seen = b""
     with trio.fail_after(30):
         while len(seen) < lines * 8:
+            await until(lambda seen=seen: read_log(directory.path, "stdout", len(seen), 1).data)
             chunk = read_log(directory.path, "stdout", len(seen), 3000)
             assert chunk.offset == len(seen), "nothing is missing"
             seen += chunk.data
             await_reader(directory.path, "stdout", len(seen), 60)
             assert chunk.size - len(seen) <= bound + (64 << 10), "it takes no more than a pipe beyond its bound"
-            await trio.sleep(0 if chunk.data else 0.002)
     assert seen == b"".join(b"%07d\n" % number for number in range(1, lines + 1))
     ending = await exit_of(directory)
     assert (ending.exit_code, ending.written) == (0, (len(seen), 4))
@@ -142,13 +140,12 @@ async def test_attached_log_reader_gets_output_left_in_pipe_at_exit(start: Start
     directory = start(f"read -r line <{go}; seq -f %07.0f 1 {lines}", log_bytes=bound)
     await_reader(directory.path, "stdout", 2 * bound, 60)
     with trio.fail_after(20):
-        while (pid := directory.supervisor_pid()) is None or not (command := psutil.Process(pid).children()):
-            await trio.sleep(0.005)
+        pid = await until(directory.supervisor_pid)
+        command = await until(psutil.Process(pid).children)
         with go.open("w") as line:
             os.kill(pid, signal.SIGSTOP)
             line.write("\n")
-        while command[0].status() != psutil.STATUS_ZOMBIE:
-            await trio.sleep(0.005)
+        await until(lambda: command[0].status() == psutil.STATUS_ZOMBIE)
     os.kill(pid, signal.SIGCONT)
     assert (await exit_of(directory)).written == (lines * 8, 0)
     seen = b""
@@ -202,8 +199,7 @@ async def test_killing_supervisor_kills_its_command(start: Start) -> None:
     supervisor.send_signal(directory, signal.SIGKILL)
     with trio.fail_after(10):
         await wait_gone(directory)
-        while is_running(pid):
-            await trio.sleep(0.005)
+        await until(lambda: not is_running(pid))
     assert directory.exit() is None
 
 
@@ -247,8 +243,7 @@ async def test_stop_requested_before_command_starts_is_not_lost(start: Start) ->
     directory.write("stop", b"0")
     with trio.fail_after(10):
         # It may already have exited.
-        while not supervisor.send_signal(directory, signal.SIGHUP) and directory.is_locked():
-            await trio.sleep(0)
+        await until(lambda: not (not supervisor.send_signal(directory, signal.SIGHUP) and directory.is_locked()))
         assert (await exit_of(directory)).exit_code in (None, 137)
 
 
@@ -321,13 +316,15 @@ async def test_host_shutdown_stops_command_gracefully_and_records_no_exit_code(s
         assert (b"saved" in await output(each)) == ("saved" in line)
 
 
-async def test_command_already_stopping_keeps_its_exit_code_on_shutdown(start: Start) -> None:
-    directory = start("trap 'sleep 0.3; exit 4' TERM; echo on; while :; do sleep 0.05; done")
+async def test_command_already_stopping_keeps_its_exit_code_on_shutdown(start: Start, tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    directory = start(f"trap 'echo stopping; {until_exists(gate)}; exit 4' TERM; echo on; while :; do sleep 0.05; done")
     await output(directory)
-    directory.write("stop", b"60000")
+    directory.write("stop", b"600000")
     assert supervisor.send_signal(directory, signal.SIGHUP)
-    await trio.sleep(0.1)
-    supervisor.send_signal(directory, signal.SIGTERM)
+    await output(directory, len("on\nstopping\n"))
+    assert supervisor.send_signal(directory, signal.SIGTERM)
+    gate.touch()
     assert (await exit_of(directory)).exit_code == 4
 
 
