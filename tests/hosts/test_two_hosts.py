@@ -14,7 +14,7 @@ from tests.downloads import BUILDER
 from tests.hosts.conftest import SITE
 from tests.hosts.machines import Host, on_each
 from tests.hosts.own_state import changes
-from tests.hosts.usage import type_from_guide
+from tests.hosts.usage import PAGE, type_from_guide
 
 DOCKERFILE = """
 FROM busybox
@@ -72,6 +72,21 @@ def test_internal_task_cannot_reach_outside_hosts(hosts: list[Host], outside_url
     fetch = f"sh -c 'timeout 5 wget -qO- {outside_url} || echo refused'"
     assert hosts[0].run(f"{RUN} -- {fetch}") == "reached\n"
     assert hosts[0].run(f"{RUN} --internal -- {fetch}") == "refused\n"
+
+
+def test_only_the_same_user_reaches_a_task_on_the_other_host(hosts: list[Host]) -> None:
+    first = hosts[0]
+    for host in hosts:
+        host.wait_until("nft list ruleset | grep 'queue .*bypass'")
+    job = first.run(f"fofoca submit --image busybox --cpu 100m --memory 32M --constraint node=n2 -- {PAGE}").strip()
+    try:
+        address = first.wait_until(f"fofoca exec {job} -- hostname -i").strip()
+        fetch = f"{RUN} --constraint node=n1 -- sh -c 'timeout 20 wget -qO- http://{address}:8080 || echo refused'"
+        assert first.run(fetch) == "hello\n"
+        token = first.run("fofoca token create ben").strip()
+        assert first.run(f"FOFOCA_TOKEN={token} {fetch}") == "refused\n"
+    finally:
+        first.run(f"fofoca cancel {job}")
 
 
 def test_built_project_is_served_over_https(hosts: list[Host], shop: None) -> None:
