@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -35,8 +36,26 @@ def missing_nodes(site: SlurmSite, nodes: Sequence[NodeDocument]) -> Iterator[Ha
     if without_gpus:
         advice = "these nodes do not offer them yet. Agents detect GPUs, or set resources.extra in agent.toml"
         yield Hazard(f"the GPUs in the Gres of {compress_hosts(without_gpus)} ({advice})")
+    yield from _missing_gpu_types(site, joined)
     if features:
         yield Hazard(f"the node features {', '.join(sorted(features))} (set node.labels in each node's agent.toml)")
+
+
+def _missing_gpu_types(site: SlurmSite, joined: Mapping[str, NodeDocument]) -> Iterator[Hazard]:
+    """Yield the GPU types that nodes lack although they offer GPUs."""
+    lacking: dict[str, list[str]] = {}
+    for group in site.nodes:
+        for name in filter(joined.__contains__, group.names):
+            offered = Counter(joined[name]["allocatable"].get("extra", {}))
+            for gpu_type, count in group.gpu_types:
+                offered[f"gpu/{gpu_type}"] -= count
+                if offered["gpu"] and offered[f"gpu/{gpu_type}"] < 0:
+                    lacking.setdefault(gpu_type, []).append(name)
+    for gpu_type, names in lacking.items():
+        yield Hazard(
+            f"the GPU type {gpu_type} of {compress_hosts(names)} (these nodes offer too few GPUs of that type. "
+            f'Set it in resources.extra in agent.toml, as in gpu = "{gpu_type}:nvidia.com/gpu")'
+        )
 
 
 def add_default_memory(

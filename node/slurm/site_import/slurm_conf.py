@@ -57,6 +57,8 @@ class SlurmNodes(NamedTuple):
     gpus: int
     features: tuple[str, ...]
     gpu_model: str = ""
+    gpu_types: tuple[tuple[str, int], ...] = ()
+    """The typed entries of Gres with their counts, spelled as jobs request them."""
 
 
 @dataclass
@@ -297,8 +299,9 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     if len(models) > 1:
         site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
     model = models.pop() if len(models) == 1 else ""
+    types = tuple((match[1], int(match[2] or 1)) for match in matches if match[1])
     return SlurmNodes(
-        names, processors, parse_number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)), model
+        names, processors, parse_number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)), model, types
     )
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from node.base.errors import InvalidValue
 from node.slurm.site_import.association_import import add_associations, add_qos
+from node.slurm.site_import.node_import import missing_nodes
 from node.slurm.site_import.slurm_conf import SlurmNodes, SlurmSite, read_slurm_conf
 
 CONF = """\
@@ -38,7 +39,7 @@ def test_nodes_and_partitions_are_imported() -> None:
     assert site.name == "hopper"
     assert site.nodes == [
         SlurmNodes(("n01", "n02", "n03"), 32, 128_000, 0, ()),
-        SlurmNodes(("gpu1", "gpu2"), 8, 128_000, 3, ("a100", "fast")),
+        SlurmNodes(("gpu1", "gpu2"), 8, 128_000, 3, ("a100", "fast"), gpu_types=(("a100", 2), ("t4", 1))),
     ]
     settings = {(each["kind"], each["name"]): each for each in site.settings}
     batch, gpu, old = (settings["partition", name] for name in ("batch", "gpu", "old"))
@@ -146,3 +147,11 @@ def test_template_is_refused_as_such() -> None:
 @pytest.mark.parametrize("word", ["YES", "true", "1"])
 def test_every_spelling_of_a_boolean_is_read(word: str) -> None:
     assert read_slurm_conf(f"NodeName=n1\nPartitionName=p Default={word}").settings[0]["default"]
+
+
+def test_import_reports_gpu_types_that_nodes_do_not_offer() -> None:
+    site = read_slurm_conf("NodeName=g[1-3] Gres=gpu:a100:1,gpu:t4:1\nPartitionName=p Nodes=ALL\n")
+    offers = {"g1": {"gpu/a100": 1, "gpu/t4": 1}, "g2": {"gpu/t4": 2}, "g3": {}}
+    nodes = [{"name": name, "labels": {}, "allocatable": {"extra": {"gpu": 2, **offers[name]}}} for name in offers]
+    hazards = [hazard.partition(" (")[0] for hazard in missing_nodes(site, nodes)]
+    assert hazards == ["the GPU type a100 of g[2-3]", "the GPU type t4 of g3"]
