@@ -21,7 +21,8 @@ from node.base.host.accounts import Accounts
 from node.base.host.devices.cores import CorePool, cores_by_memory_node
 from node.base.host.devices.cpu_topology import read_cores
 from node.base.host.devices.dedicated_cores import DedicatedCores
-from node.base.host.devices.device_instances import DevicePool, Instances, amounts, rules
+from node.base.host.devices.device_instances import Instances, amounts, rules
+from node.base.host.devices.device_pool import DevicePool
 from node.base.host.inventory import (
     Inventory,
     UsageSampler,
@@ -109,7 +110,7 @@ class NodeContainers:
             cast(RuntimeKind, settings.kind),
             self._directory.root,
             settings.cgroup_root,
-            [*(device.rule for device in policy.devices.values()), *rules(devices)],
+            [*(file.rule for files in policy.devices.values() for file in files), *rules(devices)],
         )
         if settings.kind == "auto" and runtime.name != "lxc":
             log.warning(
@@ -197,7 +198,17 @@ class NodeContainers:
             return await base.peers.call(home, SCRIPT_CALL, job, SCRIPT_TIMEOUT_S)
 
         directory = "" if self.users_socket is None else str(self.users_socket.parent)
-        return HostGrants(self._name, self._config.host, self.accounts, fetch, directory, base.runtime.allow_devices)
+        bridges = base.network.links.values() if base.network is not None else ()
+        has_ipv6_pool = any(":" in address for addresses in bridges for address in addresses)
+        return HostGrants(
+            self._name,
+            self._config.host,
+            self.accounts,
+            fetch,
+            directory,
+            base.runtime.allow_devices,
+            has_unrouted_ipv6=has_ipv6_pool and ":" not in base.gossip.address[0],
+        )
 
     @cached_property
     def ranges(self) -> UserRanges:

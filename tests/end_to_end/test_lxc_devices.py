@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shutil
 import stat
+import subprocess
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 import trio
 
 from node.base.host.devices.cdi import read_kinds
-from node.base.host.devices.device_instances import DevicePool, DevicesUnavailable, read_instances, rules
+from node.base.host.devices.device_instances import DevicesUnavailable, read_instances, rules
+from node.base.host.devices.device_pool import DevicePool
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
@@ -125,3 +129,49 @@ async def test_container_opens_its_own_device_and_sees_no_other(host: Host, busy
     await host.grants.update({})
     with pytest.raises(DevicesUnavailable):
         await host.grants.add(plain, request)
+
+
+PROBE = r"""
+#include <dlfcn.h>
+#include <errno.h>
+#include <stdio.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int main(void) {
+    printf("driver=%d ", dlopen("libcuda.so.1", RTLD_NOW) != NULL);
+    printf("numa=%d ", syscall(SYS_get_mempolicy, 0, 0, 0, 0, 0) == 0 || errno != EPERM);
+    printf("mps=%d", fopen("/tmp/nvidia-mps/log", "w") != NULL);
+}
+"""
+
+
+def build_glibc_image(image: Path) -> None:
+    """Create an image with PROBE, its libraries and the host's library cache."""
+    (image / "etc/ld.so.conf.d").mkdir(parents=True)
+    compiler = ["cc", "-o", str(image / "probe"), "-x", "c", "-"]
+    subprocess.run(compiler, input=PROBE, text=True, check=True)
+    libraries = re.findall(r"/\S+", subprocess.check_output(["ldd", image / "probe"], text=True))
+    subprocess.run(["cp", "--parents", "-L", "/etc/ld.so.cache", *libraries, image], check=True)
+
+
+@pytest.mark.parametrize("host", ["at startup"], indirect=True)
+async def test_gpu_job_loads_its_driver_from_the_cache_and_can_use_numa_and_mps(
+    host: Host, gpus: tuple[Path, Path], public_folder: Path, busybox_image: Path
+) -> None:
+    image, driver, pipes = (public_folder / name for name in ("image", "libcuda.so.1", "mps"))
+    build_glibc_image(image)
+    await trio.run_process(["cc", "-shared", "-o", str(driver), "-x", "c", os.devnull])
+    pipes.mkdir()
+    pipes.chmod(0o777)
+    mounts = [
+        {"hostPath": str(driver), "containerPath": "/usr/lib/nvidia/current/libcuda.so.1", "options": ["ro", "bind"]},
+        {"hostPath": str(pipes), "containerPath": "/tmp/nvidia-mps", "options": ["nosuid", "bind"]},
+    ]
+    gpu = {"name": "0", "containerEdits": {"deviceNodes": [{"path": str(gpus[0])}], "mounts": mounts}}
+    (public_folder / "gpu.json").write_text(json.dumps({"kind": "fofoca.test/gpu", "devices": [gpu]}))
+    await host.grants.update(read_instances({}, read_kinds([public_folder]), find=True))
+    argv = ("sh", "-c", "cat /etc/ld.so.conf.d/* | head -1; LD_LIBRARY_PATH=/opt /probe")
+    spec = ContainerSpec(name="1.0.1", argv=argv, rootfs=image, bases=(busybox_image,), user_base=300_000)
+    granted = await host.grants.add(spec, Resources(100, 32 << 20, (("gpu", 1),)))
+    assert await output(host, granted) == "/usr/lib/nvidia/current\ndriver=1 numa=1 mps=1"
+    assert await output(host, replace(spec, name="2.0.1")) == "driver=0 numa=0 mps=0"

@@ -14,7 +14,8 @@ from node.base.config.host import HostSection
 from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.base.host.accounts import Accounts
 from node.base.host.devices.cores import CorePool
-from node.base.host.devices.device_instances import DevicePool, read_instances
+from node.base.host.devices.device_instances import read_instances
+from node.base.host.devices.device_pool import DevicePool
 from node.base.host.mounts.secret_files import SecretFiles
 from node.base.host.user_ranges import UserRanges
 from node.base.security.job_secrets import JobSecrets

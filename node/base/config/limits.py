@@ -63,6 +63,7 @@ class LimitsSection(
     devices: dict[str, str] = setting(  # noqa: RUF009
         dict,
         'Devices that jobs can use, as PATH[:ACCESS] by name, such as { fuse = "/dev/fuse", kvm = "/dev/kvm:rw" }. '
+        "PATH can be a directory of devices, such as /dev/infiniband. "
         "ACCESS combines r, w and m (mknod). The default is rw.",
         trade_off="A device exposes the host's kernel. List only devices that you would give to an untrusted user.",
         unset="only null, zero, full, random, urandom, tty and the container's own terminals",

@@ -143,6 +143,8 @@ class AllocationRunner:
         if self._containers is None:
             await self.find_allocations()
         for container in self._containers or ():
+            if container.running and container.spec is not None:
+                self._services.devices.adopt(container.spec)
             if container.name in wanted:
                 self._recovered[wanted[container.name].id] = container
                 if container.running and container.spec is not None:

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from node.base import logs
+from node.base.host.devices.device_files import identifying, is_slice, whole_device
 
 SPEC_DIRECTORIES = (Path("/etc/cdi"), Path("/var/run/cdi"))
 """The directories that hold CDI files. The second takes precedence, because it is regenerated at every boot."""
@@ -25,8 +26,9 @@ FILE_BYTES_MAX = 4 << 20
 KIND = r"[A-Za-z][A-Za-z0-9.-]{0,62}/[A-Za-z][A-Za-z0-9_-]{0,62}"
 DEVICE = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,62}"
 COVERED_HOOKS = frozenset({"update-ldcache", "chmod", "disable-device-node-modification"})
-"""Hooks with an equivalent. LD_LIBRARY_PATH lists the libraries, and devices are open to all users of the container,
+"""Hooks with an equivalent. The runtime extends the library cache, and devices are open to all users of the container,
 which cannot create or modify device files."""
+ALL_DEVICES = "all"
 SYMLINK_HOOK = "create-symlinks"
 OPTIONAL_DEVICES = ("/dev/nvidia-modeset", "/dev/nvidia-uvm-tools")
 """Device files that only displays and profilers use. Compute nodes often lack them."""
@@ -52,11 +54,12 @@ class Device(msgspec.Struct, frozen=True):
         return str(self.path).strip("/").replace("/", "-")
 
 
-class HostFile(msgspec.Struct, frozen=True):
-    """A host file or directory that is mounted read-only in the container."""
+class HostFile(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A host file or directory that is mounted in the container."""
 
     path: Path
     target: str
+    writable: bool = False
 
 
 class Edits(msgspec.Struct, frozen=True):
@@ -68,6 +71,12 @@ class Edits(msgspec.Struct, frozen=True):
     missing: tuple[str, ...] = ()
     """The device files and libraries that the device needs and the host lacks."""
 
+    @property
+    def device_paths(self) -> frozenset[str]:
+        """The host paths of the device files, including the missing ones."""
+        missing = (path for path in self.missing if not is_library(path))
+        return frozenset((*(str(device.path) for device in self.devices), *missing))
+
     def __add__(self, other: Edits) -> Edits:
         return Edits(
             tuple(dict.fromkeys((*self.devices, *other.devices))),
@@ -77,31 +86,56 @@ class Edits(msgspec.Struct, frozen=True):
         )
 
 
+class Origin(msgspec.Struct, frozen=True, order=True):
+    """The spec that defines a device. A greater origin describes a more recent state of the host."""
+
+    directory_index: int
+    modified_ns: int
+    lists_all: bool
+
+
 class DeviceKind(msgspec.Struct, frozen=True):
     """The devices of one vendor and class, such as nvidia.com/gpu."""
 
     devices: Mapping[str, Edits] = msgspec.field(default_factory=dict)
     common: Mapping[str, Edits] = msgspec.field(default_factory=dict)
     """By device, the general edits of the one spec that defines it. Those of an overridden spec do not apply."""
+    origins: Mapping[str, Origin] = msgspec.field(default_factory=dict)
+    files: Mapping[str, frozenset[str]] = msgspec.field(default_factory=dict)
+    """By device, the host files that identify it."""
 
     def edits_of(self, device: str) -> Edits:
         return self.common[device] + self.devices[device]
+
+    def names_of(self, device: str) -> list[str]:
+        """Return all names of a device, such as its index and its UUID. Those from the most recent spec come first."""
+        names = [name for name, files in self.files.items() if files == self.files[device]]
+        names.sort(key=lambda name: (name == ALL_DEVICES, len(name), name))
+        return sorted(names, key=self.origins.__getitem__, reverse=True)
 
     def individual_devices(self) -> list[str]:
         """Return one name for each individual device.
 
         Toolkits list each device both by index and by UUID, and also add an entry for all devices together.
         """
-        by_files: dict[frozenset[str], str] = {}
-        for name, edits in self.devices.items():
-            files = frozenset((*(str(each.path) for each in edits.devices), *edits.missing))
-            existing = by_files.get(files, name)
-            by_files[files] = min(existing, name, key=lambda each: (len(each), each))
-        all_files = list(by_files)
-        return sorted(
-            (name for files, name in by_files.items() if files and not any(other < files for other in all_files)),
-            key=_natural_sort_key,
-        )
+        names = {self.names_of(name)[0] for name, files in self.files.items() if files}
+        current = [name for name in names if not any(self._replaces(other, name) for other in names)]
+        single = (name for name in current if not any(self._contains(name, other) for other in current))
+        return sorted(single, key=_natural_sort_key)
+
+    def _contains(self, group: str, device: str) -> bool:
+        group_files, files = self.files[group], self.files[device]
+        return files < group_files or whole_device(files) < whole_device(group_files)
+
+    def _replaces(self, device: str, other: str) -> bool:
+        """Return whether `device` shows that the GPU of `other` has since been divided differently with MIG."""
+        files, other_files = self.files[device], self.files[other]
+        if device == other or whole_device(files) != whole_device(other_files):
+            return False
+        origin, other_origin = self.origins[device], self.origins[other]
+        if not is_slice(other_files):
+            return origin >= other_origin
+        return origin > other_origin and (origin.lists_all or not is_slice(files))
 
 
 def _natural_sort_key(name: str) -> list[tuple[int, str]]:
@@ -115,14 +149,19 @@ def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Devi
     for path in spec_files(directories):
         skipped: set[str] = set()
         try:
-            name, kind = _kind(_load_spec(path), skipped)
+            name, kind = _kind(path, directories.index(path.parent), skipped)
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
             log.warning("cannot read a CDI file", path=str(path), why=f"{error}")
             continue
         if skipped:
             log.warning("parts of a CDI spec are not applied", path=str(path), skipped="; ".join(sorted(skipped)))
         existing = kinds.get(name, DeviceKind())
-        kinds[name] = DeviceKind({**existing.devices, **kind.devices}, {**existing.common, **kind.common})
+        kinds[name] = DeviceKind(
+            {**existing.devices, **kind.devices},
+            {**existing.common, **kind.common},
+            {**existing.origins, **kind.origins},
+            {**existing.files, **kind.files},
+        )
     return kinds
 
 
@@ -147,8 +186,9 @@ def _load_spec(path: Path) -> Any:
         raise ValueError(str(error)) from None
 
 
-def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, DeviceKind]:
+def _kind(path: Path, directory_index: int, skipped: set[str]) -> tuple[str, DeviceKind]:
     """Return the name and devices of a spec. Edits that cannot be applied are described in `skipped`."""
+    document = _load_spec(path)
     name = document["kind"]
     if re.fullmatch(KIND, name, re.ASCII) is None:
         raise ValueError(f"invalid kind {name!r}")
@@ -157,7 +197,9 @@ def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, DeviceKi
         str(each["name"]): _edits(each.get("containerEdits") or {}, common.files, skipped)
         for each in document["devices"]
     }
-    return name, DeviceKind(devices, dict.fromkeys(devices, common))
+    origin = Origin(directory_index, path.stat().st_mtime_ns, ALL_DEVICES in devices)
+    files = {device: identifying(edits.device_paths) for device, edits in devices.items()}
+    return name, DeviceKind(devices, dict.fromkeys(devices, common), dict.fromkeys(devices, origin), files)
 
 
 def _edits(table: Mapping[str, Any], common: Sequence[HostFile], skipped: set[str]) -> Edits:
@@ -234,7 +276,8 @@ def _files(mounts: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[H
         if not os.path.exists(path):
             skipped.add(f"{path} does not exist")
             continue
-        yield HostFile(Path(path), target)
+        options = each.get("options") or ("ro",)
+        yield HostFile(Path(path), target, writable="ro" not in options and not is_library(path))
         if is_library(path):
             yield from (HostFile(Path(path), os.path.join(os.path.dirname(target), name)) for name in _links_to(path))
 

@@ -1,4 +1,4 @@
-"""Report the GPUs and other devices that the node does not offer because some of their files are missing."""
+"""Report the GPUs and other devices that the node does not offer because they lack files or are listed twice."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from pathlib import Path
 from node.base.host.devices.cdi import SPEC_DIRECTORIES, read_kinds
 from node.base.host.devices.device_instances import describe_instances
 from node.base.host.preflight.checks import Finding, Severity
+
+MISSING_ADVICE = "load its driver, and generate its CDI spec again after a driver upgrade"
+DUPLICATE_ADVICE = "list it only once in resources.extra, and delete outdated CDI specs"
 
 
 def check_devices(
@@ -22,5 +25,5 @@ def check_devices(
                     Severity.WARNING,
                     each.withdrawal_reason,
                     "the node does not offer this device",
-                    "load its driver, and generate its CDI spec again after a driver upgrade",
+                    DUPLICATE_ADVICE if each.duplicate_of else MISSING_ADVICE,
                 )

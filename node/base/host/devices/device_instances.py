@@ -1,23 +1,22 @@
-"""Discover devices that are assigned individually, such as GPUs, and track which container has each.
+"""Discover devices that are assigned individually, such as GPUs.
 
-This module parses the device syntax of `resources.extra`. Assignments are stored in a file, so that a restarted agent
-never assigns a device twice.
+This module parses the device syntax of `resources.extra`.
 """
 
 from __future__ import annotations
 
-import json
+import itertools
+import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from node.base import logs
 from node.base.host.devices.cdi import DEVICE, KIND, DeviceKind, Edits, device_file
-from node.base.host.durable_file import write_durably
+from node.base.host.devices.device_files import DRM, identifying, is_slice, named, overlap, whole_device
+from node.base.host.devices.gpu_facts import gpu_facts
 from node.base.host.errors import HostError
 
 GPU = "gpu"
@@ -33,6 +32,7 @@ COMPANION_DEVICES = {
 }
 """The additional device files that a device without a CDI spec gets if they exist, by the prefix of its path."""
 REQUIRED_COMPANIONS = ("/dev/nvidiactl", "/dev/nvidia-uvm")
+UNNUMBERED = -1
 _ENTRY = re.compile(rf"(?:({TYPE}):)?(.+)")
 
 log = logs.get("devices")
@@ -42,18 +42,54 @@ class DevicesUnavailable(HostError):
     """The requested devices are missing or assigned to other containers."""
 
 
+class DeviceIdentity(msgspec.Struct, frozen=True):
+    """The properties by which an assigned device is recognized after the host's devices have changed."""
+
+    source: str
+    uuid: str = ""
+    files: frozenset[str] = frozenset()
+
+    def is_same(self, other: DeviceIdentity) -> bool:
+        if self.uuid and other.uuid:
+            return self.uuid == other.uuid
+        if self.files and other.files:
+            return self.files == other.files
+        return self.source == other.source
+
+    def overlaps(self, other: DeviceIdentity) -> bool:
+        """Return whether a container with one of the devices could use all or part of the other."""
+        return self.is_same(other) or overlap(self.files, other.files)
+
+
 class DeviceInstance(msgspec.Struct, frozen=True):
     """One assignable device of a resource."""
 
     source: str
-    """The device's path or CDI name, which also identifies its vendor."""
+    """The device's path or CDI name."""
     type: str
     """The device's type, such as "a100", or "" if it has none."""
     edits: Edits
+    files: frozenset[str]
+    """The host files that distinguish the device from the others."""
+    index: int = UNNUMBERED
+    """The device's number on the host. It does not change when another device is withdrawn."""
+    uuid: str = ""
+    vendor: str = ""
+    duplicate_of: str = ""
+    """The source of an earlier entry for the same device."""
+
+    @property
+    def identity(self) -> DeviceIdentity:
+        return DeviceIdentity(self.source, self.uuid, self.files)
+
+    def is_within(self, files: frozenset[str]) -> bool:
+        return bool(self.files) and self.files <= files
 
     @property
     def withdrawal_reason(self) -> str:
         """The reason why the device is not offered, or "" if it is."""
+        if self.duplicate_of:
+            return f"already offered as {self.duplicate_of}"
         missing = self.edits.missing
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         return f"missing {missing[0]}{more}" if missing else ""
@@ -97,7 +133,33 @@ def describe_instances(extra: Mapping[str, str], kinds: Mapping[str, DeviceKind]
     }
     if find and GPU not in extra:
         by_name[GPU] = [each for kind in _gpus(kinds) for each in _instances(GPU, kind, kinds)]
-    return by_name
+    return {name: _mark_duplicates(_numbered(devices)) for name, devices in by_name.items()}
+
+
+def _numbered(devices: Sequence[DeviceInstance]) -> Iterator[DeviceInstance]:
+    """Give each device without a host index its position, or the next number that no other device has.
+
+    The numbers of MIG slices follow those of the whole GPUs, so that a hook cannot mistake a slice for a GPU.
+    """
+    used = {device.index for device in devices}
+    gpu_count = len({whole_device(device.files) for device in devices})
+    first_slice = max(gpu_count, max(used, default=0) + 1)
+    for position, device in enumerate(devices):
+        index = device.index
+        if index == UNNUMBERED:
+            first = first_slice if is_slice(device.files) else position
+            index = next(number for number in itertools.count(first) if number not in used)
+            used.add(index)
+        yield msgspec.structs.replace(device, index=index)
+
+
+def _mark_duplicates(devices: Iterable[DeviceInstance]) -> list[DeviceInstance]:
+    marked: list[DeviceInstance] = []
+    for device in devices:
+        offered = (other for other in marked if not other.withdrawal_reason)
+        original = next((other.source for other in offered if other.identity.overlaps(device.identity)), "")
+        marked.append(msgspec.structs.replace(device, duplicate_of=original))
+    return marked
 
 
 def _gpus(kinds: Mapping[str, DeviceKind]) -> list[str]:
@@ -123,7 +185,9 @@ def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterab
     assert match is not None
     type, source = match[1] or "", match[2]
     if source.startswith("/"):
-        yield DeviceInstance(source, type, _edits_for_paths(source.split("+"), kinds))
+        paths = source.split("+")
+        edits, cdi_names = _describe_paths(paths, kinds)
+        yield _completed(name, DeviceInstance(source, type, edits, identifying(paths)), cdi_names)
         return
     kind_name, equals, device = source.partition("=")
     kind = kinds.get(kind_name)
@@ -136,35 +200,72 @@ def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterab
         )
         return
     for each in [device] if equals else kind.individual_devices():
-        yield DeviceInstance(f"{kind_name}={each}", type, kind.edits_of(each))
+        instance = DeviceInstance(f"{kind_name}={each}", type, kind.edits_of(each), kind.files[each])
+        yield _completed(name, instance, kind.names_of(each) if instance.files else [each])
 
 
-def _edits_for_paths(paths: Sequence[str], kinds: Mapping[str, DeviceKind]) -> Edits:
-    """Return the edits of a device that is configured by its files, with its driver if a CDI spec describes it."""
+def _completed(resource: str, device: DeviceInstance, cdi_names: Sequence[str]) -> DeviceInstance:
+    """Return a GPU with its properties and all files that it needs. Other devices are returned unchanged."""
+    if resource != GPU:
+        return device
+    facts = gpu_facts(device.source, cdi_names, device.files, device.edits.device_paths)
+    return msgspec.structs.replace(
+        device,
+        type=device.type or facts.type,
+        edits=device.edits + _unified_memory(device.edits),
+        index=UNNUMBERED if facts.index is None else facts.index,
+        uuid=facts.uuid,
+        vendor=facts.vendor,
+    )
+
+
+def _unified_memory(edits: Edits) -> Edits:
+    """Return the edits that add /dev/nvidia-uvm, which a spec omits if it was generated before that module was loaded.
+
+    CUDA finds no GPU without this file, except on Tegra, which has /dev/nvmap instead.
+    """
+    known = {*edits.device_paths, *(device.target for device in edits.devices)}
+    controls = named("nvidiactl", edits.device_paths)
+    if not controls or named("nvidia-uvm|nvmap", known):
+        return Edits()
+    path = os.path.join(os.path.dirname(min(controls)), "nvidia-uvm")
+    device = device_file(path, "/dev/nvidia-uvm")
+    return Edits((device,)) if device else Edits(missing=(path,))
+
+
+def _describe_paths(paths: Sequence[str], kinds: Mapping[str, DeviceKind]) -> tuple[Edits, list[str]]:
+    """Return the edits and CDI names of a device that is configured by its files.
+
+    The edits include the driver if a CDI spec describes the device.
+    """
     files = {path: device_file(path) for path in paths}
     own = Edits(tuple(filter(None, files.values())), missing=tuple(path for path in paths if files[path] is None))
     described = [
-        (len(edits.devices), len(name), kind.edits_of(device))
+        (len(kind.devices[device].devices), len(name), kind, device)
         for name, kind in kinds.items()
-        for device, edits in ((device, kind.devices[device]) for device in kind.individual_devices())
-        if _own_files(edits) & {paths[0]} and _own_files(edits) <= set(paths)
+        for device in kind.individual_devices()
+        if _is_listed(kind.files[device], paths)
     ]
-    if described:
-        driver = min(described, key=lambda each: each[:2])[2]
-        known = {each.path for each in driver.devices}
-        return driver + Edits(tuple(each for each in own.devices if each.path not in known), missing=own.missing)
-    names = (
-        each for start, companions in COMPANION_DEVICES.items() if paths[0].startswith(start) for each in companions
-    )
-    more = {path: device_file(path) for path in names}
-    missing = tuple(path for path, device in more.items() if device is None and path in REQUIRED_COMPANIONS)
-    return own + Edits(tuple(filter(None, more.values())), missing=missing)
+    if not described:
+        return own + _companions(paths[0]), []
+    _, _, kind, device = min(described, key=lambda match: match[:2])
+    driver = kind.edits_of(device)
+    unlisted = tuple(file for file in own.devices if str(file.path) not in driver.device_paths)
+    return driver + Edits(unlisted, missing=own.missing), kind.names_of(device)
 
 
-def _own_files(edits: Edits) -> set[str]:
-    """Return the files that identify a CDI device. A spec for all GPUs together or for a MIG slice has several."""
-    paths = {str(each.path) for each in edits.devices}
-    return {each for each in paths if not each.startswith("/dev/dri/")} or paths
+def _companions(path: str) -> Edits:
+    names = (name for start, companions in COMPANION_DEVICES.items() if path.startswith(start) for name in companions)
+    files = {name: device_file(name) for name in names}
+    missing = tuple(name for name, device in files.items() if device is None and name in REQUIRED_COMPANIONS)
+    return Edits(tuple(filter(None, files.values())), missing=missing)
+
+
+def _is_listed(files: frozenset[str], paths: Sequence[str]) -> bool:
+    """Return whether `paths` configures the CDI device with these identifying files."""
+    required = files - named(DRM, files) or files
+    first = min(identifying(paths), key=paths.index)
+    return first in required and required <= set(paths)
 
 
 def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
@@ -178,88 +279,3 @@ def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
 
 def rules(instances: Instances) -> list[str]:
     return sorted({file.rule for devices in instances.values() for each in devices for file in each.edits.devices})
-
-
-class DevicePool:
-    """Tracks which devices are assigned to each container."""
-
-    def __init__(self, path: Path, instances: Instances) -> None:
-        """Load the assignments. Raises HostError if the file cannot be read."""
-        self.instances = instances
-        self._path = path
-        self._owned = self._read()
-
-    def _read(self) -> dict[str, dict[str, list[str]]]:
-        try:
-            record: dict[str, dict[str, list[str]]] = json.loads(self._path.read_text())
-        except FileNotFoundError:
-            return {}
-        except (OSError, ValueError) as error:
-            raise HostError(f"Cannot read the device assignments in {self._path}: {error}.") from error
-        return record
-
-    def acquire(self, holder: str, requested: Mapping[str, int]) -> dict[str, list[DeviceInstance]]:
-        """Assign devices to a container, or return the devices that it already has.
-
-        `requested` has the form of a job's request, in which `gpu` is the total over all types. This call blocks until
-        the assignment is durable. Raises DevicesUnavailable if too few devices are free, and HostError if an assigned
-        device is no longer configured.
-        """
-        if holder not in self._owned:
-            chosen = {name: self._choose(name, requested) for name in self.instances if requested.get(name)}
-            self._write(
-                {**self._owned, holder: {name: [each.source for each in devices] for name, devices in chosen.items()}}
-            )
-        return {name: [self._find(name, source) for source in devices] for name, devices in self._owned[holder].items()}
-
-    def release(self, holder: str) -> None:
-        """Release a container's devices. This call is idempotent, and blocks for an fsync if there were any.
-
-        A write error is ignored. The next agent releases the devices again, because the container no longer exists.
-        """
-        if holder in self._owned:
-            owned = {name: devices for name, devices in self._owned.items() if name != holder}
-            with suppress(OSError):
-                self._write(owned)
-            self._owned = owned
-
-    def holders(self) -> tuple[str, ...]:
-        return tuple(self._owned)
-
-    def sources_of(self, holder: str, name: str) -> Sequence[str]:
-        """Return the paths or CDI names of a container's devices of one resource."""
-        return self._owned.get(holder, {}).get(name, ())
-
-    def index_of(self, name: str, instance: DeviceInstance) -> int:
-        return next(index_of for index_of, each in enumerate(self.instances[name]) if each.source == instance.source)
-
-    def _find(self, name: str, source: str) -> DeviceInstance:
-        instance = next((each for each in self.instances.get(name, ()) if each.source == source), None)
-        if instance is None:
-            raise HostError(f"Device {source} is no longer configured on this node ({name} in resources.extra).")
-        return instance
-
-    def _choose(self, name: str, requested: Mapping[str, int]) -> list[DeviceInstance]:
-        taken = {source for devices in self._owned.values() for source in devices.get(name, ())}
-        free = [each for each in self.instances[name] if each.source not in taken]
-        chosen: list[DeviceInstance] = []
-        for each, count in requested.items():
-            if each.startswith(f"{name}/"):
-                devices = [device for device in free if device.type == each.partition("/")[2]][:count]
-                _require(len(devices) == count, each, count)
-                chosen += devices
-        rest = [each for each in free if each not in chosen]
-        free_by_type = Counter(each.type for each in rest)
-        rest.sort(key=lambda each: -free_by_type[each.type])  # prefer the type with the most free devices
-        chosen += rest[: requested[name] - len(chosen)]
-        _require(len(chosen) >= requested[name], name, requested[name])
-        return sorted(chosen, key=self.instances[name].index)
-
-    def _write(self, owned: dict[str, dict[str, list[str]]]) -> None:
-        write_durably(self._path, json.dumps(owned).encode())
-        self._owned = owned
-
-
-def _require(enough: bool, name: str, count: int) -> None:
-    if not enough:
-        raise DevicesUnavailable(f"Cannot assign {count} of resource {name}: not enough devices are free.")

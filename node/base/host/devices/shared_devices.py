@@ -23,20 +23,26 @@ def shared_devices(configured: Iterable[str] | None, user: HostUser, *, host_net
     configured path is missing.
     """
     if configured is None:
-        configured = (INFINIBAND,) if host_network and os.path.isdir(INFINIBAND) else ()
-    return tuple(device for path in configured for device in _devices_at(Path(path), user))
+        configured = (INFINIBAND,) if host_network and devices_at(Path(INFINIBAND)) else ()
+    return tuple(device for path in configured for device in _accessible_devices(Path(path), user))
 
 
-def _devices_at(path: Path, user: HostUser) -> Iterator[Device]:
-    devices = list(filter(None, map(device_file, map(str, sorted(path.iterdir()) if path.is_dir() else [path]))))
+def devices_at(path: Path, access: str = "rw") -> list[Device]:
+    """Return the device at a path, or the devices in a directory."""
+    paths = sorted(path.iterdir()) if path.is_dir() else [path]
+    return [device for file in paths if (device := device_file(str(file), access=access))]
+
+
+def _accessible_devices(path: Path, user: HostUser) -> Iterator[Device]:
+    devices = devices_at(path)
     if not devices:
         raise DevicesUnavailable(f"this node has no device at {path} (host.devices)")
     for device in devices:
-        if access := _access(device.path.stat(), user):
+        if access := access_of(device.path.stat(), user.uid, (user.gid, *user.groups)):
             yield msgspec.structs.replace(device, rule=f"{device.rule.rpartition(' ')[0]} {access}")
 
 
-def _access(status: os.stat_result, user: HostUser) -> str:
+def access_of(status: os.stat_result, uid: int, groups: Iterable[int]) -> str:
     """Return "r", "w", "rw" or "", according to the file's mode."""
-    shift = 6 if status.st_uid == user.uid else 3 if status.st_gid in (user.gid, *user.groups) else 0
+    shift = 6 if status.st_uid == uid else 3 if status.st_gid in groups else 0
     return "".join(name for name, bit in (("r", stat.S_IROTH), ("w", stat.S_IWOTH)) if status.st_mode & bit << shift)

@@ -14,7 +14,9 @@ from pathlib import Path
 import trio
 
 from node.base.host.devices.cdi import Device, Edits, HostFile, is_library
-from node.base.host.devices.device_instances import GPU, DeviceInstance, DevicePool, DevicesUnavailable, Instances
+from node.base.host.devices.device_files import is_slice
+from node.base.host.devices.device_instances import GPU, DeviceInstance, DevicesUnavailable, Instances
+from node.base.host.devices.device_pool import DevicePool
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.resources import Resources
 
@@ -24,8 +26,9 @@ VENDOR_VARIABLES = {
     "intel": ("ZE_AFFINITY_MASK",),
     "": ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"),
 }
-"""The variables through which programs find their GPUs, by the vendor name in the device's source. "" covers unknown
-vendors.
+"""The variables through which programs find their GPUs, by vendor. "" covers unknown vendors.
+
+ROCm applies CUDA_VISIBLE_DEVICES to the result of ROCR_VISIBLE_DEVICES, so an AMD GPU must not get both.
 """
 LIBRARY_PATH = "LD_LIBRARY_PATH"
 DRIVER_ROOT = "/opt/fofoca-driver"
@@ -93,22 +96,35 @@ class DeviceGrants:
 
     def gpu_numbers(self, container: str) -> str:
         """Return the host's numbers of a container's GPUs, such as "0,3"."""
-        sources = self._pool.sources_of(container, GPU)
-        return ",".join(str(at) for at, each in enumerate(self._pool.instances.get(GPU, ())) if each.source in sources)
+        return ",".join(map(str, self._pool.indexes_of(container, GPU)))
+
+    def adopt(self, spec: ContainerSpec) -> None:
+        """Check the stored assignment of a container that was found running after a restart."""
+        if spec.name in self._pool.unverified and spec.limits.devices:
+            self._pool.verify(spec.name, (str(device.path) for device in spec.limits.devices))
 
     def _device_variables(self, assigned: Mapping[str, Sequence[DeviceInstance]], is_slurm_job: bool) -> dict[str, str]:
         variables: dict[str, str] = {}
         for name, instances in assigned.items():
-            indexes = ",".join(str(self._pool.index_of(name, each)) for each in instances)
+            indexes = ",".join(str(device.index) for device in instances)
             variables[f"FOFOCA_{name.upper().translate(_PUNCTUATION_TO_UNDERSCORE)}"] = indexes
             if name != GPU:
                 continue
-            vendor = next((candidate for candidate in VENDOR_VARIABLES if candidate in instances[0].source), "")
-            visible = ",".join(map(str, range(len(instances)))) if self._isolated else indexes
-            variables |= dict.fromkeys(VENDOR_VARIABLES[vendor], visible)
+            for vendor in sorted({gpu.vendor for gpu in instances}):
+                visible = self._visible_names([gpu for gpu in instances if gpu.vendor == vendor])
+                variables |= dict.fromkeys(VENDOR_VARIABLES[vendor], ",".join(visible))
+            if all(gpu.uuid for gpu in instances):
+                variables["FOFOCA_GPU_UUIDS"] = ",".join(gpu.uuid for gpu in instances)
             if is_slurm_job:
                 variables |= {"SLURM_JOB_GPUS": indexes, "SLURM_GPUS_ON_NODE": str(len(instances))}
         return variables
+
+    def _visible_names(self, gpus: Sequence[DeviceInstance]) -> list[str]:
+        """Return the names by which a container's programs select these GPUs. CUDA selects MIG slices only by UUID."""
+        numbers = [str(position if self._isolated else gpu.index) for position, gpu in enumerate(gpus)]
+        if not any(is_slice(gpu.files) for gpu in gpus):
+            return numbers
+        return [gpu.uuid or number for gpu, number in zip(gpus, numbers, strict=True)]
 
     async def update(self, instances: Instances) -> None:
         """Use these devices for future containers. Running containers continue to hold theirs."""

@@ -35,6 +35,11 @@ from scheduler.model.task import Allocation
 UNLIMITED_S = 365 * 86_400
 """The time limit that is reported to a job without one, as in Slurm."""
 ISOLATION_VARIABLE = "FOFOCA_ISOLATION"
+MPI_OVER_IPV4 = {"OMPI_MCA_btl_tcp_disable_family": "6", "UCX_TCP_AF_PRIO": "inet"}
+"""Keeps Open MPI and UCX off the containers' IPv6 addresses, which nodes with IPv4 addresses do not route.
+
+See node/network/hidden_addresses.py for the IPv4 addresses of the bridges.
+"""
 SCRIPT_CALL = Method("job.script", DECIMAL, TEXT)
 """The RPC that fetches a job's script from its home node, by job id."""
 
@@ -53,6 +58,8 @@ class HostGrants(msgspec.Struct, frozen=True):
     agent: str = ""
     allow_devices: Callable[[Sequence[str]], None] = lambda _: None
     """Lets the runtime grant devices, given their cgroup rules."""
+    has_unrouted_ipv6: bool = False
+    """Whether containers have IPv6 addresses that other nodes cannot reach."""
 
     async def add(self, spec: ContainerSpec, allocation: Allocation) -> ContainerSpec:
         """Return the spec with the job's script, host user and host access added.
@@ -130,6 +137,8 @@ class HostGrants(msgspec.Struct, frozen=True):
         Fofoca's commands.
         """
         variables = {**dict(each.split("=", 1) for each in self.settings.environment), **dict(spec.env)}
+        if self.has_unrouted_ipv6:
+            variables = MPI_OVER_IPV4 | variables
         variables[ISOLATION_VARIABLE] = SANDBOX
         if allocation.spec.script is not None:
             start_s, limit_s = int(time.time()), allocation.spec.time_limit_s or UNLIMITED_S

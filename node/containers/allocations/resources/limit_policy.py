@@ -22,6 +22,7 @@ from node.base.host.cgroups import DiskRate, ExtraLimits, HugePageLimit
 from node.base.host.devices.block_devices import scheduler, whole_disk
 from node.base.host.devices.cdi import Device
 from node.base.host.devices.cores import cores_by_memory_node
+from node.base.host.devices.shared_devices import devices_at
 from node.containers.runtime.limits import AdditionalLimits, hard_maximum
 from node.containers.runtime.spec import Feature
 from scheduler.model.spec.limits import RLIMITS, UNLIMITED, Limits, Rlimit, class_number, parse_cpu_list
@@ -56,7 +57,7 @@ class LimitPolicy(msgspec.Struct, frozen=True):
     """
 
     disks: Mapping[str, str] = msgspec.field(default_factory=dict)
-    devices: Mapping[str, Device] = msgspec.field(default_factory=dict)
+    devices: Mapping[str, tuple[Device, ...]] = msgspec.field(default_factory=dict)
     rates: Mapping[str, int] = msgspec.field(default_factory=dict)
     rlimits: tuple[Rlimit, ...] = ()
     maxima: Mapping[str, int] = msgspec.field(default_factory=dict)
@@ -71,7 +72,7 @@ class LimitPolicy(msgspec.Struct, frozen=True):
         defaults = self.rlimits if "rlimits" in features else ()
         return AdditionalLimits(
             groups=self._groups(requested, self.rates if "limits" in features else {}),
-            devices=tuple(self._device(name) for name in requested.devices),
+            devices=tuple(dict.fromkeys(file for name in requested.devices for file in self._device_files(name))),
             rlimits=(*(each for each in defaults if each.name not in named), *requested.rlimits),
         )
 
@@ -102,7 +103,7 @@ class LimitPolicy(msgspec.Struct, frozen=True):
                 )
             yield DiskRate(self.disks[each.disk], each.read_bytes, each.write_bytes, each.read_ops, each.write_ops)
 
-    def _device(self, name: str) -> Device:
+    def _device_files(self, name: str) -> tuple[Device, ...]:
         if name not in self.devices:
             raise NotOffered(f"this node has no device {name} (limits.devices)")
         return self.devices[name]
@@ -175,7 +176,7 @@ def _disks(settings: Settings, data_directory: Path) -> Iterator[tuple[str, str]
         yield name, disk
 
 
-def _devices(settings: Settings) -> Iterator[tuple[str, Device]]:
+def _devices(settings: Settings) -> Iterator[tuple[str, tuple[Device, ...]]]:
     for name, text in settings.devices.items():
         path, _, access = text.partition(":")
         if not path.startswith("/dev/") or ".." in path or set(access) - set("rwm"):
@@ -189,9 +190,12 @@ def _devices(settings: Settings) -> Iterator[tuple[str, Device]]:
         except OSError as error:
             log.warning("ignoring a configured device", device=name, why=f"{path}: {error.strerror}")
             continue
-        if not (stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode)):
-            raise InvalidConfig(f"limits.devices.{name}", text, "The path must be a device file.")
-        kind = "b" if stat.S_ISBLK(status.st_mode) else "c"
-        number = f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
-        ordered = "".join(each for each in "rwm" if each in (access or "rw"))
-        yield name, Device(Path(path), f"{kind} {number} {ordered}")
+        files = devices_at(Path(path), access or "rw")
+        if files:
+            yield name, tuple(Device(file.path, file.rule) for file in files)
+        elif stat.S_ISDIR(status.st_mode):
+            log.warning("ignoring a configured device", device=name, why=f"{path} contains no device files")
+        else:
+            raise InvalidConfig(
+                f"limits.devices.{name}", text, "The path must be a device file or a directory of them."
+            )

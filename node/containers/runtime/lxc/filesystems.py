@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.base.host.cgroups import PIVOT, Cgroups
+from node.base.host.devices.cdi import HostFile
 from node.base.host.mounts import new_volumes
 from node.base.host.mounts.host_files import HostMounts, remote_mounts_with
 from node.base.host.mounts.image_layers import ShiftedCopies
@@ -22,7 +23,15 @@ from node.base.host.mounts.mount_points import make_file_points, make_mount_poin
 from node.base.host.mounts.staged_mounts import StagedMounts
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
-from node.containers.runtime.lxc import host_user, layer_usage, login_mounts, mounts, name_service, network
+from node.containers.runtime.lxc import (
+    host_user,
+    layer_usage,
+    library_cache,
+    login_mounts,
+    mounts,
+    name_service,
+    network,
+)
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.masked_paths import MaskedPaths
 from node.containers.runtime.lxc.mounts import MountPlan
@@ -78,12 +87,17 @@ class ContainerFilesystems:
             (self._volume(spec, each), to) for each, to in zip(volume_files, plan.volume_files, strict=True)
         )
         make_file_points(paths.delta, lowers, file_mounts, spec.user_base)
+        if spec.host_files and spec.rootfs is not None:
+            library_cache.add_libraries(paths.delta, lowers, spec.host_files, spec.user_base)
+            library_cache.add_directories(paths.delta, lowers, spec.host_files, spec.user_base)
         if spec.session is not None or spec.script:
             host_user.write_job_files(paths.delta, spec, self._shared.launcher)
         staged = sorted(self._stage(spec, lowers, plan, file_mounts), key=lambda each: each[1].count("/"))
-        paths = replace(
-            paths, in_memory=plan.in_memory, mounts=(*paths.mounts, *staged), files=file_mounts[: len(spec.host_files)]
+        host_files = tuple(
+            HostFile(file.path, target, file.writable)
+            for file, target in zip(spec.host_files, plan.files, strict=False)
         )
+        paths = replace(paths, in_memory=plan.in_memory, mounts=(*paths.mounts, *staged), files=host_files)
         return replace(paths, network_up=self._write_rate_script(spec), upper=self._persistent_layer(spec))
 
     def _persistent_layer(self, spec: ContainerSpec) -> Path | None:

@@ -13,6 +13,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from node.base.host.devices.cdi import Device
+from node.base.host.devices.shared_devices import access_of
 from node.base.host.public_programs import MODULES_DIRECTORY
 from node.containers.runtime import launcher
 from node.containers.runtime.lxc import host_user, name_service
@@ -54,6 +56,20 @@ def etc_mounts(directory: Path, spec: ContainerSpec) -> Iterator[tuple[Path, str
             yield directory / name, target
 
 
+def _restricted_devices(spec: ContainerSpec) -> Iterator[Device]:
+    """Yield the job's devices whose files on the host deny its user the access that the job was granted.
+
+    Only these are covered with a copy. LXC opens every mount target, which fails for a device without a driver.
+    """
+    session = spec.session
+    assert session is not None, "the login profile requires a host user"
+    for device in spec.limits.devices:
+        granted = set(device.rule.rpartition(" ")[2]) - {"m"}
+        permitted = access_of(device.path.stat(), session.uid, (session.gid, *session.groups))
+        if device.open and not granted.issubset(permitted):
+            yield device
+
+
 def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     """Yield the keys for the container's mounts. /run is assembled in the staged layer, and then mounted as a whole."""
     layer = paths.staged_layer
@@ -64,8 +80,8 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
         yield mount_entry("sysfs", "/sys", "sysfs", "rw,nosuid,nodev,noexec")
     yield mount_entry(f"{layer}/sys", CGROUPS, "none", "rbind")
     yield mount_entry("/dev/pts", "/dev/pts", "none", "bind")  # LXC removes the topmost mount at this path
-    for device in (each for each in spec.limits.devices if each.open):
-        yield mount_entry(paths.devices / device.file_name, os.path.realpath(device.path), "none", "bind")
+    for device in _restricted_devices(spec):
+        yield mount_entry(paths.devices / device.file_name, os.path.realpath(device.path), "none", "bind,optional")
     for target, size_bytes in paths.in_memory:
         yield mount_entry("tmpfs", target, "tmpfs", f"{TMPFS_OPTIONS},size={size_bytes}")
     for target in (f"{layer}{OWN_QUEUES}", *filter(os.path.isdir, [QUEUES])):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.base.host.devices.cdi import HostFile
+
 Line = tuple[str, object]
 LXC_LOCKS = Path("/run/lxc/lock")
 CONTAINER_GROUP = "lxc"
@@ -46,8 +48,8 @@ class LxcPaths:
     """The targets and sizes of new tmpfs mounts."""
     mounts: tuple[tuple[Path, str], ...] = ()
     """Directories staged on the host, each with its target in the container."""
-    files: tuple[tuple[Path, str], ...] = ()
-    """Host files and directories that are mounted read-only."""
+    files: tuple[HostFile, ...] = ()
+    """The host files and directories of device drivers, with resolved targets."""
     host_folders: tuple[tuple[Path, str], ...] = ()
     """Host directories that are mounted with all their submounts."""
     program: Path | None = None

@@ -42,8 +42,9 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
         yield _entry("tmpfs", target, "tmpfs", f"{TMPFS_OPTIONS},size={size_bytes}")
     for source, target in paths.mounts:
         yield _entry(source, target, "none", "bind")
-    for path, target in paths.files:
-        yield _entry(path, target, "none", "bind,ro,nosuid,nodev,optional")  # skipped if other users cannot read it
+    for file in paths.files:  # A file is skipped if other users cannot read it.
+        access = "rw" if file.writable else "ro"
+        yield _entry(file.path, file.target, "none", f"bind,{access},nosuid,nodev,optional")
     if paths.program is not None:
         yield "lxc.mount.entry", f"{paths.program} {PROGRAM[1:]} none bind,ro,create=file 0 0"
     yield "lxc.pty.max", 128  # All containers of a host share kernel.pty.max.

@@ -113,9 +113,10 @@ They cannot reach processes outside the container. Before Linux 4.8, however, a 
 TRACING_SINCE = (4, 8)
 
 
-HOST_USER_CALLS = frozenset({
-    "get_mempolicy", "mbind", "migrate_pages", "move_pages", "set_mempolicy", *TRACING,
-})  # fmt: skip
+MEMORY_POLICY = frozenset({"get_mempolicy", "mbind", "set_mempolicy"})
+"""Calls with which CUDA, NCCL and ROCm place a process's own memory near its GPU."""
+
+HOST_USER_CALLS = frozenset({*MEMORY_POLICY, "migrate_pages", "move_pages", *TRACING})
 """Calls that are allowed for host users, for debugging and for MPI's memory placement and copies between processes.
 
 They reach only processes of the same user, never the container's root.

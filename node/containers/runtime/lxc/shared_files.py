@@ -41,6 +41,8 @@ class SharedFiles:
         ensure_content(self.seccomp, seccomp.profile())
         self.seccomp_supervised = root / "seccomp.beside"
         ensure_content(self.seccomp_supervised, seccomp.profile(supervisor_denied | tracing))
+        self.seccomp_devices = root / "seccomp.devices"
+        ensure_content(self.seccomp_devices, seccomp.profile(supervisor_denied | tracing | seccomp.MEMORY_POLICY))
         self.seccomp_host_users = root / "seccomp.users"
         ensure_content(self.seccomp_host_users, seccomp.profile(seccomp.HOST_USER_CALLS))
         self.seccomp_nesting = root / "seccomp.nesting"
@@ -66,13 +68,17 @@ class SharedFiles:
             return self.seccomp_host_users
         if spec.privileges.nesting:
             return self.seccomp_nesting
-        return self.seccomp if "sys_ptrace" in spec.privileges.capabilities else self.seccomp_supervised
+        if "sys_ptrace" in spec.privileges.capabilities:
+            return self.seccomp
+        has_assigned_device = any(device.open for device in spec.limits.devices)
+        return self.seccomp_devices if has_assigned_device else self.seccomp_supervised
 
     def remove(self) -> None:
         """Remove the shared files after the last container is gone. The launcher and other compiled programs remain."""
         for file in (
             self.seccomp,
             self.seccomp_supervised,
+            self.seccomp_devices,
             self.seccomp_host_users,
             self.seccomp_nesting,
             self.apparmor,

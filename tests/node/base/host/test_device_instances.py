@@ -16,7 +16,8 @@ from node.base.host.cgroups.devices import merge_rules
 from node.base.host.device_watch import DeviceWatch
 from node.base.host.devices.cdi import Device, read_kinds
 from node.base.host.devices.device_check import check_devices
-from node.base.host.devices.device_instances import DevicePool, Instances, amounts, read_instances, rules
+from node.base.host.devices.device_instances import Instances, amounts, read_instances, rules
+from node.base.host.devices.device_pool import DevicePool
 from node.base.host.errors import HostError
 
 # The output of `nvidia-ctk cdi generate`, modified to use device nodes that exist on every host.

@@ -29,3 +29,8 @@ def test_job_on_host_network_gets_infiniband_with_the_access_of_its_user(tmp_pat
 def test_job_does_not_start_without_a_configured_device():
     with pytest.raises(DevicesUnavailable, match=r"/dev/absent \(host.devices\)"):
         shared_devices(("/dev/null", "/dev/absent"), ANA, host_network=False)
+
+
+def test_empty_infiniband_directory_does_not_stop_jobs(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "INFINIBAND", str(tmp_path))
+    assert shared_devices(None, ANA, host_network=True) == ()

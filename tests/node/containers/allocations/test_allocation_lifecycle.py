@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from node.base.config.sections import RuntimeSection as RuntimeSettings
-from node.base.host.devices import device_instances
+from node.base.host.devices import device_pool
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.runner import REMOVE_RETRY_S
 from node.containers.runtime.errors import ContainerError
@@ -519,7 +519,7 @@ async def test_task_with_device_finishes_normally_on_full_disk(
     request = Resources(250, 64 << 20, (("gpu", 1),))
     runner.start(msgspec.structs.replace(one, spec=msgspec.structs.replace(one.spec, request=request)))
     await trio.sleep(2)
-    monkeypatch.setattr(device_instances, "write_durably", full)
+    monkeypatch.setattr(device_pool, "write_durably", full)
     await trio.sleep(10)
     assert disk.ended().result.success
     runner.remove(ALLOCATION_ID)
