@@ -80,7 +80,7 @@ def opened(*networks, **runtime):
         open_network(settings_of(config), Path(tempfile.mkdtemp()))
     except NetworkError as error:
         return str(error)
-    return sh("ip -br address show type bridge")
+    return sh("ip -br address show up type bridge")
 
 sh("mount -t sysfs sysfs /sys")  # it shows the interfaces of who mounts it
 sh("ip link set lo up; ip link add eth7 type veth peer name far7; ip link set eth7 up; ip link set far7 up")
