@@ -17,6 +17,7 @@ from node.network import docker, routes
 from node.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
 from node.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network
 from node.network.dns.standby import take_sockets
+from node.network.hidden_addresses import reveal_address
 from node.network.host_networks import bridge_in_use
 from node.network.nftables import Nftables
 from node.network.peer_networks import KEY, PeerNetworks
@@ -55,7 +56,8 @@ def remove(config: AgentConfig, root: Path) -> None:
     routes.sync_routes({})
     ContainerNetwork(settings, root / "network", Nftables()).remove()
     docker.remove(bridge for bridge, _ in settings.networks.values())
-    for bridge, _ in settings.networks.values():
+    for bridge, range_ in settings.networks.values():
+        reveal_address(bridge, range_.gateways[0])
         ports = INTERFACES / bridge / "brif"
         if is_agent_bridge(bridge) and not any(ports.iterdir()):
             remove_interface(bridge)

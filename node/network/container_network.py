@@ -38,6 +38,7 @@ from node.network.bridges import (
 from node.network.conntrack import delete_udp_flows, forget_misdirected
 from node.network.dns.names import DOMAIN
 from node.network.dns.search_domains import search_domains
+from node.network.hidden_addresses import hide_address
 from node.network.host_networks import check_bridge, check_pool, host_routes
 from node.network.interface import NetworkSpec, host_end
 from node.network.known_cluster import KnownCluster
@@ -180,6 +181,7 @@ class ContainerNetwork:
         _check_networks(self._networks)
         for bridge, range_ in self._networks.values():
             ensure_bridge(bridge, *range_.gateways)
+            hide_address(bridge, range_.gateways[0])
         enable_forwarding(any(range_.network6 for _, range_ in self._networks.values()))
         # Programs on the host also connect to services, and not every host has a default route.
         run_ip("route", "replace", self._settings.services, "dev", self._networks[DEFAULT_NETWORK][0])

@@ -39,6 +39,10 @@ class HostBridge(NamedTuple):
     def has_containers(self) -> bool:
         return any(map(_CONTAINERS_PORT.fullmatch, self.ports))
 
+    @property
+    def has_host_ports(self) -> bool:
+        return not all(map(_CONTAINERS_PORT.fullmatch, self.ports))
+
     def conflicting_use(self, addresses: Iterable[str], *, may_have_ports: bool = False) -> str:
         """Describe the host's conflicting use of this bridge, or return "" if the agent may use it with `addresses`."""
         if self.is_marked or self.has_containers:

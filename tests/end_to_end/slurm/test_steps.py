@@ -349,13 +349,11 @@ def test_mpi_programs_find_their_hosts(ana: User, compiler: str, launcher: str, 
         pytest.skip(f"no {compiler}; `tools/prepare-host test` installs it")
     source = ana.write("program.c", MPI)
     subprocess.run([compiler, "-o", ana.home / "program", source], check=True)
-    for network, device in (("bridge", "eth0"), ("host", "up0")):
+    for network in ("bridge", "host"):
         (ana.home / "errors").unlink(missing_ok=True)
         _, out = run_batch_job(
             ana,
             f"""#SBATCH -N3 -n3 --mem=300M --network={network}
-export OMPI_MCA_btl_tcp_disable_family=6  # a lab's nodes have IPv4 addresses, so no IPv6 is routed between them
-export UCX_NET_DEVICES={device}  # before 1.16, UCX also opens the bridge, and fails if its last container exits
 # MPICH over UCX's TCP transport often hangs in MPI_Finalize, also without Fofoca. A program is therefore stopped
 # soon after all of its ranks have printed their line.
 each() {{

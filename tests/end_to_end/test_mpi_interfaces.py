@@ -1,0 +1,51 @@
+"""Open MPI does not choose the container bridge, whichever interfaces its user includes or excludes."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.test_bridge import run_in_network_namespace
+
+pytestmark = pytest.mark.root
+BARRIER = "#include <mpi.h>\nint main(void) { MPI_Init(0, 0); MPI_Barrier(MPI_COMM_WORLD); return MPI_Finalize(); }"
+MPIRUN = (
+    "mpirun.openmpi --allow-run-as-root --oversubscribe -n 2 --mca mpi_yield_when_idle 1 "
+    "--mca btl tcp,self --mca btl_base_verbose 100"
+)
+
+
+@pytest.mark.parametrize("options", ["", "--mca btl_tcp_if_include eth7", "--mca btl_tcp_if_exclude lo,fofoca0"])
+def test_open_mpi_connects_only_through_the_uplink(options: str, tmp_path: Path) -> None:
+    if shutil.which("mpicc.openmpi") is None:
+        pytest.skip("no mpicc.openmpi; `tools/prepare-host test` installs it")
+    program = tmp_path / "barrier"
+    subprocess.run(["mpicc.openmpi", "-x", "c", "-o", program, "-"], input=BARRIER, text=True, check=True)
+    output = run_in_network_namespace(f"""
+sh("ip address add 10.1.0.1/24 dev eth7")
+opened()
+print(sh("{MPIRUN} {options} {program} 2>&1"))
+""")
+    assert set(re.findall(r"connect\(\) to .* address (\S+)", output)) == {"10.1.0.1"}
+    assert "10.77.0.1" not in output
+
+
+def test_existing_bridge_keeps_its_routes_and_is_restored_on_removal() -> None:
+    output = run_in_network_namespace("""
+sh("ip link add fofoca0 up type bridge; ip address add 10.77.0.1/24 dev fofoca0")
+sh("ip route add 192.0.2.0/24 via 10.77.0.9 src 10.77.0.1")
+def show():
+    print(sh("ip -4 address show fofoca0 | grep inet"), bool(sh("ip route show 192.0.2.0/24")))
+for _ in range(2):
+    opened()
+    show()
+remove(from_tables({}), Path(tempfile.mkdtemp()))
+show()
+assert "fofoca-hidden" not in sh("ip link")
+""")
+    labels = ("fofoca-hidden", "fofoca-hidden", "fofoca0")
+    assert output.splitlines() == [f"inet 10.77.0.1/24 scope global {label} True" for label in labels]
