@@ -6,6 +6,7 @@ This script runs with both the released and the current code, so it supports bot
 from __future__ import annotations
 
 import dataclasses
+import gc
 import inspect
 import json
 import re
@@ -168,6 +169,7 @@ def library() -> Rows:
 
 
 if __name__ == "__main__":
+    gc.disable()  # The process is short, and its imports create little garbage.
     program = import_module("node.cli.program").program
     everything = chain(commands(program), requests(), documents(), file_formats(), settings(), library())
-    json.dump(dict(everything), sys.stdout)
+    sys.stdout.write(json.dumps(dict(everything)))
