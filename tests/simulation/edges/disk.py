@@ -35,6 +35,8 @@ class Disk:
         self.delay_s = 0.0
         """The additional duration of each sync."""
         self.is_full = False
+        self.written_bytes: dict[str, int] = {}
+        """The space that each container or other program uses, by name."""
         self.sync_count = 0
         self.databases: dict[Path, dict[Path, bytes]] = {}
         """The durable content of each database's files. It is empty if all commits were synced."""
@@ -52,7 +54,7 @@ class Disk:
         return self.delay_s + self._rng.random() * SYNC_S
 
     def statvfs(self) -> os.statvfs_result:
-        free = 0 if self.is_full else BLOCKS // 2
+        free = 0 if self.is_full else BLOCKS // 2 - sum(self.written_bytes.values()) // BLOCK_BYTES
         return os.statvfs_result((BLOCK_BYTES, BLOCK_BYTES, BLOCKS, free, free, BLOCKS, BLOCKS, BLOCKS, 0, 255))
 
     def require_space(self) -> None:

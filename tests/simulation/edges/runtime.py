@@ -6,6 +6,7 @@ limit. These additional commands run until they are stopped:
     unhealthy   fails all health checks
     hog         grows to its memory limit
     idle        uses little CPU time and memory
+    wakes S     uses no CPU time for its first S seconds
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ HOG = "hog"
 GROWTH_S = 20.0
 IDLE = "idle"
 IDLE_SHARE = 0.05
+WAKES = "wakes"
 
 
 class Run:
@@ -120,6 +122,9 @@ class Workloads(FakeHost):
 
     def cpu_ns(self, container: _Container) -> int:
         share = IDLE_SHARE if container.spec.argv[0] == IDLE else 1.0
+        if container.spec.argv[0] == WAKES:
+            busy_s = max(0.0, self._ran_s(container) - float(container.spec.argv[1]))
+            return round(busy_s * container.spec.cpu_milli * 1e6)
         return round(self._ran_s(container) * share * container.spec.cpu_milli * 1e6)
 
     def memory_bytes(self, container: _Container) -> int:
@@ -168,7 +173,7 @@ class SimulatedRuntime(FakeRuntime):
 
     @property
     def abilities(self) -> frozenset[str]:
-        return super().abilities - {"cpuset"}
+        return super().abilities - {"cpuset", "guaranteed"}
 
     async def prepare(self, spec: ContainerSpec) -> None:
         self.host.machine.disk.require_space()
@@ -206,6 +211,7 @@ class SimulatedRuntime(FakeRuntime):
 
     async def remove(self, name: str) -> None:
         await super().remove(name)
+        self.host.machine.disk.written_bytes.pop(name, None)
         self._record_stop(name)
 
     def _record_stop(self, name: str) -> None:
@@ -251,6 +257,10 @@ class SimulatedRuntime(FakeRuntime):
             container.spec.name: Usage(self.host.memory_bytes(container), self.host.cpu_ns(container), 1)
             for container in self.host.running()
         }
+
+    async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
+        written = {} if files else self.host.machine.disk.written_bytes
+        return {name: written.get(name, 0) for name in await super().disk_usage()}
 
     def log_path(self, name: str, stream: Stream) -> Path:
         """Write a container's output to a file, because the agent reads timestamps and last lines from files."""

@@ -8,13 +8,17 @@ import re
 import shlex
 import time
 from dataclasses import replace
+from pathlib import Path
 
+from node.agent.data_directory import DataDirectory
 from node.containers.runtime.protocol import Exit
+from node.ledger import replacement
 from tests.end_to_end.command_line import CommandResult
 from tests.simulation.cluster import IMAGE, HostSpec, image_archive
 from tests.simulation.commands.shell import Shell
 from tests.simulation.scenarios.containers import EXITS, Containers
 from tests.simulation.scenarios.table import Scenario, Step
+from tests.simulation.workload import thresholds
 
 GIB = 1 << 30
 HOSTS = {
@@ -38,7 +42,7 @@ class Actions:
         self._scenario = scenario
         self._rng = random.Random(f"{scenario.workload} {scenario.seed}")
         self._isolated: set[str] = set()
-        self._variables: dict[str, str] = {}
+        self._variables: dict[str, str] = {"padding": "x" * 1000}
         shell.start_cluster([self._host_spec(name) for name in ("n1", "n2", "n3")], ha=scenario.ha)
         self._mark_s = self.cluster.clock.now_s
 
@@ -133,6 +137,26 @@ class Actions:
         """Print the specification that the runtime has for running containers."""
         return CommandResult(0, "\n".join(repr(run.spec) for run in self.containers.running(selector)), "")
 
+    def do_write(self, writer: str, gibibytes: str) -> None:
+        """Set the disk usage of running containers, or of a host's other programs. Each disk has 128 GiB free."""
+        writers = [(run.host, run.name) for run in self.containers.running(writer)] or [(writer, "host")]
+        for node, name in writers:
+            self.cluster.hosts[node].disk.written_bytes[name] = int(float(gibibytes) * GIB)
+
+    def do_produce(self, selector: str, name: str, text: str) -> None:
+        """Write a file in a task's work directory."""
+        (self._work_directory(selector) / name).write_text(text)
+
+    def do_files(self, selector: str) -> CommandResult:
+        """Print the files in a task's work directory as PATH=CONTENT."""
+        root = self._work_directory(selector)
+        lines = (f"{path.relative_to(root)}={path.read_text()}" for path in sorted(root.rglob("*")) if path.is_file())
+        return CommandResult(0, "\n".join(lines), "")
+
+    def _work_directory(self, selector: str) -> Path:
+        (run,) = self.containers.running(selector)
+        return DataDirectory(self.cluster.hosts[run.host].data_dir).work / run.name
+
     def do_charged(self, name: str, field: str, expected: str) -> CommandResult:
         """Fail unless a field of a user's total usage is within 5% of a value."""
         rows = self._root.at(self.any_node()).ok("user", "ls", "--user", name, "--json").json
@@ -143,6 +167,10 @@ class Actions:
 
     def do_wait(self, seconds: str = "0") -> None:
         self._root.advance(float(seconds))
+
+    def do_shorten(self, constant: str, seconds: str) -> None:
+        """Lower a timeout that has no setting. Each scenario runs in its own process."""
+        thresholds.apply({constant: int(seconds)})
 
     def do_mark(self) -> None:
         self._mark_s = self.cluster.clock.now_s
@@ -183,6 +211,24 @@ class Actions:
     def do_install(self, node: str) -> None:
         """Add a host, or give an existing one an empty disk."""
         self.cluster.add_host(self._host_spec(node), node)
+        self.do_start(node)
+
+    def do_back_up(self, node: str) -> None:
+        response = self._root.call(self.cluster.request, node, "GET", "/v1/node/backup")
+        assert response.is_success, response.text
+        (self.cluster.hosts[node].disk.root / "backup").write_bytes(response.content)
+
+    def do_restore(self, node: str) -> None:
+        """Restart an agent with the ledger that `back-up` has saved."""
+        host = self.cluster.hosts[node]
+        backup = host.disk.root / "backup"
+
+        async def restore() -> None:
+            replacement.restore(DataDirectory(host.data_dir).ledger, backup, node)
+
+        host.crash()
+        self._root.advance(1)
+        self._root.call(host.kernel.call, restore)
         self.do_start(node)
 
     def do_cut(self, node: str, *others: str) -> None:
