@@ -160,9 +160,9 @@ class Blocker(NamedTuple):
 
 
 def blocking_services(parts: Components, job_id: int, now: float) -> dict[str, Blocker]:
-    """Return the services without whose departure a job can never start. Raises UnknownJob."""
-    job = parts.home.job(job_id)
-    if not job.placeable or job.pending_reasons or job.live or job.queue_status.preempting_nodes:
+    """Return the services without whose departure a job can never start."""
+    job = parts.home.jobs.get(job_id)
+    if job is None or not job.placeable or job.pending_reasons or job.live or job.queue_status.preempting_nodes:
         return {}
     if parts.services.definitions.map.empty or _has_start_time(parts, job.spec, now):
         return {}

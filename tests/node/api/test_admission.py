@@ -43,6 +43,7 @@ ROUTES_WITHOUT_WORK = {
     "POST /v1/schedules/{name}/pause",
     "POST /v1/sites/{key}/sleep",
     # They only decide when admitted work runs.
+    "POST /v1/job-actions",
     "POST /v1/jobs/{id}/release",
     "POST /v1/sites/{key}/busy",
     "POST /v1/sites/{key}/restart",

@@ -20,6 +20,7 @@ SHARED_READERS = {
     "tasks": r"context\.tasks",
     "task": r"chosen_task\(",
     "cache": r"RollingCalls\(|collect_from_all\(",
+    "fields": r"read_fields\(|for_caller\(",
     "strict": r"admit\(",
     "home": r"at=at_requested_home",
 }

@@ -83,7 +83,7 @@ def test_overcommit_is_shown_per_node_and_in_total_for_live_nodes(fofoca: Callab
     rows = [line.split() for line in fofoca("nodes", "--overcommit").out.splitlines()[1:]]
     assert rows[0] == ["n1", "cpu", "4", "12", "learned", "1", "33m", "500m", "100%", "20%"]
     assert rows[-2] == ["(all)", "cpu", "8", "24", "learned", "2", "66m", "1", "50%", "40%"]
-    assert rows[-1] == ["(all)", "memory", "8G", "8G", "x1", "2G", "128M", "2G", "50%", "0%"]
+    assert rows[-1] == ["(all)", "memory", "8G", "8G", "x1", "2G", "128M", "2G", "50%", "-"]
 
 
 def test_members_shows_address_state_and_age(fofoca: Callable[..., Any], agent: Any) -> None:

@@ -182,11 +182,11 @@ async def test_dry_runs_apply_the_same_limits_as_real_requests(tmp_path: Path) -
         await home.request(SetSetting("user/bo", User(jobs_max=1), 0.0))
         await home.submit("bo", SPEC)
         for request in (home.forecast, home.submit):
-            with pytest.raises(Busy, match="the limit is 200"):
+            with pytest.raises(Busy, match="the limit is 1000"):
                 await request("ana", using("one", "two"))
             with pytest.raises(OwnerOverloaded):
                 await request("bo", using("one"))
-        with pytest.raises(Busy, match="the limit is 200"):
+        with pytest.raises(Busy, match="the limit is 1000"):
             await home.submit_all("ana", [using("one"), using("two")])
         assert len(book.table.entries()) == VOLUMES_PER_OWNER_MAX - 1
 

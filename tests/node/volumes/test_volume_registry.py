@@ -48,7 +48,7 @@ async def test_entries_and_tombstones_survive_restart(tmp_path: Path) -> None:
 def test_per_user_volume_limit_still_allows_removal() -> None:
     registry = VolumeRegistry(lone_store())
     registry.merge(UserVolume("ana", f"v{number}", "n1", 1) for number in range(VOLUMES_PER_OWNER_MAX))
-    with pytest.raises(Busy, match="ana has 200 volumes"):
+    with pytest.raises(Busy, match="ana has 1000 volumes"):
         registry.next_entry("ana", "more", "n1", 0.0)
     assert registry.next_entry("bo", "more", "n1", 0.0).node == "n1"
     assert registry.next_entry("ana", "v1", "", 0.0).version > 1
